@@ -252,6 +252,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The disk has little space left"
           description: "Clients notice nothing yet. When it is almost full, this member refuses writes. Free space on this disk, or enlarge it."
+      - alert: actdBackupLate
+        expr: actd_problem{problem="backup_late"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: The continuous backup is late"
+          description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Check that the place in --backup-url can be reached, has space, and accepts the credentials. The backup then catches up by itself."
       - alert: actdRequestsRefused
         expr: actd_problem{problem="requests_refused"} == 1
         for: 5m

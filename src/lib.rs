@@ -31,6 +31,8 @@ pub mod apply;
 pub mod architecture {}
 #[cfg(feature = "server")]
 pub mod auth;
+#[cfg(feature = "server")]
+pub mod backup;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "server")]

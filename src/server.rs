@@ -2,6 +2,7 @@
 //! phases.
 
 mod auto_join;
+mod backup;
 mod compactor;
 mod corruption;
 mod data;
@@ -45,6 +46,7 @@ use crate::{
         placement::{ActorThreads, Thread},
     },
     apply::{self, AnswerQueues},
+    backup::{Position, current_second, timeline::Mark},
     config::{self, Config},
     http::{
         allow_lists::AllowLists,
@@ -60,6 +62,7 @@ use crate::{
     wal::{self, writer::WalSender},
     web::{clients::Clients, memory::client_memory_max},
 };
+use backup::{PreparedBackup, RunningBackup};
 use descriptors::Descriptors;
 use history::HistoryFile;
 use pipeline::{Pipeline, StartedPipeline};
@@ -90,6 +93,7 @@ pub struct RunningMember {
     clients: Clients,
     transport: Arc<Transport>,
     peer_port: ListenerGuard,
+    backup: Option<RunningBackup>,
 }
 
 /// Opens the data directory and starts everything. Returns when this member serves clients.
@@ -97,6 +101,7 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
     let logins = Arc::new(wiring::logins(config)?);
+    let backup = PreparedBackup::new(config)?;
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
     let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;
     let client_ports = ports::bind(config).await?;
@@ -114,7 +119,8 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
-    let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins);
+    let backup_sender = backup.as_ref().map(|backup| backup.sender.clone());
+    let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins, backup_sender);
     let mut actor_threads = ActorThreads::new(shared.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
@@ -182,6 +188,8 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
         corruption::check_at_start(&node).await?;
     }
     tasks::start_after_joining(&node, config);
+    shared.backup.timeline.start(Mark { second: current_second(), position: Position::of(&shared.view.load()) });
+    let backup = backup.map(|backup| backup.start(&mut actor_threads, config, &node)).transpose()?;
     tracing::info!(
         member_id = format!("{:x}", ids.member),
         cluster_id = format!("{:x}", ids.cluster),
@@ -192,7 +200,7 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
     // Nothing else sets this value.
     let _ = node.has_joined.set(());
     ports::log_addresses(&client_urls);
-    Ok(RunningMember { node, runtimes, actor_threads, wal, history, listeners, clients, transport, peer_port })
+    Ok(RunningMember { node, runtimes, actor_threads, wal, history, listeners, clients, transport, peer_port, backup })
 }
 
 /// Opens the data directory. On the first start, a member that joins or creates its cluster by itself tells others
@@ -283,7 +291,7 @@ impl RunningMember {
         tracing::info!(connections = self.runtimes.connection_count(), "stopping");
         self.node.members.hand_over_leadership().await;
         self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
-        let RunningMember { node, actor_threads, wal, history, transport, peer_port, .. } = self;
+        let RunningMember { node, actor_threads, wal, history, transport, peer_port, backup, .. } = self;
         let finish = tokio::task::spawn_blocking(move || {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
@@ -298,6 +306,9 @@ impl RunningMember {
             let synced = node.replica.storage.sync();
             transport.stop();
             drop(peer_port);
+            if let Some(backup) = backup {
+                backup.finish(&node.replica);
+            }
             actor_threads.stop();
             // All calls have ended now, so their spans are complete.
             if let Some(tracing) = &node.tracing {

@@ -136,13 +136,18 @@ pub struct Refused<M>(pub M, pub Refusal);
 impl<M: Message, C: Send + 'static> Sender<M, C> {
     /// Queues `message`. Returns the message if the lane is full or the actor has stopped.
     pub fn try_send(&self, message: M) -> Result<(), Refused<M>> {
+        self.queue(message, true).inspect(|()| self.wake())
+    }
+
+    /// Like [`Self::try_send`], but does not wake the actor. The message waits until something else does.
+    pub fn try_send_later(&self, message: M) -> Result<(), Refused<M>> {
         self.queue(message, true)
     }
 
     /// Queues `message` even if the lane is full. Fails only if the actor has stopped. For messages that are limited in
     /// another way: by the permit they carry, or because the sender has checked [`Stats::room`] before.
     pub fn send_unlimited(&self, message: M) -> Result<(), Refused<M>> {
-        self.queue(message, false)
+        self.queue(message, false).inspect(|()| self.wake())
     }
 
     fn queue(&self, message: M, enforce_limits: bool) -> Result<(), Refused<M>> {
@@ -153,10 +158,7 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
         let queued_at = Instant::now();
         self.stats.record_queued_message(queued_at);
         match self.data.send(Queued { message, queued_at }) {
-            Ok(()) => {
-                self.waker.wake();
-                Ok(())
-            }
+            Ok(()) => Ok(()),
             Err(mpsc::SendError(queued)) => {
                 self.stats.release(bytes);
                 self.stats.count_refusal(Refusal::Stopped);

@@ -12,6 +12,8 @@ pub enum Thread {
     Apply,
     /// Syncs the store, which blocks the thread. No actor runs here.
     Checkpoint,
+    /// Compresses changes for the continuous backup.
+    Backup,
     /// Actors with little work.
     Shared,
     /// The threads that serve RPCs, one per core. [`ActorThreads`] does not start them.
@@ -106,6 +108,12 @@ pub const ACTORS: &[ActorInfo] = &[
         ..DEFAULT_INFO
     },
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
+    ActorInfo {
+        kind: "backup",
+        task: "compresses all changes for the continuous backup, twice a second",
+        thread: Thread::Backup,
+        ..DEFAULT_INFO
+    },
 ];
 
 /// Index of the actor's row in [`ACTORS`].

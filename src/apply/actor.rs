@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     AnswerBatch, AnswerQueues, ApplySender, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
-    PublishedView, ViewCell, core::Effects,
+    PublishedView, View, ViewCell, core::Effects,
 };
 use crate::{
     actor::{Actor, Inbox, Sender, Turn, placement::ActorThreads, shell::Flow, threads, threads::Pacer},
@@ -20,6 +20,7 @@ use crate::{
     cluster::Members,
     lease::LeaseNotice,
     mvcc::hash::{CompactionHashJob, HashKv},
+    storage::WriteBatch,
     telemetry::Metrics,
 };
 
@@ -32,6 +33,7 @@ pub struct Wiring {
     /// The applied index of the newest published view.
     pub applied: Arc<AtomicU64>,
     pub hubs: Vec<Box<dyn Hub>>,
+    pub recorder: Box<dyn Recorder>,
     /// Sends notices about leases to the lease expirer.
     pub send_lease_notices: Box<dyn Fn(Vec<LeaseNotice>) + Send>,
     /// Proposes a NOSPACE alarm. Called when the store is nearly full.
@@ -78,6 +80,15 @@ pub trait Hub: Send {
     fn is_active(&self) -> bool;
 
     fn publish(&self, published: PublishedView);
+}
+
+/// Records what the applier has changed and when, for backups. It never blocks.
+pub trait Recorder: Send {
+    /// Returns whether [`Self::record`] needs the rows of the next commit.
+    fn needs_rows(&self) -> bool;
+
+    /// Called with each view before it is published. `batch` contains the rows that were written since the last view.
+    fn record(&mut self, view: &View, batch: Option<&WriteBatch>);
 }
 
 /// Messages from the applier to raft.
@@ -216,6 +227,7 @@ impl ApplyActor {
             self.answers.add(reply, outcome);
         }
         let view = Arc::new(self.core.view());
+        self.wiring.recorder.record(&view, None);
         self.wiring.view.publish(view.clone());
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         self.answers.send();
@@ -233,7 +245,7 @@ impl ApplyActor {
     /// Commits the current batch. Then publishes the new view, answers the callers and notifies other actors.
     fn commit(&mut self) {
         let began = Instant::now();
-        let effects = match self.core.commit() {
+        let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
             Ok(Some(mut effects)) => {
                 // The tokens are updated before the view is published. A caller with a new token waits until the view
                 // has reached the log index of its login, and must then find the token.
@@ -248,6 +260,7 @@ impl ApplyActor {
         self.wiring.metrics.store_commit_times.record(began.elapsed());
         self.update_metrics(&effects);
         let view = Arc::new(self.core.view());
+        self.wiring.recorder.record(&view, effects.batch.as_ref());
         let old_members = self.wiring.view.load().members.clone();
         self.wiring.view.publish(view.clone());
         self.wiring.applied.store(view.applied_index, Ordering::Release);

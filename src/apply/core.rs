@@ -72,6 +72,8 @@ pub struct Effects {
     pub needs_space_alarm: bool,
     /// Numbers of operations in the batch, for metrics.
     pub counts: OperationCounts,
+    /// The rows that were written, if [`Core::commit_and_copy`] was asked for them.
+    pub batch: Option<WriteBatch>,
 }
 
 /// A caller that waits until a compaction has finished. This is the case when all obsolete rows are deleted and the
@@ -465,6 +467,11 @@ impl Core {
     /// Commits the current batch and returns its effects. Returns `None` if there is nothing to commit. If the commit
     /// fails, no request of the batch may be acknowledged.
     pub fn commit(&mut self) -> Result<Option<Effects>, crate::storage::Error> {
+        self.commit_and_copy(false)
+    }
+
+    /// Like [`Self::commit`]. If `copies_batch` is set, the effects contain the written rows.
+    pub fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
         let (mut batch, changes) = self.store.take_batch();
         assert!(
             changes.last().is_none_or(|newest| newest.revision.main == self.store.revision()),
@@ -485,6 +492,7 @@ impl Core {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
         }
+        self.effects.batch = copies_batch.then(|| batch.clone());
         if !batch.is_empty() {
             self.storage.commit(batch)?;
         }

@@ -26,7 +26,7 @@ mod rules;
 mod tests;
 mod view;
 
-pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Wiring, hash_job_starter, start};
+pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Recorder, Wiring, hash_job_starter, start};
 pub use alarms::Alarms;
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, Core, Settings, read_meta_number};
 pub use rules::check_name_length;

@@ -521,6 +521,20 @@ pub static TABLE: &[Group] = &[
         ],
     },
     Group {
+        title: "Continuous backup",
+        about: "One member copies all changes within a second, so that actdctl restore can go back to any second. Set the same \
+                values on all members.",
+        flags: &[
+            flag("backup-url", Text(|c| &mut c.backup_url), "",
+                "where to write the backup: file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH; \
+                 credentials come from the environment; empty means no backup"),
+            flag("backup-key-file", Text(|c| &mut c.backup_key_file), "",
+                "file with a secret of at least 32 bytes that encrypts the backup; keep a copy, because a restore needs it"),
+            flag("backup-keep", Text(|c| &mut c.backup_keep), super::KeepRule::DEFAULT,
+                "which times can be restored; older parts of the backup are deleted"),
+        ],
+    },
+    Group {
         title: "Distributed tracing",
         about: "Traces of requests for an OpenTelemetry collector.",
         flags: &[

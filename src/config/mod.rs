@@ -11,6 +11,7 @@
 //! [`load`] depends only on its arguments: it does not open files or read the environment. Each setting takes effect in
 //! the module that uses it.
 
+mod backup;
 pub mod duration;
 mod file;
 pub mod flags;
@@ -23,6 +24,7 @@ pub mod tuning;
 pub mod url;
 mod validate;
 
+pub use backup::{BackupUrl, KeepRule, parse_seconds};
 pub use duration::GoDuration;
 pub use file::parse_tuning;
 pub use gates::FeatureGates;
@@ -177,6 +179,11 @@ with_empty! {
         pub audit_log_users: Vec<String>,
         pub audit_log_prefixes: Vec<String>,
         pub audit_log_hash_keys: bool,
+
+        /// Empty if there is no continuous backup. See [`Config::backup`].
+        pub backup_url: String,
+        pub backup_key_file: String,
+        pub backup_keep: String,
 
         pub tracing: Tracing,
 

@@ -109,6 +109,7 @@ pub(super) fn check(draft: &Draft) -> Result<(), String> {
         "" => return Err("undefined auto-compaction-mode".into()),
         other => return Err(format!("unknown auto-compaction-mode {other:?}")),
     }
+    config.backup()?;
     let violated_bound = match config.tracing.sampling_rate {
         ..0 => Some("positive".to_owned()),
         0..=SAMPLING_RATE_MAX => None,

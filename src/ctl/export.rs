@@ -67,17 +67,7 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
     }
     let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
     let export = Export::take(&store)?;
-    anyhow::ensure!(
-        !export.has_v2_keys()?,
-        "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API with `actdctl \
-         migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that cluster"
-    );
-    let mut database = OpenOptions::new().write(true).create_new(true).mode(0o600).open(snap_dir.join("db"))?;
-    // `measure` asks the callback whether the client is still connected. An export has no client, so the callback
-    // always returns true.
-    let layout = export.measure(&mut || true)?;
-    export.send(&layout, &mut |chunk| Ok(database.write_all(&chunk)?))?;
-    database.sync_all()?;
+    write_database(&export, &snap_dir.join("db"))?;
 
     for segment in fs::read_dir(source_dir.join("member/wal"))? {
         let segment = segment?;
@@ -96,6 +86,21 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
         write_snap(&snap_dir, &raftpb::Snapshot { data, metadata: Some(metadata) })?;
     }
     Ok(export.index())
+}
+
+/// Writes and syncs a database file for etcd.
+pub fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !export.has_v2_keys()?,
+        "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API with `actdctl \
+         migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that cluster"
+    );
+    let mut database = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    // `measure` asks the callback whether the client is still connected. An export has no client, so the callback
+    // always returns true.
+    let layout = export.measure(&mut || true)?;
+    export.send(&layout, &mut |chunk| Ok(database.write_all(&chunk)?))?;
+    Ok(database.sync_all()?)
 }
 
 /// Writes and syncs a `.snap` file.

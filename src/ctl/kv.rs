@@ -6,9 +6,11 @@ use std::{
 };
 
 use super::{
+    backup,
     command::{Call, Command, Exit, Flag, ParsedArgs, UNSUPPORTED_VALUE},
     go,
     output::{Fields, Format, Output, decoded, write},
+    past,
 };
 use crate::{
     client::prefix_end,
@@ -32,25 +34,38 @@ pub static PUT: Command = Command::new(
 ])
 .remote(|call| Box::pin(put(call)));
 
-pub static GET: Command = Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
-    .flags(&[
-        Flag::text("consistency", "l", "l: linearizable, always the newest data; s: serializable, may be outdated"),
-        Flag::text("order", "", "order of the results: ASCEND or DESCEND"),
-        Flag::text("sort-by", "", "sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
-        Flag::int("limit", "0", "maximum number of keys"),
-        Flag::switch("prefix", "all keys with this prefix"),
-        Flag::switch("from-key", "all keys from <key> on"),
-        Flag::int("rev", "0", "read the data as of this revision"),
-        Flag::switch("keys-only", "only keys, without their values"),
-        Flag::switch("count-only", "only the number of keys"),
-        Flag::switch("print-value-only", "print values without their keys, in the format simple"),
-        Flag::int("min-create-rev", "0", "only keys created at this revision or later"),
-        Flag::int("max-create-rev", "0", "only keys created at this revision or earlier"),
-        Flag::int("min-mod-rev", "0", "only keys changed at this revision or later"),
-        Flag::int("max-mod-rev", "0", "only keys changed at this revision or earlier"),
-        Flag::switch("stream", "read with the call RangeStream"),
-    ])
-    .remote(|call| Box::pin(get(call)));
+const GET_FLAGS: [Flag; 19] = [
+    Flag::text("consistency", "l", "l: linearizable, always the newest data; s: serializable, may be outdated"),
+    Flag::text("order", "", "order of the results: ASCEND or DESCEND"),
+    Flag::text("sort-by", "", "sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
+    Flag::int("limit", "0", "maximum number of keys"),
+    Flag::switch("prefix", "all keys with this prefix"),
+    Flag::switch("from-key", "all keys from <key> on"),
+    Flag::int("rev", "0", "read the data as of this revision"),
+    Flag::switch("keys-only", "only keys, without their values"),
+    Flag::switch("count-only", "only the number of keys"),
+    Flag::switch("print-value-only", "print values without their keys, in the format simple"),
+    Flag::int("min-create-rev", "0", "only keys created at this revision or later"),
+    Flag::int("max-create-rev", "0", "only keys created at this revision or earlier"),
+    Flag::int("min-mod-rev", "0", "only keys changed at this revision or later"),
+    Flag::int("max-mod-rev", "0", "only keys changed at this revision or earlier"),
+    Flag::switch("stream", "read with the call RangeStream"),
+    past::AT,
+    past::BACKUP_URL,
+    backup::KEY_FILE,
+    backup::SERIES,
+];
+/// Number of flags at the end of [`GET_FLAGS`] that etcdctl does not have.
+const OWN_GET_FLAGS: usize = 4;
+
+pub static GET: Command = get_command(GET_FLAGS.split_at(GET_FLAGS.len() - OWN_GET_FLAGS).0);
+pub static ACTDCTL_GET: Command = get_command(&GET_FLAGS);
+
+const fn get_command(flags: &'static [Flag]) -> Command {
+    Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
+        .flags(flags)
+        .remote(|call| Box::pin(get(call)))
+}
 
 pub static DEL: Command = Command::new("del [options] <key> [range_end]", "Deletes a key or a range of keys")
     .flags(&[
@@ -263,10 +278,10 @@ async fn get(call: Call) -> Result<(), Exit> {
     if only_values && output.format != Format::Simple {
         return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    let client = call.client_with_timeout().await?;
     let response = match given.is_on("stream") {
-        true => client.range_stream(request).await?,
-        false => client.range(request).await?,
+        _ if given.is_set(past::AT.name) => past::get(&call, request).await?,
+        true => call.client_with_timeout().await?.range_stream(request).await?,
+        false => call.client_with_timeout().await?.range(request).await?,
     };
     let simple = |out: &mut Vec<u8>| append_range(&output, out, &response, only_values);
     output.show("RangeResponse", &response, simple, Some(&|fields| range_fields(fields, &response)))

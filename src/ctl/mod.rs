@@ -6,6 +6,7 @@
 
 mod accounts;
 mod alarms;
+mod backup;
 mod bench;
 mod bench_store;
 mod blame;
@@ -30,11 +31,14 @@ mod migrate;
 mod migrate_v2;
 mod mirror;
 pub mod output;
+mod past;
 mod report;
 mod restore;
+mod restore_backup;
 mod snapshots;
 mod table;
 mod terminal;
+mod times;
 mod top;
 mod txn;
 mod watch;
@@ -78,7 +82,7 @@ static ACTDCTL: Command = Command::new(
 )
 .shared_flags(connect::GLOBAL_FLAGS)
 .sections(&[
-    ("Keys", &[&kv::PUT, &kv::GET, &kv::DEL, &txn::TXN, &watch::WATCH, &leases::LEASE, &kv::COMPACTION]),
+    ("Keys", &[&kv::PUT, &kv::ACTDCTL_GET, &kv::DEL, &txn::TXN, &watch::WATCH, &leases::LEASE, &kv::COMPACTION]),
     (
         "Cluster",
         &[
@@ -103,6 +107,7 @@ static ACTDCTL: Command = Command::new(
             &limits::LIMIT,
         ],
     ),
+    ("Backups and the past", &[&backup::BACKUP, &restore_backup::RESTORE, &past::DIFF, &past::UNDO]),
     ("Concurrency", &[&concurrency::LOCK, &concurrency::ELECT]),
     ("Authentication", &[&accounts::AUTH, &accounts::USER, &accounts::ROLE]),
     (

@@ -102,23 +102,28 @@ fn plan(call: &Call) -> Result<RestorePlan, Exit> {
         "" => PathBuf::from(format!("{name}.etcd")),
         dir => PathBuf::from(dir),
     };
-    let is_free = match fs::read_dir(&data_dir) {
-        // Files of an interrupted restore are ignored and overwritten.
-        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == INCOMPLETE_DIR)),
-        Err(e) => e.kind() == io::ErrorKind::NotFound,
-    };
-    if !is_free {
-        return Err(Exit::failed(format!(
-            "data-dir {:?} not empty or could not be read",
-            data_dir.display().to_string()
-        )));
-    }
+    check_is_free(&data_dir)?;
     let wal_dir = given.text("wal-dir");
     if !wal_dir.is_empty() && Path::new(wal_dir).exists() {
         return Err(Exit::failed(format!("wal-dir {wal_dir:?} exists")));
     }
     let (backup, token) = (given.arg(0), given.text("initial-cluster-token").to_owned());
     Ok(RestorePlan { backup, data_dir, wal_dir: PathBuf::from(wal_dir), name, cluster, token, revision_bump })
+}
+
+/// Checks that a data directory is empty or does not exist.
+pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
+    let is_free = match fs::read_dir(data_dir) {
+        // Files of an interrupted restore are ignored and overwritten.
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == INCOMPLETE_DIR)),
+        Err(e) => e.kind() == io::ErrorKind::NotFound,
+    };
+    match is_free {
+        true => Ok(()),
+        false => {
+            Err(Exit::failed(format!("data-dir {:?} not empty or could not be read", data_dir.display().to_string())))
+        }
+    }
 }
 
 async fn restore(call: Call) -> Result<(), Exit> {
@@ -190,7 +195,7 @@ fn print_log_lines(plan: &RestorePlan) {
 
 /// Temporary directory inside the data directory. The files of the member are moved out of it when they are complete,
 /// so that an interrupted restore leaves no incomplete member.
-const INCOMPLETE_DIR: &str = "restoring";
+pub const INCOMPLETE_DIR: &str = "restoring";
 
 fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
     let temp_dir = plan.data_dir.join(INCOMPLETE_DIR);
@@ -198,8 +203,7 @@ fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
     let snap = temp_dir.join("member/snap");
     DirBuilder::new().recursive(true).mode(0o700).create(&snap)?;
     let new_cluster = plan.cluster.new_cluster(&plan.token);
-    let (entries, hard_state) = (new_cluster.entries(), new_cluster.hard_state());
-    let index = entries.len() as u64;
+    let index = new_cluster.entries().len() as u64;
 
     let (members, member_rows) = members(&new_cluster)?;
     let conf_state = members.conf_state();
@@ -221,26 +225,36 @@ fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
     }
     copy_database(&plan.backup, &snap.join("db"), &changes)?;
 
-    // Write a `.snap` file, from which etcd up to version 3.6 reads the member list.
-    let metadata = raftpb::SnapshotMetadata { conf_state: Some(conf_state.clone()), index: Some(index), term: Some(1) };
-    write_snap(
-        &snap,
-        &raftpb::Snapshot { data: Some(v2_member_tree::encode(&members).into()), metadata: Some(metadata) },
-    )?;
-
     let wal_dir = if plan.wal_dir.as_os_str().is_empty() { temp_dir.join("member/wal") } else { plan.wal_dir.clone() };
-    let metadata = Metadata { node_id: new_cluster.member_id(&plan.name), cluster_id: Some(new_cluster.cluster_id) };
-    let mut log = Wal::create(wal::Options::new(wal_dir), &metadata, &entries, Some(&hard_state))?;
-    log.append_snapshot(&walpb::Snapshot { index: Some(index), term: Some(1), conf_state: Some(conf_state) })?;
-    log.close()?;
+    write_log(&new_cluster, &plan.name, &wal_dir, Some(snap))?;
 
     fs::rename(temp_dir.join("member"), plan.data_dir.join("member"))?;
     fs::remove_dir(&temp_dir)?;
     Ok(File::open(&plan.data_dir)?.sync_all()?)
 }
 
+/// Writes the log of a member whose data contains the first entries of `new_cluster`. With `snap_dir`, also writes a
+/// `.snap` file, from which etcd up to version 3.6 reads the member list.
+pub fn write_log(
+    new_cluster: &NewCluster,
+    name: &str,
+    wal_dir: &Path,
+    snap_dir: Option<PathBuf>,
+) -> anyhow::Result<()> {
+    let (entries, members) = (new_cluster.entries(), members(new_cluster)?.0);
+    let (index, term, conf_state) = (Some(entries.len() as u64), Some(1), Some(members.conf_state()));
+    if let Some(snap_dir) = snap_dir {
+        let metadata = Some(raftpb::SnapshotMetadata { conf_state: conf_state.clone(), index, term });
+        write_snap(&snap_dir, &raftpb::Snapshot { data: Some(v2_member_tree::encode(&members).into()), metadata })?;
+    }
+    let metadata = Metadata { node_id: new_cluster.member_id(name), cluster_id: Some(new_cluster.cluster_id) };
+    let mut log = Wal::create(wal::Options::new(wal_dir), &metadata, &entries, Some(&new_cluster.hard_state()))?;
+    log.append_snapshot(&walpb::Snapshot { index, term, conf_state })?;
+    Ok(log.close()?)
+}
+
 /// Returns the members of the new cluster, and their rows for the database.
-fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
+pub fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
     let (mut members, mut batch) = (Members::default(), WriteBatch::default());
     for member in &new_cluster.members {
         members

@@ -20,6 +20,7 @@ mod metrics;
 mod pings;
 mod pprof;
 mod request_body;
+mod revision;
 pub mod runtime;
 mod v2;
 
@@ -99,7 +100,7 @@ async fn route(handler: &Handler, endpoints: ServedEndpoints, request: &Request<
         return pprof::respond(&handler.node, path, request, body).await;
     }
     let is_get_path = matches!(path, "/health" | "/livez" | "/readyz" | "/dashboard" | "/cluster" | "/history")
-        || (serves_all && matches!(path, "/version" | "/debug/vars" | "/du" | "/blame"))
+        || (serves_all && matches!(path, "/version" | "/debug/vars" | "/du" | "/blame" | "/revision"))
         || health::is_check(path);
     if is_get_path && request.method() != Method::GET {
         return web::method_not_allowed("GET");
@@ -112,6 +113,7 @@ async fn route(handler: &Handler, endpoints: ServedEndpoints, request: &Request<
         "/debug/vars" if serves_all => debug::vars(&handler.node).await,
         "/du" if serves_all => du::respond(handler, request).await,
         "/blame" if serves_all => blame::respond(handler, request).await,
+        "/revision" if serves_all => revision::respond(&handler.node, query),
         "/health" => health::health(handler, query).await,
         _ if path.starts_with("/livez") || path.starts_with("/readyz") => {
             health::run_checks(handler, path, query).await

@@ -300,6 +300,8 @@ impl Load {
         let inspection = tokio::time::timeout(INSPECT_TIMEOUT, inspected).await.ok().and_then(Result::ok);
         let actors = self.registry.actors();
         let mut sample: BTreeMap<_, _> = actors.iter().map(|actor| (actor.name, actor.depth() as u64)).collect();
+        // Changes wait for the backup's next tick, but no request waits for them.
+        sample.remove("backup");
         let raft = self.replica.raft_status.read();
         // For the applier and the log writer, count entries instead of messages, because a message contains many
         // entries.

@@ -211,6 +211,7 @@ impl Problems {
             }),
             refusals: refusals::counts(),
             certificates: files.certificates,
+            backup_problem: replica.backup.problem.load().as_deref().cloned(),
         }
     }
 

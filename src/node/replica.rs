@@ -16,6 +16,7 @@ use super::{Limits, Owners, authors::Authors, budgets::BudgetStore};
 use crate::{
     apply::{View, ViewCell},
     auth::Logins,
+    backup::BackupState,
     cluster::{Version, ids::RequestIds, upgrade},
     pb::etcdserverpb::ResponseHeader,
     peer::{MemberConnections, client::Client},
@@ -70,6 +71,7 @@ pub struct Replica {
     pub owners: Owners,
     pub budgets: Arc<BudgetStore>,
     pub authors: Authors,
+    pub backup: Arc<BackupState>,
     /// `None` if there is no audit log.
     pub audit_log: Option<AuditLog>,
     /// The connections to other members.

@@ -74,6 +74,7 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         owners: Owners::default(),
         budgets: Arc::default(),
         authors: Authors::default(),
+        backup: Arc::default(),
         audit_log: None,
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),

@@ -60,7 +60,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{config::ACTD_VERSION, pb::raftpb};
+use crate::{backup::shipper::ShipperState, config::ACTD_VERSION, pb::raftpb};
 
 /// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
 pub const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
@@ -93,12 +93,14 @@ pub struct MemberReport {
     pub problems: Vec<String>,
     /// Version of the member's budgets.
     pub budgets_version: u64,
+    /// Whether the member ships the continuous backup, or could.
+    pub backup: ShipperState,
 }
 
 impl MemberReport {
     /// Creates the report of this member.
     pub fn new(is_disk_full: bool, problems: Vec<String>, budgets_version: u64) -> Self {
-        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version }
+        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version, ..Self::default() }
     }
 }
 

@@ -27,6 +27,10 @@ use crate::{
     },
     apply::{self, AnswerQueues, ApplySender, ViewCell},
     auth::{Logins, TokenProvider},
+    backup::{
+        BackupState, Position,
+        recorder::{BackupSender, Recorder},
+    },
     cluster::ids::RequestIds,
     config::Config,
     http::{members::MemberEndpoints, runtime},
@@ -89,6 +93,9 @@ pub struct SharedState {
     pub own_problems: Arc<ArcSwap<Vec<String>>>,
     pub budgets: Arc<BudgetStore>,
     pub logins: Arc<Logins>,
+    pub backup: Arc<BackupState>,
+    /// `None` if there is no continuous backup.
+    pub backup_sender: Option<BackupSender>,
 }
 
 impl SharedState {
@@ -99,6 +106,7 @@ impl SharedState {
         leases: LeaseSender,
         snapshotter: Snapshotter,
         logins: Arc<Logins>,
+        backup_sender: Option<BackupSender>,
     ) -> Self {
         Self {
             ids: opened.ids,
@@ -118,6 +126,8 @@ impl SharedState {
             own_problems: Arc::default(),
             budgets: Arc::default(),
             logins,
+            backup: Arc::new(BackupState { url: config.backup_url.clone(), ..BackupState::default() }),
+            backup_sender,
         }
     }
 }
@@ -204,11 +214,12 @@ pub fn transport(
         runtime: tokio::runtime::Handle::current(),
     };
     let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
-    let budgets = shared.budgets.clone();
+    let (budgets, backup) = (shared.budgets.clone(), shared.backup.clone());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let is_disk_full = is_disk_full.load(Ordering::Relaxed);
-            MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version)
+            let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
+            MemberReport { backup: **backup.shipper_state.load(), ..report }
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,
@@ -250,6 +261,11 @@ pub fn applier_wiring(
         view: shared.view.clone(),
         applied: shared.applied.clone(),
         hubs: hubs.into_iter().map(|hub| Box::new(hub) as Box<dyn apply::Hub>).collect(),
+        recorder: Box::new(Recorder::new(
+            shared.backup.timeline.clone(),
+            shared.backup_sender.clone(),
+            Position::of(&shared.view.load()),
+        )),
         send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
         request_space_alarm: Box::new(move || quota_exceeded.notify_one()),
         change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
@@ -339,6 +355,7 @@ pub fn node(
         limits: Limits::new(&shared.registry, client_memory_max(config.max_client_memory_bytes)),
         authors: Authors::default(),
         budgets: shared.budgets.clone(),
+        backup: shared.backup.clone(),
         audit_log: audit_log(config, &shared.metrics)?,
         owners: Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?),
         member_connections,

@@ -41,7 +41,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+mod bulk;
 mod reclaim;
+
+pub use bulk::AllRows;
 
 /// Content of the file `format`. The number is the version of the layout on disk.
 const FORMAT: &str = "actd store 1\n";

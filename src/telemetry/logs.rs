@@ -7,7 +7,7 @@
 mod line;
 mod rotation;
 
-pub use line::{Format, timestamp};
+pub use line::{Format, local_time, timestamp};
 pub use rotation::{RotatingFile, Settings as Rotation};
 
 use super::{Level, Notice};

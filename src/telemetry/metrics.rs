@@ -122,6 +122,10 @@ table! {
             "1 while a snapshot from the leader is being applied, else 0.";
         audit_dropped: Counter, "actd_audit_events_dropped_total",
             "Number of events that are missing in the audit log, because its disk was too slow or full.";
+        backup_bytes: Counter, "actd_backup_uploaded_bytes_total", "Number of bytes that this member has written to the continuous backup.";
+        backup_failures: Counter, "actd_backup_failures_total", "Number of failed attempts to write to the continuous backup.";
+        backup_newest_second: Gauge, "actd_backup_newest_timestamp_seconds",
+            "The newest time that this member has written to the continuous backup, in seconds since 1970. 0 if it has written nothing.";
         client_requests: Labeled<Counter>, "etcd_server_client_requests_total",
             "Number of client requests, by type of call and version of the client's API.";
 

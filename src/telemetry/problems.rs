@@ -149,6 +149,10 @@ problems! {
         "The disk has little space left",
         "Clients notice nothing yet. When it is almost full, this member refuses writes.",
         "Free space on this disk, or enlarge it.";
+    BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
+        "The continuous backup is late",
+        "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
+        "Check that the place in --backup-url can be reached, has space, and accepts the credentials. The backup then catches up by itself.";
     REQUESTS_REFUSED, Warning, "requests_refused", "actdRequestsRefused",
         "Requests of clients are refused",
         "These clients get errors.",

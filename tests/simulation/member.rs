@@ -364,6 +364,7 @@ impl Member {
             view: view.clone(),
             applied: applied.clone(),
             hubs: vec![Box::new(port)],
+            recorder: Box::new(actd::backup::recorder::Recorder::new(Arc::default(), None, Default::default())),
             send_lease_notices: Box::new({
                 let leases = lease_tx.clone();
                 move |notices| {

@@ -86,6 +86,8 @@ pub struct Observation {
     pub refusals: BTreeMap<String, u64>,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
+    /// Why the continuous backup is late, if this member ships it.
+    pub backup_problem: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -182,6 +184,7 @@ impl Detector {
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
+        found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let new = Observed {

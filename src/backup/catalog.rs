@@ -1,0 +1,311 @@
+//! The names of the objects in a backup, and what can be restored from them. The names alone tell this.
+//!
+//! ```text
+//! SERIES/bases/OBJECT
+//! SERIES/changes/TEN_MINUTES/OBJECT
+//!
+//! SERIES = START_SECOND-CLUSTER_ID-MEMBER_ID
+//! OBJECT = FROM_INDEX-TO_INDEX-REVISION-FROM_SECOND-TO_SECOND-MEMBER_ID
+//! ```
+//!
+//! A **series** is one history of one cluster. A member starts a new one if it cannot continue the newest: the cluster was
+//! restored or created again, the key has changed, or changes were compacted before they could be uploaded. Each name
+//! contains the member that wrote it, so members never overwrite each other's objects. Their changes may overlap.
+
+use std::{cmp::Reverse, collections::BTreeMap, fmt, str::FromStr};
+
+use super::{Error, IDLE_SECONDS, Position, format_second};
+
+/// Changes are grouped in directories of this number of seconds, so that the newest are found quickly.
+const DIRECTORY_SECONDS: u64 = 600;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SeriesId {
+    pub start: u64,
+    pub cluster_id: u64,
+    /// The member that has started the series.
+    pub member_id: u64,
+}
+
+impl fmt::Display for SeriesId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:x}-{:x}", self.start, self.cluster_id, self.member_id)
+    }
+}
+
+impl FromStr for SeriesId {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let [start, cluster_id, member_id] = text.split('-').collect::<Vec<_>>()[..] else { return Err(()) };
+        let hex = |text| u64::from_str_radix(text, 16).map_err(drop);
+        Ok(Self { start: start.parse().map_err(drop)?, cluster_id: hex(cluster_id)?, member_id: hex(member_id)? })
+    }
+}
+
+/// A base, or the changes of some time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Object {
+    pub series: SeriesId,
+    /// A base contains the whole state at `to`. Its `from_index` is 0, and its two seconds are equal.
+    pub is_base: bool,
+    /// The object contains the changes after this log index.
+    pub from_index: u64,
+    pub to: Position,
+    /// The object tells which state belongs to each second from `from_second` to `to_second`.
+    pub from_second: u64,
+    pub to_second: u64,
+    pub member_id: u64,
+    pub bytes: u64,
+}
+
+impl Object {
+    pub fn name(&self) -> String {
+        let Self { series, from_index, to: Position { index, revision }, from_second, to_second, member_id, .. } = self;
+        let dir = match self.is_base {
+            true => "bases".to_owned(),
+            false => format!("changes/{}", to_second - to_second % DIRECTORY_SECONDS),
+        };
+        format!("{series}/{dir}/{from_index}-{index}-{revision}-{from_second}-{to_second}-{member_id:x}")
+    }
+
+    pub fn parse(name: &str, bytes: u64) -> Option<Self> {
+        let ((series, path), (_, file)) = name.split_once('/').zip(name.rsplit_once('/'))?;
+        let [from_index, index, revision, from, to, member_id] = file.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let second = |text: &str| text.parse::<u32>().ok().map(u64::from);
+        let object = Self {
+            series: series.parse().ok()?,
+            is_base: path.starts_with("bases/"),
+            from_index: from_index.parse().ok()?,
+            to: Position { index: index.parse().ok()?, revision: revision.parse().ok()? },
+            from_second: second(from)?,
+            to_second: second(to)?,
+            member_id: u64::from_str_radix(member_id, 16).ok()?,
+            bytes,
+        };
+        (object.name() == name).then_some(object)
+    }
+
+    /// Sorts objects from old to new.
+    pub fn order(&self) -> (u64, u64) {
+        (self.to.index, self.to_second)
+    }
+}
+
+/// The state that is read from a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    Newest,
+    /// The state at the beginning of this second.
+    Second(u64),
+    Revision(i64),
+}
+
+/// A period in which each second can be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub first: u64,
+    pub last: u64,
+}
+
+/// A base, and all changes that follow it without a missing log entry.
+#[derive(Clone, Debug)]
+pub struct Chain<'a> {
+    pub base: Object,
+    /// Also contains objects that others make unnecessary, and empty ones.
+    pub changes: Vec<&'a Object>,
+    pub end: Position,
+}
+
+impl Chain<'_> {
+    /// Returns the periods that can be restored, in ascending order.
+    pub fn spans(&self) -> Vec<Span> {
+        let start = self.base.to_second;
+        let changes = self.changes.iter().filter(|object| object.to_second >= start);
+        let spans = changes.map(|object| Span { first: object.from_second.max(start), last: object.to_second });
+        merge_spans(spans.chain([Span { first: start, last: start }]).collect())
+    }
+
+    /// Returns the objects that must be read for `goal`, the base first.
+    fn objects_for(&self, goal: Goal) -> Vec<Object> {
+        let mut objects = vec![self.base];
+        let mut index = self.base.to.index;
+        objects.extend(
+            self.changes
+                .iter()
+                .copied()
+                .filter(|object| object.to.index > std::mem::replace(&mut index, object.to.index)),
+        );
+        let count = match goal {
+            Goal::Newest => objects.len(),
+            Goal::Revision(revision) => objects.iter().take_while(|object| object.to.revision < revision).count() + 1,
+            Goal::Second(second) => {
+                // A member that is cut off from the others sees no changes. So empty objects do not count here.
+                let earlier = objects.iter().rposition(|object| object.to_second < second).unwrap_or(0) + 1;
+                earlier + usize::from(objects.get(earlier).is_some_and(|next| next.from_second <= second))
+            }
+        };
+        objects.truncate(count);
+        objects
+    }
+}
+
+fn merge_spans(mut spans: Vec<Span>) -> Vec<Span> {
+    spans.sort_by_key(|span| span.first);
+    spans.dedup_by(|next, previous| {
+        let is_adjacent = next.first <= previous.last + 1;
+        if is_adjacent {
+            previous.last = previous.last.max(next.last);
+        }
+        is_adjacent
+    });
+    spans
+}
+
+/// The objects of a series, from old to new.
+#[derive(Clone, Debug, Default)]
+pub struct Series {
+    pub id: SeriesId,
+    pub bases: Vec<Object>,
+    pub changes: Vec<Object>,
+}
+
+impl Series {
+    /// Groups objects by their series. The series that ends last comes first.
+    pub fn group(mut objects: Vec<Object>) -> Vec<Self> {
+        objects.sort_by_key(Object::order);
+        let mut by_id = BTreeMap::<SeriesId, Self>::new();
+        for object in objects {
+            let series = by_id.entry(object.series).or_insert_with(|| Self { id: object.series, ..Self::default() });
+            if object.is_base { &mut series.bases } else { &mut series.changes }.push(object);
+        }
+        let mut all: Vec<_> = by_id.into_values().collect();
+        all.sort_by_key(|series| Reverse((series.last_second(), series.id)));
+        all
+    }
+
+    pub fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.bases.iter().chain(&self.changes)
+    }
+
+    pub fn last_second(&self) -> u64 {
+        self.objects().map(|object| object.to_second).max().unwrap_or(0)
+    }
+
+    pub fn chain(&self, base: &Object) -> Chain<'_> {
+        let mut chain = Chain { base: *base, changes: Vec::new(), end: base.to };
+        for object in &self.changes[self.changes.partition_point(|object| object.to.index < base.to.index)..] {
+            if object.from_index <= chain.end.index {
+                chain.end = object.to;
+                chain.changes.push(object);
+            }
+        }
+        chain
+    }
+
+    /// Returns the periods that can be restored, in ascending order.
+    pub fn spans(&self) -> Vec<Span> {
+        merge_spans(self.bases.iter().flat_map(|base| self.chain(base).spans()).collect())
+    }
+
+    /// Returns the first changes after each missing object.
+    pub fn unreachable_changes(&self) -> Vec<&Object> {
+        let mut reached = self.changes.first().map_or(0, |first| first.from_index);
+        let follows_gap = |object: &&Object| {
+            let is_bridged =
+                || self.bases.iter().any(|base| (object.from_index..=object.to.index).contains(&base.to.index));
+            // Of two members, one may have uploaded these changes in a larger object.
+            let is_covered = |reached| {
+                self.changes.iter().any(|other| other.from_index <= reached && other.to.index >= object.from_index)
+            };
+            let before = std::mem::replace(&mut reached, object.to.index);
+            object.from_index > before && !is_covered(before) && !is_bridged()
+        };
+        let mut found: Vec<_> = self.changes.iter().filter(follows_gap).collect();
+        // The changes must also begin at a base.
+        let begins_at_base =
+            |first: &&Object| self.bases.is_empty() || self.bases.iter().any(|base| base.to.index >= first.from_index);
+        found.extend(self.changes.first().filter(|first| !begins_at_base(first)));
+        found
+    }
+
+    fn plan(&self, goal: Goal) -> Option<Vec<Object>> {
+        let contains_goal = |chain: &Chain<'_>| match goal {
+            Goal::Newest => self.objects().all(|object| object.to.index <= chain.end.index),
+            Goal::Revision(revision) => (chain.base.to.revision..=chain.end.revision).contains(&revision),
+            Goal::Second(second) => chain.spans().iter().any(|span| (span.first..=span.last).contains(&second)),
+        };
+        self.bases.iter().rev().map(|base| self.chain(base)).find(contains_goal).map(|chain| chain.objects_for(goal))
+    }
+}
+
+/// What must be read to get a state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// A base, and the changes after it.
+    pub objects: Vec<Object>,
+    pub goal: Goal,
+    /// The second of the state. For a revision, the last second of its object.
+    pub second: u64,
+}
+
+/// Selects the objects for `goal`. `catalog` is the result of [`Series::group`].
+pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
+    let with_base = || catalog.iter().filter(|series| !series.bases.is_empty());
+    let newest =
+        with_base().next().ok_or_else(|| Error::Failed("there is no complete backup at this URL".to_owned()))?;
+    // An idle cluster confirms only now and then that nothing has changed.
+    let end = newest.last_second();
+    if matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second)) {
+        goal = Goal::Newest;
+    }
+    let found = match goal {
+        Goal::Newest => newest.plan(goal).map(|objects| (newest, objects)),
+        _ => with_base().find_map(|series| Some((series, series.plan(goal)?))),
+    };
+    let (series, objects) = found.ok_or_else(|| Error::Failed(explain_missing(catalog, newest, goal)))?;
+    let second = match goal {
+        Goal::Newest => end,
+        Goal::Second(second) => second,
+        Goal::Revision(_) => objects.last().map_or(0, |object| object.to_second),
+    };
+    let ran_beside = |other: &&Series| {
+        other.id.cluster_id != series.id.cluster_id
+            && other.id.start < second
+            && other.last_second() > series.id.start + 1
+            && other.last_second() + IDLE_SECONDS >= second
+    };
+    match with_base().find(ran_beside) {
+        Some(other) => Err(Error::Failed(format!(
+            "two clusters have written to this backup at the same time; choose one with --series={} or --series={}",
+            series.id, other.id
+        ))),
+        None => Ok(Plan { objects, goal, second }),
+    }
+}
+
+fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
+    match goal {
+        Goal::Newest => format!(
+            "the newest changes cannot be restored, because an object before them is missing or damaged; the last good \
+             time is {}",
+            format_second(newest.spans().last().map_or(0, |span| span.last))
+        ),
+        Goal::Revision(revision) => {
+            format!("the backup does not contain revision {revision}; `actdctl backup list` shows what it contains")
+        }
+        Goal::Second(second) => {
+            let spans: Vec<_> = catalog.iter().flat_map(Series::spans).collect();
+            let before = spans.iter().map(|span| span.last).filter(|last| *last < second).max();
+            let after = spans.iter().map(|span| span.first).filter(|first| *first > second).min();
+            let nearest: Vec<_> = before.into_iter().chain(after).map(format_second).collect();
+            format!(
+                "the backup does not contain {}; the nearest it has: {}",
+                format_second(second),
+                nearest.join(" and ")
+            )
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Connects to the object stores of Amazon, Google and Microsoft, with the credentials that their own tools use.
+//!
+//! The crate `object_store` reads the environment, Google's default credentials, and the identities of machines and pods.
+//! This file adds the profiles in `~/.aws`.
+
+use std::{env, path::PathBuf, sync::Arc, time::Duration};
+
+use object_store::{
+    ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key},
+    azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder,
+};
+
+pub fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
+    // Operators must learn soon that the target is away. The uploader retries for as long as necessary.
+    let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
+    Ok(match scheme {
+        "s3" => Arc::new(s3().with_bucket_name(bucket).with_retry(retry).build()?),
+        "gs" => Arc::new(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build()?),
+        _ => Arc::new(MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build()?),
+    })
+}
+
+fn s3() -> AmazonS3Builder {
+    let mut builder = AmazonS3Builder::from_env();
+    let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".to_owned());
+    // The environment has priority, and credentials must not come from two places.
+    let has_credentials = builder.get_config_value(&S3Key::AccessKeyId).is_some();
+    let settings = [
+        ("aws_access_key_id", S3Key::AccessKeyId),
+        ("aws_secret_access_key", S3Key::SecretAccessKey),
+        ("aws_session_token", S3Key::Token),
+        ("region", S3Key::Region),
+        ("endpoint_url", S3Key::Endpoint),
+    ];
+    for (variable, name) in [("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config")] {
+        let path = env::var_os(variable).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(".aws").join(name)));
+        let text = path.and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
+        for (name, key) in settings {
+            let is_set = builder.get_config_value(&key).is_some() || has_credentials && name.starts_with("aws_");
+            if let Some(value) = profile_value(&text, &profile, name).filter(|_| !is_set) {
+                builder = builder.with_config(key, value);
+            }
+        }
+    }
+    let endpoints = [builder.get_config_value(&S3Key::Endpoint), env::var("AWS_ENDPOINT_URL_S3").ok()];
+    builder.with_allow_http(endpoints.iter().flatten().any(|endpoint| endpoint.starts_with("http://")))
+}
+
+/// Returns a value from the section `[profile]` or `[profile profile]` of an INI file.
+fn profile_value<'a>(text: &'a str, profile: &str, name: &str) -> Option<&'a str> {
+    let is_heading = |line: &str| {
+        let section = line.trim().strip_prefix('[').and_then(|line| line.strip_suffix(']'));
+        section.is_some_and(|section| section.strip_prefix("profile ").unwrap_or(section).trim() == profile)
+    };
+    let section = text.lines().skip_while(|line| !is_heading(line)).skip(1).take_while(|line| !line.starts_with('['));
+    section
+        .filter_map(|line| line.split_once('='))
+        .find(|(key, _)| key.trim_end() == name)
+        .map(|(_, value)| value.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::profile_value;
+
+    #[test]
+    fn values_come_only_from_the_selected_profile() {
+        let text = "[default]\n# region = old\nregion = eu-west-1\n\n[profile backup]\naws_session_token=a=b\n";
+        assert_eq!(profile_value(text, "default", "region"), Some("eu-west-1"));
+        assert_eq!(profile_value(text, "default", "aws_session_token"), None);
+        assert_eq!(profile_value(text, "backup", "aws_session_token"), Some("a=b"));
+        assert_eq!(profile_value(text, "other", "region"), None);
+    }
+}

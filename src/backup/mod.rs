@@ -1,0 +1,94 @@
+//! The continuous backup: a copy of the store (a base) now and then, and all changes twice a second.
+//!
+//! ```text
+//! applier ─▶ recorder ─▶ actor `backup` ─▶ queue ─▶ uploader ─▶ target ─▶ replay
+//! ```
+//!
+//! * [`shipper`] decides which member writes the backup, and whether it is late.
+//! * [`recorder`] encodes the applier's batches, and its actor compresses them. They wait in a [`queue`].
+//! * [`uploader`] writes them to the [`target`], which is a directory or a bucket. It also writes bases, and deletes what
+//!   [`thinning`] no longer keeps.
+//! * [`catalog`] has the names of objects, [`object`] their checksums and encryption, [`record`] their content.
+//! * [`replay`] reads the state at a time or revision. The [`timeline`] tells which revision belongs to a time.
+//!
+//! The applier never waits for a backup. If the inbox or the queue is full, changes are dropped, and the uploader later
+//! reads them from the store. `snapshot::backup` is something else: etcd's backup file, which clients download.
+
+pub mod catalog;
+#[cfg(feature = "cloud")]
+mod cloud;
+pub mod object;
+mod queue;
+mod record;
+pub mod recorder;
+pub mod replay;
+pub mod shipper;
+pub mod target;
+#[cfg(test)]
+mod tests;
+mod thinning;
+pub mod timeline;
+pub mod uploader;
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+
+use crate::{apply::View, storage, telemetry::logs::timestamp};
+
+/// While nothing changes, an empty object is written after this number of seconds. It shows that nothing is missing.
+pub const IDLE_SECONDS: u64 = 10;
+
+/// A state of the store: the one after the log entry `index`. All members have the same state at the same index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    pub index: u64,
+    pub revision: i64,
+}
+
+impl Position {
+    pub fn of(view: &View) -> Self {
+        Self { index: view.applied_index, revision: view.kv.revision }
+    }
+}
+
+/// What the other parts of a member know about the backup.
+#[derive(Default)]
+pub struct BackupState {
+    /// Empty if there is no continuous backup.
+    pub url: String,
+    /// Also exists without a backup.
+    pub timeline: Arc<timeline::Timeline>,
+    pub shipper_state: ArcSwap<shipper::ShipperState>,
+    /// Why the backup is late, if this member ships it.
+    pub problem: ArcSwapOption<String>,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Error {
+    #[error("the object {object} is damaged: {reason}")]
+    Damaged { object: String, reason: String },
+    /// The key does not fit, or there is none.
+    #[error("cannot read the object {object}: {reason}")]
+    Key { object: String, reason: &'static str },
+    /// The target cannot be reached, or the backup does not contain what was asked for.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+}
+
+/// Returns the number of whole seconds since 1970.
+#[allow(clippy::disallowed_methods)] // times in a backup do not affect the results of requests
+pub fn current_second() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+}
+
+/// Formats a number of seconds since 1970: `2026-12-23T12:03:07Z`.
+pub fn format_second(second: u64) -> String {
+    const END_OF_YEAR_9999: u64 = 253_402_300_799;
+    format!("{}Z", &timestamp(Duration::from_secs(second.min(END_OF_YEAR_9999)))[..19])
+}

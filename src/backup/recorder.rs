@@ -1,0 +1,190 @@
+//! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the actor `backup` compresses.
+//!
+//! The applier fills the actor's inbox without waking it, because a wake-up would cost more than all other work for a
+//! backup. A tick wakes the actor twice a second. If the inbox is full, batches are dropped, and the uploader reads them
+//! from the store.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use super::{
+    IDLE_SECONDS, Position, current_second,
+    queue::{Changes, Queue},
+    record::{self, BLOCK_BYTES, Record},
+    timeline::{Mark, Timeline},
+};
+use crate::{
+    actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow},
+    apply::{self, View},
+    mvcc::store::SCHEDULED_COMPACT_KEY,
+    storage::{Bucket, WriteBatch},
+};
+
+/// The inbox has room for the batches of several seconds.
+const INBOX_BATCHES_MAX: usize = 100_000;
+const INBOX_BYTES_MAX: usize = 64 << 20;
+
+pub enum Input {
+    /// A batch that the applier has committed, as encoded records.
+    Batch { from_index: u64, to: Position, records: Vec<u8> },
+    /// Passes everything to the uploader. The store has reached `position`, and contains all changes before `second`.
+    Tick { position: Position, second: u64, is_last: bool },
+}
+
+impl Message for Input {
+    const KINDS: &'static [&'static str] = &["batch", "tick"];
+
+    fn kind(&self) -> usize {
+        usize::from(matches!(self, Self::Tick { .. }))
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Batch { records, .. } => records.len(),
+            Self::Tick { .. } => 0,
+        }
+    }
+}
+
+/// The way into the actor.
+#[derive(Clone)]
+pub struct BackupSender {
+    pub sender: Sender<Input, ()>,
+    /// Batches are sent only while this member ships the backup.
+    pub is_recording: Arc<AtomicBool>,
+}
+
+pub fn inbox() -> (BackupSender, Inbox<Input, ()>) {
+    let (sender, inbox) = Inbox::new("backup", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
+    (BackupSender { sender, is_recording: Arc::default() }, inbox)
+}
+
+/// Notes the time of each batch of the applier, and passes the batch to the backup.
+pub struct Recorder {
+    timeline: Arc<Timeline>,
+    /// `None` if there is no continuous backup.
+    backup: Option<BackupSender>,
+    /// The state after the last batch.
+    position: Position,
+    last_second: u64,
+}
+
+impl Recorder {
+    pub fn new(timeline: Arc<Timeline>, backup: Option<BackupSender>, position: Position) -> Self {
+        Self { timeline, backup, position, last_second: 0 }
+    }
+
+    /// Records the step to the state `to`. Without `batch`, the backup gets a gap, which the uploader fills.
+    pub(super) fn record_at(&mut self, second: u64, to: Position, batch: Option<&WriteBatch>) {
+        let from = std::mem::replace(&mut self.position, to);
+        if second > self.last_second {
+            self.last_second = second;
+            self.timeline.add(Mark { second, position: from });
+        }
+        let Some((batch, backup)) = batch.zip(self.backup.as_ref()) else { return };
+        let _ = backup.sender.try_send_later(Input::Batch { from_index: from.index, to, records: encode(batch, to) });
+        if backup.sender.stats.depth_bytes() >= BLOCK_BYTES {
+            backup.sender.wake();
+        }
+    }
+}
+
+impl apply::Recorder for Recorder {
+    fn needs_rows(&self) -> bool {
+        self.backup.as_ref().is_some_and(|backup| backup.is_recording.load(Relaxed))
+    }
+
+    fn record(&mut self, view: &View, batch: Option<&WriteBatch>) {
+        if view.applied_index > self.position.index {
+            self.record_at(current_second(), Position::of(view), batch);
+        }
+    }
+}
+
+fn encode(batch: &WriteBatch, to: Position) -> Vec<u8> {
+    let row_bytes =
+        batch.writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, |value| value.len()) + 8);
+    let mut records = Vec::with_capacity(row_bytes.sum());
+    for (bucket, key, value) in &batch.writes {
+        match (*bucket, value) {
+            // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
+            (Bucket::Key, None) => {}
+            (Bucket::Meta, _) if key != SCHEDULED_COMPACT_KEY => {}
+            (bucket, Some(value)) => Record::Put(bucket, &key[..], &value[..]).encode(&mut records),
+            (bucket, None) => Record::Delete(bucket, &key[..]).encode(&mut records),
+        }
+    }
+    Record::<&[u8]>::Commit(to).encode(&mut records);
+    records
+}
+
+/// The actor `backup`. It joins batches, compresses them, and passes them to the uploader.
+pub struct Compressor {
+    queue: Arc<Queue>,
+    /// The changes that are not passed on yet. Their blocks are still in `records`.
+    pending: Changes,
+    records: Vec<u8>,
+    /// From this second on, a tick is passed on even without changes.
+    confirm_at: u64,
+}
+
+impl Compressor {
+    pub(super) fn new(queue: Arc<Queue>) -> Self {
+        Self { queue, pending: Changes::default(), records: Vec::new(), confirm_at: 0 }
+    }
+
+    /// Continues at `position`. The batches before it were dropped or not recorded.
+    fn skip_to(&mut self, position: Position) {
+        if !self.records.is_empty() {
+            self.flush();
+        }
+        (self.pending.from_index, self.pending.to) = (position.index, position);
+        self.confirm_at = 0;
+    }
+
+    fn flush(&mut self) {
+        let has_changes = !self.records.is_empty();
+        let blocks = if has_changes { vec![record::compress(&mut self.records)] } else { Vec::new() };
+        self.queue.push(Changes { blocks, ..self.pending.clone() });
+        self.pending.from_index = self.pending.to.index;
+        // The second after a change is confirmed at once, so that the change can be restored by its time.
+        self.confirm_at = self.pending.second + if has_changes { 1 } else { IDLE_SECONDS };
+    }
+}
+
+impl Actor for Compressor {
+    type Message = Input;
+    type Control = ();
+
+    fn on_message(&mut self, input: Input, _: &Turn) {
+        match input {
+            Input::Batch { from_index, to, records } => {
+                if from_index != self.pending.to.index {
+                    self.skip_to(Position { index: from_index, ..to });
+                }
+                self.pending.to = to;
+                self.records.extend_from_slice(&records);
+                if self.records.len() >= BLOCK_BYTES {
+                    self.flush();
+                }
+            }
+            Input::Tick { position, second, is_last } => {
+                if position.index > self.pending.to.index {
+                    self.skip_to(position);
+                }
+                (self.pending.second, self.pending.is_last) = (self.pending.second.max(second), is_last);
+                if !self.records.is_empty() || self.pending.second >= self.confirm_at || is_last {
+                    self.flush();
+                }
+            }
+        }
+    }
+
+    fn on_control(&mut self, (): (), _: &Turn) -> Flow {
+        Flow::Continue
+    }
+
+    fn on_turn_end(&mut self, _: &Turn) {}
+}

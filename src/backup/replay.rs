@@ -1,0 +1,173 @@
+//! Reads a state from a backup: a base, and then changes up to a time or revision.
+//!
+//! The changes of two members may overlap. Rows of keys are merged by their revision. Other rows are merged by the log
+//! index of their commit: each commit contains the final value of all rows that it has changed, so a commit that overlaps
+//! with the previous one leads to the right state, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{
+    Error, Position,
+    catalog::{Goal, Plan},
+    object::Reader,
+    record::Record,
+    target::Target,
+};
+use crate::{
+    mvcc::Revision,
+    pb::{leasepb, record::KeyValue},
+    storage::Bucket,
+};
+
+/// TTL in seconds for a lease of which the backup contains only the keys.
+const UNKNOWN_LEASE_TTL: i64 = 60;
+
+/// Receives the rows of `Bucket::Key` in ascending order.
+pub type KeyRowSink<'a> = &'a mut dyn FnMut(&Bytes, &Bytes) -> Result<(), Error>;
+
+/// The state after a replay, except for the rows of keys.
+#[derive(Debug, Default)]
+pub struct Replayed {
+    pub revision: i64,
+    pub rows: BTreeMap<(Bucket, Bytes), Bytes>,
+}
+
+/// Reads the objects of `plan`. `on_progress` is called with the number of bytes that were read since its last call.
+pub fn replay(
+    target: &Target,
+    plan: &Plan,
+    on_progress: impl Fn(u64) + 'static,
+    sink: KeyRowSink<'_>,
+) -> Result<Replayed, Error> {
+    let mut download = target.download(&plan.objects, on_progress);
+    let mut state = State::default();
+    if let Goal::Revision(revision) = plan.goal {
+        state.limit = Some(Position { index: u64::MAX, revision });
+    }
+    for (i, object) in plan.objects.iter().enumerate() {
+        let mut reader = Reader::new(target, &mut download, object)?;
+        while let Some(record) = reader.next_record()? {
+            match record {
+                Record::Put(Bucket::Key, key, value) => {
+                    if state.accept_key_row(&key, &value).map_err(|reason| reader.damaged(reason))? {
+                        sink(&key, &value)?;
+                    }
+                }
+                Record::Commit(position) => {
+                    if state.commit(position).map_err(|reason| reader.damaged(reason))? == Step::Done {
+                        return Ok(state.finish());
+                    }
+                }
+                Record::Mark(mark) => {
+                    let is_goal = matches!(plan.goal, Goal::Second(second) if mark.second >= second);
+                    if is_goal && i + 1 == plan.objects.len() {
+                        state.limit.get_or_insert(mark.position);
+                    }
+                }
+                Record::RowHash(_) => {}
+                other => state.uncommitted.push(other),
+            }
+        }
+        if state.index < object.to.index {
+            return Err(reader.damaged("it ends before the log index in its name"));
+        }
+    }
+    Ok(state.finish())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Continue,
+    Done,
+}
+
+#[derive(Default)]
+struct State {
+    /// The log index and revision of the last commit. Both are 0 while the base is read.
+    index: u64,
+    revision: i64,
+    /// The last row that was accepted.
+    last_row: Revision,
+    /// The replay does not go beyond this state.
+    limit: Option<Position>,
+    rows: BTreeMap<(Bucket, Bytes), Bytes>,
+    /// Changes of `rows` since the last commit.
+    uncommitted: Vec<Record>,
+    /// The leases of the keys that were accepted since the last commit. Only collected if there is a limit.
+    uncommitted_leases: BTreeSet<i64>,
+}
+
+impl State {
+    /// Returns whether a row of a key belongs to the result.
+    fn accept_key_row(&mut self, key: &[u8], value: &Bytes) -> Result<bool, &'static str> {
+        let (row, _) = Revision::from_row_key(key).ok_or("the key of a row is invalid")?;
+        if row.main <= self.revision || self.index > 0 && self.limit.is_some_and(|limit| row.main > limit.revision) {
+            return Ok(false);
+        }
+        let Revision { main, sub } = self.last_row;
+        let is_next = row == Revision::new(main.max(self.revision) + 1, 0) || row == Revision::new(main, sub + 1);
+        // Only a base lacks the rows that compactions have deleted.
+        if row <= self.last_row || self.index > 0 && !is_next {
+            return Err("rows are missing or in the wrong order");
+        }
+        self.last_row = row;
+        if self.index > 0 && self.limit.is_some() {
+            self.uncommitted_leases.insert(KeyValue::decode(value.clone()).map_err(|_| "a row is invalid")?.lease);
+        }
+        Ok(true)
+    }
+
+    fn commit(&mut self, to: Position) -> Result<Step, &'static str> {
+        let (records, leases) = (std::mem::take(&mut self.uncommitted), std::mem::take(&mut self.uncommitted_leases));
+        if to.index <= self.index {
+            return Ok(Step::Continue);
+        }
+        if self.index > 0 && self.limit.is_some_and(|limit| to.index > limit.index || to.revision > limit.revision) {
+            self.keep_leases(records, leases);
+            return Ok(Step::Done);
+        }
+        if self.index > 0 && to.revision != self.revision.max(self.last_row.main) {
+            return Err("the rows of a revision are missing");
+        }
+        for record in records {
+            match record {
+                // Copies, because slices would keep whole blocks in memory.
+                Record::Put(bucket, key, value) => _ = self.rows.insert((bucket, copy(&key)), copy(&value)),
+                Record::Delete(bucket, key) => _ = self.rows.remove(&(bucket, key)),
+                _ => self.rows.clear(),
+            }
+        }
+        (self.index, self.revision) = (to.index, to.revision);
+        let is_done = self.limit.is_some_and(|limit| limit.index == u64::MAX && limit.revision == to.revision);
+        Ok(if is_done { Step::Done } else { Step::Continue })
+    }
+
+    /// The limit lies inside a commit, so users and leases stay as they were before it. But its keys need their leases,
+    /// or they would never expire.
+    fn keep_leases(&mut self, records: Vec<Record>, leases: BTreeSet<i64>) {
+        let granted: BTreeMap<_, _> = records
+            .into_iter()
+            .filter_map(|record| match record {
+                Record::Put(Bucket::Lease, key, value) => Some((key, value)),
+                _ => None,
+            })
+            .collect();
+        for id in leases.into_iter().filter(|id| *id != 0) {
+            let key = copy(&id.to_be_bytes());
+            let unknown = || leasepb::Lease { id, ttl: UNKNOWN_LEASE_TTL, remaining_ttl: 0 }.encode_to_vec().into();
+            let row = granted.get(&key).cloned().unwrap_or_else(unknown);
+            self.rows.entry((Bucket::Lease, key)).or_insert(row);
+        }
+    }
+
+    fn finish(self) -> Replayed {
+        Replayed { revision: self.revision.max(self.last_row.main), rows: self.rows }
+    }
+}
+
+fn copy(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(bytes)
+}

@@ -1,0 +1,81 @@
+//! Decides whether this member ships the backup, and notices when it is late.
+//!
+//! There is no election: each member decides from the reports of the others. While they disagree, two members ship, which
+//! does no harm.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The backup is late if a change is not in it after this time.
+const DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// What a member tells the others about its part in the backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ShipperState {
+    /// It has no `--backup-url`, is behind its cluster, or cannot reach the target.
+    #[default]
+    Unable,
+    Ready,
+    Shipping,
+}
+
+/// The member with the lowest rank ships. The leader comes last, because all writes wait for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    pub is_leader: bool,
+    pub is_voter: bool,
+    pub member_id: u64,
+}
+
+/// What is known about this member and the others at one moment.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// Time since the start of the process.
+    pub uptime: Duration,
+    pub rank: Rank,
+    /// The connected members.
+    pub others: Vec<(Rank, ShipperState)>,
+    /// Whether this member has a leader and applies new entries in time.
+    pub is_current: bool,
+    pub applied_index: u64,
+    /// The backup contains the changes up to this index.
+    pub uploaded_index: u64,
+    /// Whether the last attempt to upload changes has failed.
+    pub has_failed: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Shipper {
+    pub is_shipping: bool,
+    /// An index that is not in the backup yet, and the uptime at which it was applied.
+    pending: Option<(u64, Duration)>,
+    /// How long the backup has been behind, if that is too long.
+    pub delay: Option<Duration>,
+}
+
+impl Shipper {
+    /// Returns what this member reports to the others.
+    pub fn update(&mut self, now: &Observation) -> ShipperState {
+        let better = || now.others.iter().filter(|(rank, _)| *rank < now.rank).map(|(_, state)| *state);
+        self.is_shipping = match self.is_shipping {
+            // Continue until the better member has really taken over.
+            true => better().all(|state| state != ShipperState::Shipping),
+            false => now.is_current && better().all(|state| state == ShipperState::Unable),
+        };
+        // Without changes, only a failure shows that the target is away.
+        let is_done = |index| index <= now.uploaded_index && !now.has_failed;
+        self.pending = match self.pending {
+            _ if !self.is_shipping || is_done(now.applied_index) => None,
+            Some((index, since)) if !is_done(index) => Some((index, since)),
+            _ => Some((now.applied_index, now.uptime)),
+        };
+        self.delay = self.pending.map(|(_, since)| now.uptime - since).filter(|delay| *delay >= DELAY_MAX);
+        match self.is_shipping {
+            _ if !now.is_current || self.delay.is_some() => ShipperState::Unable,
+            true if now.uploaded_index > 0 => ShipperState::Shipping,
+            _ => ShipperState::Ready,
+        }
+    }
+}

@@ -1,0 +1,309 @@
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{
+    catalog::{self, Goal, Object, Series, SeriesId, Span},
+    object::{Key, Reader, Writer},
+    queue::{Changes, Queue},
+    record::{self, Record},
+    recorder::{self, Compressor, Input, Recorder},
+    replay::{Replayed, replay},
+    shipper::{Observation, Rank, Shipper, ShipperState},
+    target::{Target, without_credentials},
+    thinning::{SeriesSummary, find_obsolete},
+    timeline::{Mark, Timeline},
+    *,
+};
+use crate::{
+    actor::{Actor, Turn},
+    config::{BackupUrl, KeepRule},
+    mvcc::Revision,
+    pb::record::KeyValue,
+    storage::{Bucket, WriteBatch},
+};
+
+const SERIES: SeriesId = SeriesId { start: 1, cluster_id: 0xc1, member_id: 1 };
+
+/// In these tests, each log entry has one revision with the same number.
+fn at(index: u64) -> Position {
+    Position { index, revision: index as i64 }
+}
+
+fn base(index: u64, second: u64) -> Object {
+    Object { is_base: true, ..changes((0, index), (second, second)) }
+}
+
+fn changes((from_index, to): (u64, u64), (from_second, to_second): (u64, u64)) -> Object {
+    Object { series: SERIES, from_index, to: at(to), from_second, to_second, ..Object::default() }
+}
+
+/// Returns the last log index of each object that is read for `goal`.
+fn planned(objects: &[Object], goal: Goal) -> Result<Vec<u64>, String> {
+    let plan = catalog::plan(&Series::group(objects.to_vec()), goal).map_err(|e| e.to_string())?;
+    Ok(plan.objects.iter().map(|object| object.to.index).collect())
+}
+
+#[test]
+fn a_plan_begins_at_the_last_base_before_its_goal() {
+    let objects =
+        [base(5, 11), changes((5, 8), (10, 12)), changes((8, 9), (12, 14)), base(9, 15), changes((9, 12), (14, 17))];
+    assert_eq!(planned(&objects, Goal::Newest), Ok(vec![9, 12]));
+    assert_eq!(planned(&objects, Goal::Second(12)), Ok(vec![5, 8]));
+    assert_eq!(planned(&objects, Goal::Second(14)), Ok(vec![5, 8, 9]));
+    assert_eq!(planned(&objects, Goal::Revision(5)), Ok(vec![5]));
+    assert_eq!(planned(&objects, Goal::Revision(6)), Ok(vec![5, 8]));
+    assert_eq!(planned(&objects, Goal::Second(17 + IDLE_SECONDS)), Ok(vec![9, 12]));
+    for goal in [Goal::Second(10), Goal::Second(60), Goal::Revision(4), Goal::Revision(13)] {
+        assert!(planned(&objects, goal).unwrap_err().contains("does not contain"), "{goal:?}");
+    }
+}
+
+#[test]
+fn a_missing_object_is_a_gap_unless_another_member_has_its_changes() {
+    let mut objects = vec![base(5, 11), changes((5, 8), (10, 12)), changes((9, 12), (14, 17))];
+    assert!(planned(&objects, Goal::Newest).unwrap_err().ends_with("the last good time is 1970-01-01T00:00:12Z"));
+    let series = &Series::group(objects.clone())[0];
+    assert_eq!((series.spans(), series.unreachable_changes()), (vec![Span { first: 11, last: 12 }], vec![&objects[2]]));
+    objects.push(changes((7, 13), (11, 18)));
+    assert_eq!(planned(&objects, Goal::Newest), Ok(vec![5, 8, 13]));
+    assert!(Series::group(objects)[0].unreachable_changes().is_empty());
+}
+
+#[test]
+fn a_member_that_was_cut_off_does_not_hide_changes() {
+    let objects = [base(5, 11), changes((5, 5), (10, 20)), changes((5, 8), (10, 12)), changes((8, 9), (12, 21))];
+    assert_eq!(planned(&objects, Goal::Second(20)), Ok(vec![5, 8, 9]));
+}
+
+#[test]
+fn two_clusters_in_one_backup_are_not_confused() {
+    let other = |start, object| Object { series: SeriesId { start, cluster_id: 0xc2, member_id: 1 }, ..object };
+    let first = [base(5, 2), changes((5, 8), (1, 100))];
+    let successor = [other(101, base(1, 102)), other(101, changes((1, 2), (101, 105)))];
+    assert_eq!(planned(&[first, successor].concat(), Goal::Newest), Ok(vec![1, 2]));
+    assert_eq!(planned(&[first, successor].concat(), Goal::Second(50)), Ok(vec![5, 8]));
+    let neighbour = [other(20, base(1, 21)), other(20, changes((1, 2), (20, 105)))];
+    assert!(planned(&[first, neighbour].concat(), Goal::Newest).unwrap_err().contains("--series"));
+}
+
+#[test]
+fn thinning_keeps_what_the_rule_promises() {
+    const HOUR: u64 = 3600;
+    let rule: KeepRule = KeepRule::DEFAULT.parse().unwrap();
+    let mut all = [SeriesSummary { id: SERIES, bases: Vec::new(), last_second: 0 }];
+    let mut first_change = 0;
+    for hour in 1..=40 * 24 {
+        all[0].bases.push(base(hour, hour * HOUR + 1));
+        all[0].last_second = hour * HOUR + 5;
+        let obsolete = find_obsolete(&all, &rule, all[0].last_second).remove(0);
+        all[0].bases.retain(|base| !obsolete.bases.contains(base));
+        first_change = obsolete.changes_before;
+    }
+    let hours: Vec<u64> = all[0].bases.iter().map(|base| base.to_second / HOUR).collect();
+    let expected: Vec<u64> = (11..=33).map(|day| day * 24).chain(33 * 24 + 1..=40 * 24).collect();
+    assert_eq!((hours, first_change), (expected, 39 * 24 * HOUR + 1));
+
+    // Years later, only the newest state is left, although another cluster uses the backup.
+    let [old] = all;
+    let (id, now) = (SeriesId { cluster_id: 0xc2, ..SERIES }, 100_000 * HOUR);
+    let all = [old, SeriesSummary { id, bases: vec![Object { series: id, ..base(1, now) }], last_second: now }];
+    let obsolete = find_obsolete(&all, &rule, now);
+    assert_eq!(obsolete[0].bases, all[0].bases[..all[0].bases.len() - 1]);
+    assert_eq!((obsolete[0].changes_up_to_index, obsolete[1].bases.len()), (40 * 24, 0));
+}
+
+fn target(dir: &tempfile::TempDir, key: Option<&str>) -> Target {
+    let key_file = dir.path().join("key");
+    let key = key.and_then(|key| {
+        std::fs::write(&key_file, key.repeat(32)).unwrap();
+        Key::read(key_file.to_str().unwrap()).unwrap()
+    });
+    Target::new(&BackupUrl::Directory(dir.path().join("backup")), key).unwrap()
+}
+
+fn write(target: &Target, object: Object, records: &[Record]) -> Object {
+    let mut writer = Writer::new(target, &object).unwrap();
+    for record in records {
+        let record = match record {
+            Record::Put(bucket, key, value) => Record::Put(*bucket, &key[..], &value[..]),
+            Record::Delete(bucket, key) => Record::Delete(*bucket, &key[..]),
+            Record::Reset => Record::Reset,
+            Record::Commit(position) => Record::Commit(*position),
+            Record::Mark(mark) => Record::Mark(*mark),
+            Record::RowHash(hash) => Record::RowHash(*hash),
+        };
+        // A frame for each record.
+        let mut encoded = Vec::new();
+        record.encode(&mut encoded);
+        writer.add_block(record::compress(&mut encoded)).unwrap();
+    }
+    Object { bytes: writer.finish().unwrap(), ..object }
+}
+
+#[test]
+fn each_change_of_an_object_is_detected() {
+    for key in [None, Some("k")] {
+        let dir = tempfile::tempdir().unwrap();
+        let target = target(&dir, key);
+        let object = write(&target, base(2, 1), &[row(2, 0), Record::Commit(at(2))]);
+        let verify = |object: Object, content: &[u8]| {
+            std::fs::write(dir.path().join("backup").join(object.name()), content).unwrap();
+            let object = Object { bytes: content.len() as u64, ..object };
+            Reader::new(&target, &mut target.download(&[object], drop), &object).and_then(Reader::verify)
+        };
+        let content = std::fs::read(dir.path().join("backup").join(object.name())).unwrap();
+        verify(object, &content).unwrap();
+        verify(base(3, 1), &content).expect_err("another name");
+        verify(object, &[&content[..], &[0]].concat()).expect_err("a longer object");
+        for i in 0..content.len() {
+            verify(object, &content[..i]).expect_err("a shorter object");
+            let mut changed = content.clone();
+            changed[i] ^= 1 << (i % 8);
+            verify(object, &changed).expect_err("a changed bit");
+        }
+    }
+}
+
+fn row(revision: i64, lease: i64) -> Record {
+    let record = KeyValue { key: "k".into(), mod_revision: revision, lease, ..KeyValue::default() };
+    Record::Put(Bucket::Key, Revision::new(revision, 0).to_row_key(false).into(), record.encode_to_vec().into())
+}
+
+fn user(name: &'static str) -> Record {
+    Record::Put(Bucket::AuthUsers, name.into(), Bytes::new())
+}
+
+/// Returns the revisions of the replayed rows, and the other results.
+fn replay_to(target: &Target, goal: Goal) -> Result<(Vec<i64>, Replayed), Error> {
+    let (plan, mut revisions) = (catalog::plan(&target.catalog()?, goal)?, Vec::new());
+    let replayed = replay(target, &plan, drop, &mut |key, _| {
+        revisions.push(Revision::from_row_key(key).unwrap().0.main);
+        Ok(())
+    })?;
+    Ok((revisions, replayed))
+}
+
+#[test]
+fn overlapping_changes_of_two_members_are_merged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, commit) = (target(&dir, None), |index| Record::Commit(at(index)));
+    let mark = |second, index| Record::Mark(Mark { second, position: at(index) });
+    write(&target, base(2, 10), &[Record::Reset, user("ann"), row(2, 0), commit(2)]);
+    let delete_ann = Record::Delete(Bucket::AuthUsers, "ann".into());
+    write(&target, changes((2, 4), (10, 11)), &[mark(11, 3), row(3, 0), commit(3), row(4, 0), delete_ann, commit(4)]);
+    // The second member has read its changes from the store.
+    let second = Object { member_id: 2, ..changes((3, 6), (11, 13)) };
+    write(
+        &target,
+        second,
+        &[mark(11, 3), mark(13, 5), Record::Reset, user("bob"), row(4, 0), row(5, 7), row(6, 8), commit(6)],
+    );
+
+    let state = |goal| {
+        let (revisions, replayed) = replay_to(&target, goal).unwrap();
+        assert_eq!(revisions, (2..=replayed.revision).collect::<Vec<_>>());
+        (replayed.revision, replayed.rows.into_keys().map(|(_, key)| key.to_vec()).collect::<Vec<_>>())
+    };
+    assert_eq!(state(Goal::Newest), (6, vec![b"bob".to_vec()]));
+    assert_eq!(state(Goal::Second(11)), (3, vec![b"ann".to_vec()]));
+    assert_eq!(state(Goal::Revision(4)), (4, vec![]));
+    // The key of revision 5 needs its lease, which the backup does not contain.
+    assert_eq!(state(Goal::Second(13)), (5, vec![7_i64.to_be_bytes().to_vec()]));
+    assert_eq!(state(Goal::Revision(5)), state(Goal::Second(13)));
+
+    write(&target, changes((6, 8), (13, 14)), &[row(8, 0), commit(8)]);
+    assert!(replay_to(&target, Goal::Newest).unwrap_err().to_string().contains("rows are missing"));
+}
+
+#[test]
+fn the_timeline_knows_only_the_times_since_its_start() {
+    let timeline = Timeline::default();
+    timeline.add(Mark { second: 5, position: at(1) });
+    assert_eq!(timeline.position_at(5, at(9)), None);
+    timeline.start(Mark { second: 10, position: at(4) });
+    [(10, 5), (12, 6), (15, 8)]
+        .into_iter()
+        .for_each(|(second, index)| timeline.add(Mark { second, position: at(index) }));
+    let index_at = |second| timeline.position_at(second, at(9)).map(|position| position.index);
+    assert_eq!([9, 10, 11, 12, 13, 15, 16].map(index_at), [None, Some(4), Some(6), Some(6), Some(8), Some(8), Some(9)]);
+    assert_eq!(timeline.marks_between(6, 8), [Mark { second: 12, position: at(6) }]);
+    (100..300).for_each(|second| timeline.add(Mark { second, position: at(second) }));
+    assert_eq!([199, 200].map(index_at), [None, Some(200)]);
+}
+
+#[test]
+fn a_full_queue_drops_changes_and_shows_the_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let queue = Queue::new(dir.path().join("queue"));
+    let block = |index: u64| vec![index as u8; 1 << 10];
+    for index in 1..=20 {
+        queue.push(Changes { from_index: index - 1, to: at(index), blocks: vec![block(index)], ..Changes::default() });
+    }
+    // One block fits into memory, and eight into the file.
+    assert_eq!(
+        queue.take(),
+        Changes { from_index: 0, to: at(9), blocks: (1..=9).map(block).collect(), ..Changes::default() }
+    );
+    assert_eq!(queue.take(), Changes { from_index: 20, to: at(20), ..Changes::default() });
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn batches_that_were_not_recorded_are_a_gap() {
+    let (sender, inbox) = recorder::inbox();
+    let mut recorder = Recorder::new(Arc::default(), Some(sender), at(1));
+    let queue = Arc::new(Queue::new("unused".into()));
+    let (mut compressor, turn) = (Compressor::new(queue.clone()), Turn { now: Instant::now() });
+    let mut batch = WriteBatch::default();
+    batch.put(Bucket::Key, "new", "row");
+    batch.delete(Bucket::Key, "compacted");
+    for (index, batch) in [(2, Some(&batch)), (3, None), (4, Some(&batch)), (5, None)] {
+        recorder.record_at(10, at(index), batch);
+    }
+    let tick = Input::Tick { position: at(5), second: 10, is_last: false };
+    std::iter::from_fn(|| inbox.try_recv()).chain([tick]).for_each(|input| compressor.on_message(input, &turn));
+    let taken = [(); 3].map(|()| queue.take());
+    assert_eq!(taken.each_ref().map(|changes| (changes.from_index, changes.to.index)), [(1, 2), (3, 4), (5, 5)]);
+    let mut records = record::decompress(&taken[0].blocks[0]).unwrap();
+    let records: Vec<_> = std::iter::from_fn(|| Record::decode(&mut records)).collect();
+    assert_eq!(records, [Record::Put(Bucket::Key, "new".into(), "row".into()), Record::Commit(at(2))]);
+}
+
+#[test]
+fn the_member_with_the_best_rank_ships() {
+    use ShipperState::{Ready, Shipping, Unable};
+    let voter = |member_id| Rank { is_leader: false, is_voter: true, member_id };
+    let (leader, learner) = (Rank { is_leader: true, ..voter(1) }, Rank { is_voter: false, ..voter(9) });
+    let mut shipper = Shipper::default();
+    let mut update = |second, learner_state: Option<ShipperState>, applied_index, has_failed| {
+        let others = learner_state.map(|state| (learner, state)).into_iter().chain([(leader, Shipping)]).collect();
+        let uptime = Duration::from_secs(second);
+        let now = Observation {
+            uptime,
+            rank: voter(5),
+            others,
+            is_current: true,
+            applied_index,
+            uploaded_index: 7,
+            has_failed,
+        };
+        (shipper.update(&now), shipper.is_shipping)
+    };
+    assert_eq!(update(0, Some(Ready), 7, false), (Ready, false));
+    assert_eq!(update(1, None, 7, false), (Shipping, true));
+    assert_eq!(update(2, Some(Ready), 7, false), (Shipping, true), "the learner has not taken over yet");
+    assert_eq!(update(3, Some(Shipping), 7, false), (Ready, false));
+    assert_eq!(update(4, Some(Unable), 8, false), (Shipping, true));
+    assert_eq!(update(9, Some(Unable), 9, false), (Unable, true), "a late member keeps trying, but lets others ship");
+    assert_eq!(update(10, Some(Unable), 7, false), (Shipping, true));
+    assert_eq!([11, 16].map(|second| update(second, None, 7, true).0), [Shipping, Unable]);
+}
+
+#[test]
+fn errors_of_a_target_contain_no_credentials() {
+    let error = "PUT https://host/a?sig=secret failed: <?xml?><Error><Code>Denied</Code><AWSAccessKeyId>secret</AWSAccessKeyId>";
+    assert_eq!(without_credentials(error), "PUT https://host/a failed: Denied");
+    assert_eq!(without_credentials(r#"token request failed: {"key": "secret"}"#), "token request failed:");
+}

@@ -1,0 +1,373 @@
+//! Writes the backup. One thread uploads the changes in order. Another one writes bases and deletes old objects, so that
+//! changes never wait for a base.
+
+use std::{
+    io,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        mpsc::{self, Receiver, SyncSender},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Error, Position,
+    catalog::{Object, SeriesId},
+    current_second,
+    object::{Reader, Writer},
+    queue::{Changes, Queue},
+    record::Record,
+    recorder::Compressor,
+    target::Target,
+    thinning::{self, SeriesSummary},
+    timeline::Timeline,
+};
+use crate::{
+    actor::threads::{self, Pacer},
+    apply::{APPLIED_INDEX_KEY, ViewCell},
+    config::KeepRule,
+    mvcc::{
+        Revision,
+        store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
+    },
+    storage::{self, Bucket, CurrentStore, Storage, fjall::AllRows},
+    telemetry::Metrics,
+};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// After this number of seconds, the target is checked again for the newest base. So a failed or deleted base is replaced.
+const BASE_CHECK_SECONDS: u64 = 60;
+/// While clients write, reading a base pauses for this time after each millisecond, up to a total.
+const BASE_PAUSE: Duration = Duration::from_millis(2);
+const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
+
+/// What the uploader needs of its member.
+pub struct Wiring {
+    pub target: Target,
+    pub rule: KeepRule,
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub storage: Arc<CurrentStore>,
+    pub view: ViewCell,
+    pub timeline: Arc<Timeline>,
+    /// Blocks until this member has applied all entries that its cluster has committed.
+    pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    /// Path of the temporary file of the queue.
+    pub queue_file: std::path::PathBuf,
+    pub status: Arc<SharedStatus>,
+    pub metrics: Metrics,
+}
+
+/// How far the backup is.
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// The backup contains the changes up to this index. 0 before the first upload of this process.
+    pub uploaded_index: u64,
+    /// Why the last upload of changes has failed.
+    pub changes_error: Option<String>,
+    /// Why the last base has failed, or the deletion of old objects.
+    pub base_error: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub struct SharedStatus(Mutex<Status>);
+
+impl SharedStatus {
+    pub fn lock(&self) -> MutexGuard<'_, Status> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Starts the uploader's thread. Returns the actor that fills its queue, and a channel that is closed when the last
+/// changes are uploaded.
+pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
+    let queue = Arc::new(Queue::new(wiring.queue_file.clone()));
+    let compressor = Compressor::new(queue.clone());
+    let (end_signal, ended) = mpsc::sync_channel(0);
+    let uploader =
+        Uploader { member: Arc::new(wiring), newest: None, base_job: None, base_check_at: 0, _end_signal: end_signal };
+    thread::Builder::new().name("backup-changes".to_owned()).spawn(move || uploader.run(&queue))?;
+    Ok((compressor, ended))
+}
+
+struct Uploader {
+    member: Arc<Wiring>,
+    /// The last changes that this member has uploaded.
+    newest: Option<Object>,
+    /// The thread that writes a base, and whether it is the first base of its series.
+    base_job: Option<(JoinHandle<()>, bool)>,
+    base_check_at: u64,
+    _end_signal: SyncSender<()>,
+}
+
+impl Uploader {
+    fn run(mut self, queue: &Queue) {
+        loop {
+            let changes = queue.take();
+            while let Err(e) = self.upload(&changes) {
+                self.member.metrics.backup_failures.increment(1);
+                self.member.status.lock().changes_error = Some(e.to_string());
+                thread::park_timeout(RETRY_PAUSE);
+            }
+            let mut status = self.member.status.lock();
+            (status.uploaded_index, status.changes_error) = (self.newest.map_or(0, |newest| newest.to.index), None);
+            drop(status);
+            if changes.is_last {
+                // Changes are useless without a base.
+                if let Some((job, true)) = self.base_job {
+                    let _ = job.join();
+                }
+                return;
+            }
+            self.check_base();
+        }
+    }
+
+    fn upload(&mut self, changes: &Changes) -> Result<(), Error> {
+        let Some(newest) = self.newest.filter(|newest| newest.to.index >= changes.from_index) else {
+            return self.catch_up(changes);
+        };
+        if (changes.to.index, changes.second) <= newest.order() {
+            return Ok(());
+        }
+        let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
+        let (object, mut writer) = self.begin_changes(object, newest.to_second)?;
+        changes.blocks.iter().try_for_each(|block| writer.add_block(block.clone()))?;
+        self.finish_changes(object, writer)
+    }
+
+    /// Uploads everything that the backup lacks from the store. Starts a new series if that is not possible.
+    fn catch_up(&mut self, changes: &Changes) -> Result<(), Error> {
+        let member = self.member.clone();
+        member.target.create_directory()?;
+        let newest = member.newest_changes()?;
+        if newest.is_some_and(|newest| newest.to.index > member.view.load().applied_index) {
+            // Either another member is a little ahead, or the backup belongs to an earlier life of this cluster.
+            if changes.is_last {
+                return Ok(());
+            }
+            (member.wait_until_current)().map_err(Error::Failed)?;
+        }
+        let reason = match newest.map(|newest| (newest, member.read_row_hash(&newest))) {
+            None => "it contains nothing of this cluster yet".to_owned(),
+            Some((newest, Ok(hash))) => {
+                let state = StoreState::read(&member.storage, newest.to.revision)?;
+                match member.check_continues(&newest, hash, &state) {
+                    Ok(()) => return self.continue_series(newest, state, changes.second),
+                    Err(reason) => reason.to_owned(),
+                }
+            }
+            Some((_, Err(e @ (Error::Damaged { .. } | Error::Key { .. })))) => e.to_string(),
+            Some((_, Err(e))) => return Err(e),
+        };
+        let state = StoreState::read(&member.storage, 0)?;
+        // The new series must sort after the old one, even if that ended in this second.
+        let start = current_second().max(newest.map_or(0, |newest| newest.series.start + 1));
+        let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id };
+        let second = state.second;
+        let object = Object {
+            series,
+            from_index: state.position.index,
+            to: state.position,
+            to_second: second,
+            ..Object::default()
+        };
+        let (object, writer) = self.begin_changes(object, second)?;
+        self.finish_changes(object, writer)?;
+        tracing::info!(%series, "started a new series in the backup, because {reason}");
+        self.start_base_job(true, move |member| member.write_base(series, state));
+        Ok(())
+    }
+
+    fn continue_series(&mut self, newest: Object, state: StoreState, second: u64) -> Result<(), Error> {
+        // The times of changes before the start of this process are unknown.
+        let first_known = self.member.timeline.first().filter(|first| first.position.revision > newest.to.revision);
+        let from_second = newest.to_second.max(first_known.map_or(0, |first| first.second));
+        let object = Object { from_index: newest.to.index, to: state.position, to_second: second, ..newest };
+        let (object, mut writer) = self.begin_changes(object, from_second)?;
+        if object.to.index > object.from_index {
+            state.write(&mut writer, false, &mut || {})?;
+        }
+        self.finish_changes(object, writer)?;
+        self.base_check_at = 0;
+        Ok(())
+    }
+
+    /// Completes the name of an object with changes, and writes its first records.
+    fn begin_changes(&self, mut object: Object, from_second: u64) -> Result<(Object, Writer), Error> {
+        let member = &self.member;
+        let marks = member.timeline.marks_between(object.from_index, object.to.index);
+        object.to_second = object.to_second.max(marks.last().map_or(0, |mark| mark.second)).max(from_second);
+        (object.from_second, object.member_id) = (from_second, member.member_id);
+        let mut writer = Writer::new(&member.target, &object)?;
+        if let Some(hash) = member.row_hash(object.to.revision)? {
+            writer.add(&Record::RowHash(hash))?;
+        }
+        marks.into_iter().try_for_each(|mark| writer.add(&Record::Mark(mark)))?;
+        Ok((object, writer))
+    }
+
+    fn finish_changes(&mut self, object: Object, writer: Writer) -> Result<(), Error> {
+        let metrics = &self.member.metrics;
+        metrics.backup_bytes.increment(writer.finish()?);
+        metrics.backup_newest_second.set(object.to_second as f64);
+        self.newest = Some(object);
+        Ok(())
+    }
+
+    /// Writes a base at the beginning of each interval, and then deletes old objects.
+    fn check_base(&mut self) {
+        let (now, interval) = (current_second(), self.member.rule.base_interval());
+        let is_running = self.base_job.as_ref().is_some_and(|(job, _)| !job.is_finished());
+        let Some(Object { series, .. }) = self.newest.filter(|_| now >= self.base_check_at && !is_running) else {
+            return;
+        };
+        self.base_check_at = (now + BASE_CHECK_SECONDS).min(now - now % interval + interval);
+        self.start_base_job(false, move |member| {
+            let bases = member.target.list(&format!("{series}/bases"))?;
+            // The second of a base is the one after it was taken.
+            if bases.iter().any(|base| base.to_second > now - now % interval) {
+                return Ok(());
+            }
+            member.write_base(series, StoreState::read(&member.storage, 0)?)?;
+            member.delete_old_objects()
+        });
+    }
+
+    fn start_base_job(&mut self, is_first: bool, job: impl FnOnce(&Wiring) -> Result<(), Error> + Send + 'static) {
+        let member = self.member.clone();
+        let run = move || {
+            threads::lower_priority();
+            let error = job(&member).err().map(|e| e.to_string());
+            member.metrics.backup_failures.increment(u64::from(error.is_some()));
+            member.status.lock().base_error = error;
+        };
+        match thread::Builder::new().name("backup-base".to_owned()).spawn(run) {
+            Ok(job) => self.base_job = Some((job, is_first)),
+            Err(e) => self.member.status.lock().base_error = Some(format!("cannot start a thread: {e}")),
+        }
+    }
+}
+
+impl Wiring {
+    /// Returns the newest changes of this cluster in the backup.
+    fn newest_changes(&self) -> Result<Option<Object>, Error> {
+        let mut newest = Vec::new();
+        for series in self.target.series_ids()?.into_iter().filter(|series| series.cluster_id == self.cluster_id) {
+            newest.extend(self.target.newest_changes(series)?);
+        }
+        Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
+    }
+
+    fn read_row_hash(&self, object: &Object) -> Result<Option<u64>, Error> {
+        let mut download = self.target.download(&[*object], drop);
+        match Reader::new(&self.target, &mut download, object)?.next_record()? {
+            Some(Record::RowHash(hash)) => Ok(Some(hash)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the hash of the first row of a revision, or `None` if a compaction has deleted the row.
+    fn row_hash(&self, revision: i64) -> Result<Option<u64>, Error> {
+        let read = |is_tombstone| self.storage.get(Bucket::Key, &Revision::new(revision, 0).to_row_key(is_tombstone));
+        Ok(read(false)?.map_or_else(|| read(true), |row| Ok(Some(row)))?.map(|row| xxh3_64(&row)))
+    }
+
+    /// Checks that the store has developed from the end of the backup, and still has all rows since then. The cluster ID
+    /// does not show this, because a cluster that is restored or created again can have the same ID.
+    fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
+        let own_hash = self.row_hash(newest.to.revision).ok().flatten();
+        let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
+        if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
+            Err("the last series has another history than this cluster")
+        } else if state.compact_revision > newest.to.revision {
+            Err("the changes since the last series are compacted")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn write_base(&self, series: SeriesId, state: StoreState) -> Result<(), Error> {
+        let (to, second, member_id) = (state.position, state.second + 1, self.member_id);
+        let base = Object {
+            series,
+            is_base: true,
+            to,
+            from_second: second,
+            to_second: second,
+            member_id,
+            ..Object::default()
+        };
+        let mut writer = Writer::new(&self.target, &base)?;
+        let mut pacer = Pacer::new(BASE_PAUSE, BASE_PAUSE_TOTAL_MAX);
+        state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
+        let bytes = writer.finish()?;
+        self.metrics.backup_bytes.increment(bytes);
+        tracing::info!(revision = to.revision, bytes, "wrote a base of the backup");
+        Ok(())
+    }
+
+    fn delete_old_objects(&self) -> Result<(), Error> {
+        let target = &self.target;
+        let mut all = Vec::new();
+        for id in target.series_ids()? {
+            let mut bases = target.list(&format!("{id}/bases"))?;
+            bases.sort_by_key(Object::order);
+            let last_second = target.newest_changes(id)?.iter().chain(&bases).map(|object| object.to_second).max();
+            all.push(SeriesSummary { id, bases, last_second: last_second.unwrap_or(0) });
+        }
+        for (series, obsolete) in all.iter().zip(thinning::find_obsolete(&all, &self.rule, current_second())) {
+            for (_, dir) in target.change_dirs(series.id)?.iter().filter(|(first, _)| *first < obsolete.changes_before)
+            {
+                let mut changes = target.list(dir)?;
+                changes.retain(|object| {
+                    object.to_second < obsolete.changes_before && object.to.index <= obsolete.changes_up_to_index
+                });
+                target.delete(&changes)?;
+            }
+            target.delete(&obsolete.bases)?;
+            target.delete_leftovers(series.id);
+        }
+        Ok(())
+    }
+}
+
+/// The rows of the store at one moment.
+struct StoreState {
+    rows: AllRows,
+    position: Position,
+    compact_revision: i64,
+    /// The second in which the rows were taken.
+    second: u64,
+}
+
+impl StoreState {
+    /// Takes the rows of keys after the revision `after`, and all rows of the other buckets.
+    fn read(storage: &CurrentStore, after: i64) -> Result<Self, Error> {
+        let rows = storage.load().all_rows(&Revision::new(after + 1, 0).to_row_key(false))?;
+        let revision_of =
+            |key: Option<&[u8]>| key.and_then(Revision::from_row_key).map_or(0, |(revision, _)| revision.main);
+        let meta = |key| rows.meta.get(key).map(|value| &value[..]);
+        let compact_revision = revision_of(meta(SCHEDULED_COMPACT_KEY)).max(revision_of(meta(FINISHED_COMPACT_KEY)));
+        let index = meta(APPLIED_INDEX_KEY).and_then(|value| value.try_into().ok()).map(u64::from_be_bytes);
+        let index = index.ok_or_else(|| storage::Error::Fatal("the store has no applied index".to_owned()))?;
+        let revision = revision_of(rows.last_key.as_deref()).max(compact_revision).max(1);
+        Ok(Self { rows, position: Position { index, revision }, compact_revision, second: current_second() })
+    }
+
+    fn write(self, writer: &mut Writer, is_base: bool, on_row: &mut dyn FnMut()) -> Result<(), Error> {
+        writer.add(&Record::Reset)?;
+        self.rows.visit(|bucket, key, value| {
+            on_row();
+            // Earlier objects still contain the rows that this member's compactions have deleted.
+            if !is_base && bucket == Bucket::Meta && key == FINISHED_COMPACT_KEY {
+                return Ok(());
+            }
+            writer.add(&Record::Put(bucket, key, value))
+        })?;
+        writer.add(&Record::Commit(self.position))
+    }
+}

@@ -1,0 +1,308 @@
+//! The commands `backup list` and `backup verify`, and what all commands need to read a continuous backup.
+
+use std::{fmt::Write, time::Duration};
+
+use http::Method;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::{Value, json};
+
+use super::{
+    command::{Call, Command, Exit, Flag},
+    connect,
+    go::format_size,
+    http::request,
+    output::{Format, write},
+};
+use crate::backup::{
+    self,
+    catalog::{self, Goal, Object, Plan, Series},
+    current_second, format_second,
+    object::{Key, Reader},
+    target::Target,
+};
+
+pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --backup-url of the running cluster)");
+pub const KEY_FILE: Flag = Flag::text("backup-key-file", "", "file with the key of an encrypted backup");
+pub const SERIES: Flag = Flag::text("series", "", "use only this series of the backup; `backup list` shows them");
+
+pub static BACKUP: Command = Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY]);
+
+static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
+    .flags(&[FROM, KEY_FILE, SERIES])
+    .remote(|call| Box::pin(list(call)));
+
+static VERIFY: Command =
+    Command::new("verify", "Reads the whole backup, and checks that nothing is damaged or missing")
+        .flags(&[FROM, KEY_FILE, SERIES])
+        .remote(|call| Box::pin(verify(call)));
+
+impl From<backup::Error> for Exit {
+    fn from(error: backup::Error) -> Self {
+        Exit::failed(error.to_string())
+    }
+}
+
+/// A backup, and the list of its objects.
+pub struct Backup {
+    pub url: String,
+    pub target: Target,
+    catalog: Vec<Series>,
+}
+
+impl Backup {
+    /// Opens the backup in the flag `url_flag`. If that is not set, opens the backup of the running cluster.
+    pub async fn open(call: &Call, url_flag: &str) -> Result<Self, Exit> {
+        let url = match call.given.text(url_flag) {
+            "" => url_of_cluster(call)
+                .await
+                .map_err(|e| Exit::failed(format!("{}; name a backup with --{url_flag}=URL", e.text)))?,
+            url => url.to_owned(),
+        };
+        let parsed = url.parse().map_err(|e| Exit::bad_args(format!("--{url_flag} is invalid: {e}")))?;
+        let target = Target::new(&parsed, Key::read(call.given.text(KEY_FILE.name))?)?;
+        let mut catalog = blocking(|| target.catalog()).map_err(|e| Exit::failed(format!("cannot list {url}: {e}")))?;
+        let wanted = call.given.text(SERIES.name);
+        catalog.retain(|series| wanted.is_empty() || series.id.to_string() == wanted);
+        match (catalog.is_empty(), wanted) {
+            (true, "") => Err(Exit::failed(format!("there is no backup at {url}"))),
+            (true, _) => Err(Exit::failed(format!("the backup at {url} has no series {wanted}"))),
+            (false, _) => Ok(Self { url, target, catalog }),
+        }
+    }
+
+    /// Calls `read` with the plan for `goal`, and with a function that shows the progress. If an object is damaged, tries
+    /// again without it: an older base or the changes of another member can replace it.
+    pub fn read<T>(
+        &mut self,
+        goal: Goal,
+        mut read: impl FnMut(&Target, &Plan, Box<dyn Fn(u64)>) -> Result<T, backup::Error>,
+    ) -> Result<(Plan, T), Exit> {
+        let mut plan = catalog::plan(&self.catalog, goal)?;
+        let end = plan.objects.last().map(|object| object.to);
+        loop {
+            let bar = progress_bar(&plan.objects);
+            let shown = bar.clone();
+            let result = blocking(|| read(&self.target, &plan, Box::new(move |bytes| shown.inc(bytes))));
+            bar.finish_and_clear();
+            let Err(error @ backup::Error::Damaged { object: name, .. }) = &result else { return Ok((plan, result?)) };
+            let damaged = *plan.objects.iter().find(|object| object.name() == *name).expect("the object was read");
+            for series in &mut self.catalog {
+                [&mut series.bases, &mut series.changes]
+                    .into_iter()
+                    .for_each(|objects| objects.retain(|object| *object != damaged));
+            }
+            let has_same_end =
+                |other: &Plan| goal != Goal::Newest || other.objects.last().map(|object| object.to) == end;
+            let Some(other) = catalog::plan(&self.catalog, goal).ok().filter(has_same_end) else {
+                let advice = match damaged.is_base {
+                    true => "`actdctl backup list` shows other bases".to_owned(),
+                    false => format!("the time before it is {}", format_second(damaged.from_second)),
+                };
+                return Err(Exit::failed(format!("{error}, and no other object replaces it; {advice}")));
+            };
+            eprintln!("Warning: {error}; using other objects instead");
+            plan = other;
+        }
+    }
+}
+
+/// Runs a function that blocks, from an async function.
+pub fn blocking<T>(run: impl FnOnce() -> T) -> T {
+    tokio::task::block_in_place(run)
+}
+
+/// Asks a member for the revision at `second`, and for the URL of its backup.
+pub async fn ask_member(
+    call: &Call,
+    mut target: connect::Target,
+    endpoint: String,
+    second: u64,
+) -> Result<Value, Exit> {
+    target.endpoints = vec![endpoint];
+    let timeout = call.given.duration("dial-timeout").if_positive();
+    let body = request(timeout, &target, None, (Method::GET, &format!("/revision?at={second}")), String::new()).await?;
+    serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
+}
+
+async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
+    let mut anonymous = call.clone();
+    anonymous.given.set("user", String::new());
+    let target = anonymous.target().await?;
+    let mut error = Exit::failed("the cluster has no --backup-url");
+    for endpoint in &target.endpoints {
+        match ask_member(call, target.clone(), endpoint.clone(), 0).await {
+            Ok(answer) => match answer["backup_url"].as_str() {
+                Some("") | None => {}
+                Some(url) => return Ok(url.to_owned()),
+            },
+            Err(e) => error = Exit::failed(format!("cannot ask the cluster for its backup: {}", e.text)),
+        }
+    }
+    Err(error)
+}
+
+/// Creates a progress bar for reading objects. It is visible only if standard error is a terminal.
+fn progress_bar<'a>(objects: impl IntoIterator<Item = &'a Object>) -> ProgressBar {
+    let style =
+        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("the template is valid");
+    let bar = ProgressBar::new(total_bytes(objects)).with_style(style);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}
+
+fn total_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
+    objects.into_iter().map(|object| object.bytes).sum()
+}
+
+async fn open_without_arguments(call: &Call) -> Result<Backup, Exit> {
+    if !call.given.args.is_empty() {
+        return Err(Exit::bad_args("this command has no arguments; name the backup with --from=URL"));
+    }
+    Backup::open(call, FROM.name).await
+}
+
+async fn list(call: Call) -> Result<(), Exit> {
+    let format = Format::of(&call)?;
+    let backup = open_without_arguments(&call).await?;
+    let text = match format {
+        Format::Json => format!("{}\n", to_json(&backup.catalog)),
+        _ => timeline(&backup.catalog, current_second()),
+    };
+    write(text.as_bytes())
+}
+
+fn to_json(catalog: &[Series]) -> Value {
+    let base = |base: &Object| json!({ "time": format_second(base.to_second), "revision": base.to.revision, "bytes": base.bytes });
+    let series = catalog.iter().rev().map(|series| {
+        let spans = series
+            .spans()
+            .into_iter()
+            .map(|span| json!({ "first": format_second(span.first), "last": format_second(span.last) }));
+        json!({
+            "name": series.id.to_string(),
+            "bases": series.bases.iter().map(base).collect::<Vec<_>>(),
+            "spans": spans.collect::<Vec<_>>(),
+            "newest_revision": series.objects().map(|object| object.to.revision).max(),
+            "bytes": total_bytes(series.objects()),
+        })
+    });
+    json!({ "series": series.collect::<Vec<_>>() })
+}
+
+/// Shows from old to new what can be restored.
+fn timeline(catalog: &[Series], now: u64) -> String {
+    let mut text = String::new();
+    let mut previous_end = None;
+    for series in catalog.iter().rev() {
+        let _ = writeln!(text, "Series {} (cluster {:x})", series.id, series.id.cluster_id);
+        if series.bases.is_empty() {
+            text += "  no complete base, so nothing can be restored\n";
+        }
+        for span in series.spans() {
+            let is_inside = |object: &&Object| (span.first..=span.last).contains(&object.to_second);
+            let changes: Vec<_> = series.changes.iter().filter(is_inside).collect();
+            // Between old bases, everything else was deleted on purpose.
+            if let Some(end) = previous_end.filter(|end| end + 1 < span.first) {
+                let _ = writeln!(text, "  {:<20}  gap of {}", "", format_age(span.first - end - 1));
+            }
+            for base in series.bases.iter().filter(is_inside) {
+                let (time, size) = (format_second(base.to_second), format_size(base.bytes));
+                let _ = writeln!(text, "  {time}  base at revision {}, {size}", base.to.revision);
+            }
+            if let Some(newest) = changes.last().filter(|_| span.last > span.first) {
+                let (first, last, size) =
+                    (format_second(span.first), format_second(span.last), format_size(total_bytes(changes.clone())));
+                let _ = writeln!(text, "  {last}  revision {}; every second since {first}, {size}", newest.to.revision);
+            }
+            previous_end = (span.last > span.first || !changes.is_empty()).then_some(span.last);
+        }
+    }
+    let total = format_size(total_bytes(catalog.iter().flat_map(Series::objects)));
+    match catalog.iter().filter_map(|series| series.spans().last().map(|span| span.last)).max() {
+        Some(last) => {
+            text + &format!(
+                "Newest second: {} ({} ago). Size: {total}.\n",
+                format_second(last),
+                format_age(now.saturating_sub(last))
+            )
+        }
+        None => text,
+    }
+}
+
+fn format_age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} minutes", seconds / 60),
+        7200..172_800 => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}
+
+async fn verify(call: Call) -> Result<(), Exit> {
+    let Backup { url, target, catalog } = open_without_arguments(&call).await?;
+    let objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
+    let bar = progress_bar(&objects);
+    let mut problems = blocking(|| find_damaged(&target, &objects, &bar))?;
+    bar.finish_and_clear();
+    if catalog.iter().all(|series| series.bases.is_empty()) {
+        problems.push("there is no complete base".to_owned());
+    }
+    let unreachable = catalog.iter().flat_map(Series::unreachable_changes);
+    problems.extend(unreachable.map(|object| format!("changes are missing before the object {}", object.name())));
+    if problems.is_empty() {
+        let size = format_size(total_bytes(&objects));
+        return write(format!("The backup at {url} is intact: {} objects, {size}.\n", objects.len()).as_bytes());
+    }
+    write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>().as_bytes())?;
+    Err(Exit::failed(format!(
+        "the backup at {url} is damaged; `actdctl backup list` shows the times that have all their objects"
+    )))
+}
+
+/// Reads all objects, and returns the errors of the damaged ones.
+fn find_damaged(target: &Target, objects: &[Object], bar: &ProgressBar) -> Result<Vec<String>, backup::Error> {
+    let download_from = |first: usize| {
+        let bar = bar.clone();
+        bar.set_position(total_bytes(&objects[..first]));
+        target.download(&objects[first..], move |bytes| bar.inc(bytes))
+    };
+    let (mut damaged, mut download) = (Vec::new(), download_from(0));
+    for (i, object) in objects.iter().enumerate() {
+        match Reader::new(target, &mut download, object).and_then(Reader::verify) {
+            Ok(()) => continue,
+            Err(e @ backup::Error::Damaged { .. }) => damaged.push(e.to_string()),
+            // A member has deleted the object meanwhile, because it is too old.
+            Err(_) if !target.exists(object)? => {}
+            Err(e) => return Err(e),
+        }
+        download = download_from(i + 1);
+    }
+    Ok(damaged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_timeline_shows_bases_changes_and_gaps() {
+        let names = [
+            "bases/0-5-4-100-100-1",
+            "bases/0-9-8-7300-7300-1",
+            "changes/7200/9-20-19-7299-7400-1",
+            "changes/7200/20-30-25-7410-7500-2",
+        ];
+        let objects = names.map(|name| Object::parse(&format!("99-c1-1/{name}"), 2_000).unwrap());
+        let expected = "\
+Series 99-c1-1 (cluster c1)
+  1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
+  1970-01-01T02:01:40Z  base at revision 8, 2.0 kB
+  1970-01-01T02:03:20Z  revision 19; every second since 1970-01-01T02:01:40Z, 2.0 kB
+                        gap of 9 s
+  1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:30Z, 2.0 kB
+Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
+";
+        assert_eq!(timeline(&Series::group(objects.into()), 7503), expected);
+    }
+}

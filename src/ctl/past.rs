@@ -1,0 +1,361 @@
+//! Looks at keys as they were at an earlier time: `get --at`, `diff` and `undo`. They read from the running store while
+//! it has the revision, and otherwise from the continuous backup.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    io::{BufRead, IsTerminal},
+    sync::Arc,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message;
+use serde_json::json;
+
+use super::{
+    backup::{Backup, KEY_FILE, SERIES, ask_member},
+    command::{Call, Command, Exit, Flag},
+    connect::Target,
+    go::quote,
+    output::{Format, decoded, write},
+    times::past_second,
+};
+use crate::{
+    backup::{catalog::Goal, format_second, replay::replay},
+    client::{self, Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest},
+    lease::Leases,
+    mvcc::{self, KeyRange, Revision},
+    pb::etcdserverpb::{LeaseTimeToLiveRequest, MemberListRequest, RangeResponse},
+    storage::{Bucket, MemStorage, Storage, WriteBatch},
+};
+
+pub const AT: Flag = Flag::text("at", "", "read the data as of this time, such as '2026-12-23 12:03:07' or '10m ago'");
+pub const BACKUP_URL: Flag =
+    Flag::text("backup-url", "", "backup for times that the store no longer has (default: that of the cluster)");
+
+pub static DIFF: Command = Command::new(
+    "diff --from TIME [--to TIME] [--prefix PREFIX]",
+    "Shows which keys were created (+), changed (~) and deleted (-) between two times.\n\n\
+     For example: diff --from '10m ago' --prefix /config/",
+)
+.flags(&[
+    Flag::text("from", "", "the earlier time, such as '2026-12-23 12:03:07' or '10m ago'"),
+    Flag::text("to", "", "the later time (default: now)"),
+    Flag::text("prefix", "", "only keys with this prefix"),
+    BACKUP_URL,
+    KEY_FILE,
+    SERIES,
+])
+.remote(|call| Box::pin(diff(call)));
+
+pub static UNDO: Command = Command::new(
+    "undo --prefix PREFIX --since TIME",
+    "Puts the keys with a prefix back to how they were at a time.\n\nShows what it would write, and asks first. Keys that \
+     somebody changes after that stay as they are. Keys whose lease has ended are not put back.",
+)
+.flags(&[
+    Flag::text("prefix", "", "the keys to put back; '' means all"),
+    Flag::text("since", "", "undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'"),
+    Flag::switch("dry-run", "only show what would be written"),
+    Flag::switch("yes", "do not ask"),
+    BACKUP_URL,
+    KEY_FILE,
+    SERIES,
+])
+.remote(|call| Box::pin(undo(call)));
+
+/// Keys are read in pages of this number.
+const PAGE_KEYS: i64 = 500;
+/// Limits of one transaction of `undo`. They are below the defaults of the server.
+const TXN_KEYS_MAX: usize = 100;
+const TXN_BYTES_MAX: usize = 512 << 10;
+/// Longer values are shortened in the output.
+const SHOWN_VALUE_BYTES: usize = 100;
+
+/// The running cluster and its backup.
+struct History<'a> {
+    call: &'a Call,
+    target: Target,
+    /// Opened when it is needed.
+    backup: Option<Backup>,
+}
+
+impl<'a> History<'a> {
+    async fn new(call: &'a Call) -> Result<Self, Exit> {
+        Ok(Self { call, target: call.target().await?, backup: None })
+    }
+
+    async fn client(&self) -> Result<Client, Exit> {
+        Ok(self.call.client_of(self.target.clone()).await?.with_timeout(self.call.timeout()))
+    }
+
+    /// Asks all members for the revision at `second`. A member that was behind reports a lower one, so the highest counts.
+    async fn revision_at(&self, client: &Client, second: u64) -> Result<i64, Exit> {
+        let members = client.member_list(MemberListRequest::default()).await?.members;
+        let listed = members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
+        let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
+        let answers = join_all(
+            endpoints.into_iter().map(|endpoint| ask_member(self.call, self.target.clone(), endpoint, second)),
+        )
+        .await;
+        let revision = answers.iter().flatten().filter_map(|answer| answer["revision"].as_i64()).max();
+        revision.ok_or_else(|| Exit::failed("no member remembers this time: they were started later, or run etcd"))
+    }
+
+    /// Reads with `from_store` at the revision of `second`. If the store does not have it, reads `request` from the backup.
+    async fn read(
+        &mut self,
+        second: u64,
+        request: RangeRequest,
+        from_store: impl AsyncFn(&Client, RangeRequest) -> Result<RangeResponse, client::Error>,
+    ) -> Result<RangeResponse, Exit> {
+        let found = async {
+            let client = self.client().await?;
+            let revision = self.revision_at(&client, second).await?;
+            Ok::<_, Exit>(from_store(&client, request.clone().at_revision(revision)).await)
+        };
+        let reason = match found.await {
+            Ok(Err(client::Error::Compacted(_))) => "the store has compacted it".to_owned(),
+            Ok(Err(e @ (client::Error::NoLeader(_) | client::Error::Timeout(_) | client::Error::Unavailable(_)))) => {
+                Exit::from(e).text
+            }
+            Ok(result) => return Ok(result?),
+            Err(e) => e.text,
+        };
+        let explain =
+            |e: Exit| Exit::failed(format!("cannot read {}: {reason}, and {}", format_second(second), e.text));
+        let backup = match &mut self.backup {
+            Some(backup) => backup,
+            None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await.map_err(explain)?),
+        };
+        read_backup(backup, second, &request).map_err(explain)
+    }
+
+    /// Returns the keys with `prefix` at `second`, or now.
+    async fn keys(&mut self, prefix: &str, second: Option<u64>) -> Result<BTreeMap<Bytes, KeyValue>, Exit> {
+        let request = RangeRequest::prefix(prefix);
+        let response = match second {
+            Some(second) => self.read(second, request, read_pages).await?,
+            None => read_pages(&self.client().await?, request).await?,
+        };
+        Ok(response.kvs.iter().map(decoded).map(|kv| (kv.key.clone(), kv)).collect())
+    }
+}
+
+/// Reads a range in pages, all at the same revision.
+async fn read_pages(client: &Client, request: RangeRequest) -> Result<RangeResponse, client::Error> {
+    let (mut request, mut all) = (request.with_limit(PAGE_KEYS), RangeResponse::default());
+    loop {
+        let mut page = client.range(request.clone()).await?;
+        all.kvs.append(&mut page.kvs);
+        let Some(last) = all.kvs.last().filter(|_| page.more) else { return Ok(all) };
+        request.key = [&decoded(last).key[..], &[0]].concat().into();
+        if request.revision == 0 {
+            request.revision = page.header.map_or(0, |header| header.revision);
+        }
+    }
+}
+
+fn read_backup(backup: &mut Backup, second: u64, request: &RangeRequest) -> Result<RangeResponse, Exit> {
+    let range = KeyRange::new(&request.key, &request.range_end);
+    let (plan, (revision, rows)) = backup.read(Goal::Second(second), |target, plan, on_progress| {
+        let mut rows = BTreeMap::new();
+        let replayed = replay(target, plan, on_progress, &mut |row_key, row| {
+            let Some(record) = KeyValue::decode(row.clone()).ok().filter(|record| range.contains(&record.key)) else {
+                return Ok(());
+            };
+            match Revision::from_row_key(row_key) {
+                // Copies, because slices would keep whole blocks in memory.
+                Some((_, false)) => _ = rows.insert(record.key.to_vec(), (row_key.to_vec(), row.to_vec())),
+                _ => _ = rows.remove(&record.key[..]),
+            }
+            Ok(())
+        })?;
+        Ok((replayed.revision, rows))
+    })?;
+    if plan.second != second {
+        eprintln!("The backup ends at {}.", format_second(plan.second));
+    }
+    // A store with these rows applies the options of the request, such as its order and limit.
+    let (storage, mut batch) = (Arc::new(MemStorage::new()), WriteBatch::default());
+    rows.into_values().for_each(|(key, row)| batch.put(Bucket::Key, key, row));
+    let read = || {
+        storage.commit(batch)?;
+        let view = mvcc::Store::open(storage.clone(), &mut Leases::default())?.view();
+        mvcc::range::range(&mvcc::View { revision, ..view }, &*storage, request)
+    };
+    read().map_err(|e| Exit::failed(e.to_string()))
+}
+
+/// Executes `get --at`.
+pub async fn get(call: &Call, request: RangeRequest) -> Result<RangeResponse, Exit> {
+    if request.revision != 0 {
+        return Err(Exit::bad_args("choose either --at or --rev"));
+    }
+    let second = past_second(call, AT.name)?;
+    History::new(call).await?.read(second, request, async |client, request| client.range(request).await).await
+}
+
+/// A key whose value or lease differs between two times.
+struct Difference {
+    key: Bytes,
+    old: Option<KeyValue>,
+    new: Option<KeyValue>,
+}
+
+fn differences(mut old: BTreeMap<Bytes, KeyValue>, mut new: BTreeMap<Bytes, KeyValue>) -> Vec<Difference> {
+    let keys: BTreeSet<Bytes> = old.keys().chain(new.keys()).cloned().collect();
+    let content = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| (kv.value.clone(), kv.lease));
+    let all = keys.into_iter().map(|key| Difference { old: old.remove(&key), new: new.remove(&key), key });
+    all.filter(|difference| content(&difference.old) != content(&difference.new)).collect()
+}
+
+/// Formats differences as lines that begin with `+`, `~` or `-`.
+fn format_differences(differences: &[Difference]) -> String {
+    let value = |kv: &KeyValue| {
+        let mut text = quote(&kv.value[..kv.value.len().min(SHOWN_VALUE_BYTES)]);
+        if kv.value.len() > SHOWN_VALUE_BYTES {
+            let _ = write!(text, "… ({} bytes)", kv.value.len());
+        }
+        if kv.lease != 0 {
+            let _ = write!(text, " (lease {:x})", kv.lease);
+        }
+        text
+    };
+    let line = |Difference { key, old, new }: &Difference| match (old.as_ref().map(value), new.as_ref().map(value)) {
+        (Some(old), Some(new)) => format!("~ {} {old} -> {new}\n", format_key(key)),
+        (None, new) => format!("+ {} {}\n", format_key(key), new.unwrap_or_default()),
+        (Some(old), None) => format!("- {} {old}\n", format_key(key)),
+    };
+    differences.iter().map(line).collect()
+}
+
+/// Quotes a key only if it has unusual characters.
+fn format_key(key: &[u8]) -> String {
+    if key.iter().all(u8::is_ascii_graphic) { String::from_utf8_lossy(key).into_owned() } else { quote(key) }
+}
+
+fn count_keys(count: usize) -> String {
+    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
+}
+
+async fn diff(call: Call) -> Result<(), Exit> {
+    if !call.given.args.is_empty() || !call.given.is_set("from") {
+        return Err(Exit::bad_args("expected: diff --from TIME [--to TIME] [--prefix PREFIX]"));
+    }
+    let (from, format) = (past_second(&call, "from")?, Format::of(&call)?);
+    let to = (!["", "now"].contains(&call.given.text("to"))).then(|| past_second(&call, "to")).transpose()?;
+    let (mut history, prefix) = (History::new(&call).await?, call.given.text("prefix"));
+    let found = differences(history.keys(prefix, Some(from)).await?, history.keys(prefix, to).await?);
+    if format != Format::Json {
+        return write(format_differences(&found).as_bytes());
+    }
+    let record = |kv: &KeyValue| json!({ "value": BASE64_STANDARD.encode(&kv.value), "mod_revision": kv.mod_revision, "lease": kv.lease });
+    let to_json = |Difference { key, old, new }: &Difference| json!({ "key": BASE64_STANDARD.encode(key), "old": old.as_ref().map(record), "new": new.as_ref().map(record) });
+    write(format!("{}\n", json!({ "differences": found.iter().map(to_json).collect::<Vec<_>>() })).as_bytes())
+}
+
+async fn undo(call: Call) -> Result<(), Exit> {
+    let given = &call.given;
+    if !given.args.is_empty() || !given.is_set("prefix") || !given.is_set("since") {
+        return Err(Exit::bad_args("expected: undo --prefix PREFIX --since TIME"));
+    }
+    let (since, prefix) = (past_second(&call, "since")?, given.text("prefix"));
+    let mut history = History::new(&call).await?;
+    let (then, client) = (history.keys(prefix, Some(since)).await?, history.client().await?);
+    let all = differences(history.keys(prefix, None).await?, then);
+    let (writes, expired) = split_by_lease(&client, all).await?;
+    let mut text = format_differences(&writes);
+    for Difference { key, .. } in &expired {
+        let _ = writeln!(text, "{} is not put back, because its lease has ended", format_key(key));
+    }
+    if writes.is_empty() {
+        return write(format!("{text}Nothing to undo since {}.\n", format_second(since)).as_bytes());
+    }
+    let _ = writeln!(text, "This puts {} back to {}.", count_keys(writes.len()), format_second(since));
+    write(text.as_bytes())?;
+    if given.is_on("dry-run") {
+        return Ok(());
+    }
+    if !given.is_on("yes") && !is_confirmed()? {
+        return Err(Exit::failed("nothing was written; answer y, or use --yes"));
+    }
+    let (mut written, mut conflicts) = (0, Vec::new());
+    let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
+    let conflict = |key: &Bytes| format!("{} is not put back, because it was changed meanwhile\n", format_key(key));
+    write(
+        format!("{}Put back {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)).as_bytes(),
+    )?;
+    result.map_err(|e| Exit::failed(format!("{}; run the command again for the other keys", Exit::from(e).text)))?;
+    match conflicts.len() {
+        0 => Ok(()),
+        count => Err(Exit::failed(format!("{} changed meanwhile", count_keys(count)))),
+    }
+}
+
+/// Separates the keys whose lease no longer exists. Without it, a lock or the address of a dead service would stay forever.
+async fn split_by_lease(client: &Client, all: Vec<Difference>) -> Result<(Vec<Difference>, Vec<Difference>), Exit> {
+    let lease = |difference: &Difference| difference.new.as_ref().map_or(0, |kv| kv.lease);
+    let mut ended = BTreeSet::new();
+    for id in all.iter().map(lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+        if client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await?.ttl < 0 {
+            ended.insert(id);
+        }
+    }
+    Ok(all.into_iter().partition(|difference| !ended.contains(&lease(difference))))
+}
+
+fn is_confirmed() -> Result<bool, Exit> {
+    write(if std::io::stdin().is_terminal() { b"Continue? [y/N] " } else { b"Continue? [y/N]\n" })?;
+    let answer = std::io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default();
+    Ok(["y", "yes"].contains(&&*answer.trim().to_lowercase()))
+}
+
+/// Writes each key only if it is still as it was shown. Counts the written keys, and collects the others.
+async fn write_all(
+    client: &Client,
+    mut rest: &[Difference],
+    written: &mut usize,
+    conflicts: &mut Vec<Bytes>,
+) -> Result<(), client::Error> {
+    while !rest.is_empty() {
+        let mut bytes = 0;
+        let fits = |difference: &&Difference| {
+            bytes += 2 * difference.key.len() + difference.new.as_ref().map_or(0, |kv| kv.value.len());
+            bytes <= TXN_BYTES_MAX
+        };
+        let batch;
+        (batch, rest) = rest.split_at(rest.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
+        match write_together(client, batch).await {
+            Ok(true) => *written += batch.len(),
+            // Find out which keys were changed. The server may also have lower limits for transactions.
+            Ok(false) | Err(client::Error::Other(_)) => {
+                for single in batch.chunks(1) {
+                    match write_together(client, single).await? {
+                        true => *written += 1,
+                        false => conflicts.push(single[0].key.clone()),
+                    }
+                }
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
+}
+
+async fn write_together(client: &Client, batch: &[Difference]) -> Result<bool, client::Error> {
+    let unchanged = |Difference { key, old, .. }: &Difference| {
+        Compare::changed_at(key, old.as_ref().map_or(0, |kv| kv.mod_revision))
+    };
+    let txn =
+        batch.iter().fold(
+            TxnRequest::when(batch.iter().map(unchanged)),
+            |txn, Difference { key, new, .. }| match new {
+                Some(kv) => txn.then(PutRequest::new(key, &kv.value).with_lease(kv.lease)),
+                None => txn.then(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+            },
+        );
+    Ok(client.txn(txn).await?.succeeded)
+}

@@ -1,0 +1,90 @@
+//! Parses the times that users give to `restore`, `get`, `diff` and `undo`.
+
+use std::time::Duration;
+
+use time::{
+    Date, PrimitiveDateTime, Time, UtcOffset, format_description::well_known::Rfc3339, macros::format_description,
+};
+
+use super::command::{Call, Exit};
+use crate::{
+    backup::{current_second, format_second},
+    config::parse_seconds,
+    telemetry::logs::local_time,
+};
+
+/// Returns the value of a flag in seconds since 1970. Fails if the time is in the future.
+pub fn past_second(call: &Call, flag: &str) -> Result<u64, Exit> {
+    /// The clocks of the user and of the members may differ by this number of seconds.
+    const CLOCK_DIFFERENCE_MAX: u64 = 2;
+    let (text, now) = (call.given.text(flag), current_second());
+    match parse(text, now, |second| local_time(Duration::from_secs(second)).offset()) {
+        None => Err(Exit::bad_args(format!(
+            "--{flag}: cannot read the time {text:?}; write '2026-12-23 12:03:07' or 12:03:07 (local time), \
+             2026-12-23T12:03:07Z, or '10m ago'"
+        ))),
+        Some(second) if second > now + CLOCK_DIFFERENCE_MAX => Err(Exit::bad_args(format!(
+            "--{flag}: {} is in the future; now it is {}",
+            format_second(second),
+            format_second(now)
+        ))),
+        Some(second) => Ok(second),
+    }
+}
+
+/// `offset_at` returns the offset of the local time zone at a second.
+fn parse(text: &str, now: u64, offset_at: impl Fn(u64) -> UtcOffset) -> Option<u64> {
+    let text = text.trim();
+    if let Some(age) = text.strip_suffix("ago") {
+        return now.checked_sub(parse_seconds(age.trim_end())?);
+    }
+    if let Some(second) = text.strip_prefix('@') {
+        return second.parse::<u32>().ok().map(u64::from);
+    }
+    if let Ok(time) = time::OffsetDateTime::parse(&text.replacen(' ', "T", 1), &Rfc3339) {
+        return time.unix_timestamp().try_into().ok();
+    }
+    let (date, time) = match text.split_once([' ', 'T']) {
+        Some((date, time)) => (Date::parse(date, format_description!("[year]-[month]-[day]")).ok()?, time),
+        None => (time::OffsetDateTime::from_unix_timestamp(now as i64).ok()?.to_offset(offset_at(now)).date(), text),
+    };
+    let time = Time::parse(time, format_description!("[hour]:[minute]:[second]"))
+        .or_else(|_| Time::parse(time, format_description!("[hour]:[minute]")))
+        .ok()?;
+    let with_offset_at = |second| {
+        u64::try_from(PrimitiveDateTime::new(date, time).assume_offset(offset_at(second)).unix_timestamp()).ok()
+    };
+    // The offset may have been another one at that time than it is now.
+    with_offset_at(with_offset_at(now)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use time::macros::offset;
+
+    use super::*;
+
+    #[test]
+    fn times_without_a_zone_are_local() {
+        // 2026-12-23T12:03:07Z. The zone is an hour ahead of UTC, and was two hours ahead in summer.
+        const NOW: u64 = 1_798_027_387;
+        let parse = |text| parse(text, NOW, |second| if second > NOW - 5_000_000 { offset!(+1) } else { offset!(+2) });
+        for text in [
+            "2026-12-23T12:03:07Z",
+            "2026-12-23 12:03:07Z",
+            "2026-12-23T14:03:07.9+02:00",
+            "2026-12-23 13:03:07",
+            "13:03:07",
+            "@1798027387",
+            "0s ago",
+        ] {
+            assert_eq!(parse(text), Some(NOW), "{text}");
+        }
+        assert_eq!((parse("10m ago"), parse("13:03")), (Some(NOW - 600), Some(NOW - 7)));
+        assert_eq!(parse("2026-07-01 12:00:00").map(format_second).as_deref(), Some("2026-07-01T10:00:00Z"));
+        for text in ["", "yesterday", "25:00:00", "2026-13-01 00:00:00", "1969-01-01T00:00:00Z", "10 ago", "99999d ago"]
+        {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

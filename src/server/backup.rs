@@ -1,0 +1,166 @@
+//! Starts the continuous backup, decides twice a second whether this member ships it, and completes it at the stop.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::Ordering::Relaxed,
+        mpsc::{Receiver, RecvTimeoutError},
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, anyhow};
+
+use super::ticks;
+use crate::{
+    actor::{Inbox, placement::ActorThreads},
+    backup::{
+        Position, current_second,
+        object::Key,
+        recorder::{self, BackupSender, Input},
+        shipper::{Observation, Rank, Shipper, ShipperState},
+        target::Target,
+        uploader::{self, SharedStatus},
+    },
+    config::{Config, KeepRule},
+    node::{Caller, Node, Replica},
+};
+
+/// If all members are lost, the backup lacks the changes of this time, and of the time that their upload takes.
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// A member that has just connected has not sent its report yet. For this time, it is expected to ship the backup if it has
+/// the best rank. Otherwise all members of a new cluster would write a base.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(6);
+/// A member that has not applied this many committed entries leaves the backup to others.
+const APPLY_LAG_MAX: u64 = 20_000;
+/// Time limit for uploading the last changes when the member stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A backup whose settings are checked.
+pub struct PreparedBackup {
+    target: Target,
+    rule: KeepRule,
+    pub sender: BackupSender,
+    inbox: Inbox<Input, ()>,
+}
+
+pub struct RunningBackup {
+    sender: BackupSender,
+    ticker: tokio::task::JoinHandle<()>,
+    uploader_end: Receiver<()>,
+}
+
+impl PreparedBackup {
+    /// Returns `None` without `--backup-url`. Does not access the target: a member must start while it is away.
+    pub fn new(config: &Config) -> anyhow::Result<Option<Self>> {
+        let Some((url, rule)) = config.backup().map_err(|e| anyhow!(e))? else { return Ok(None) };
+        let target = Target::new(&url, Key::read(&config.backup_key_file)?).context("cannot use --backup-url")?;
+        let (sender, inbox) = recorder::inbox();
+        Ok(Some(Self { target, rule, sender, inbox }))
+    }
+
+    /// Must be called when the member has joined its cluster.
+    pub fn start(
+        self,
+        actor_threads: &mut ActorThreads,
+        config: &Config,
+        node: &Node,
+    ) -> anyhow::Result<RunningBackup> {
+        let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
+        let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
+        let wiring = uploader::Wiring {
+            target: self.target,
+            rule: self.rule,
+            cluster_id: replica.settings.cluster_id,
+            member_id: replica.settings.member_id,
+            storage: replica.storage.clone(),
+            view: replica.view.clone(),
+            timeline: replica.backup.timeline.clone(),
+            wait_until_current: Box::new(move || {
+                let view = runtime.block_on(reader.linearizable_view(&Caller::MEMBER));
+                view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
+            }),
+            queue_file: config.member_path().join("backup-queue"),
+            status: status.clone(),
+            metrics: replica.metrics.clone(),
+        };
+        let (compressor, uploader_end) = uploader::start(wiring).context("cannot start a thread for the backup")?;
+        actor_threads.start(self.inbox, move || compressor);
+        let ticker = tokio::spawn(tick(replica.clone(), self.sender.clone(), status));
+        Ok(RunningBackup { sender: self.sender, ticker, uploader_end })
+    }
+}
+
+impl RunningBackup {
+    /// Uploads what the backup lacks. Every member does this, because it may have acknowledged writes that the shipping
+    /// member has not received. Must be called after the applier has stopped. Blocks.
+    pub fn finish(self, replica: &Replica) {
+        self.ticker.abort();
+        let (position, second) = (Position::of(&replica.view.load()), current_second());
+        let _ = self.sender.sender.send_unlimited(Input::Tick { position, second, is_last: true });
+        if self.uploader_end.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!(
+                "cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start does it"
+            );
+        }
+    }
+}
+
+async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>) {
+    let (mut ticks, began, mut shipper) = (ticks(TICK_INTERVAL), Instant::now(), Shipper::default());
+    let mut second = 0;
+    loop {
+        ticks.tick().await;
+        let status = status.lock().clone();
+        let now = observe(&replica, began.elapsed(), &status);
+        replica.backup.shipper_state.store(Arc::new(shipper.update(&now)));
+        if backup.is_recording.swap(shipper.is_shipping, Relaxed) != shipper.is_shipping {
+            match shipper.is_shipping {
+                true => tracing::info!(url = replica.backup.url, "this member ships the backup"),
+                false => tracing::info!("another member ships the backup from now on"),
+            }
+        }
+        let delay = shipper.delay.map(|delay| {
+            let reason = status.changes_error.as_deref().unwrap_or("the target is slow");
+            format!("nothing was written for {} s: {reason}", delay.as_secs())
+        });
+        let base_error = status.base_error.filter(|_| shipper.is_shipping);
+        let problem = delay.or(base_error.map(|e| format!("cannot write a base or delete old objects: {e}")));
+        replica.backup.problem.store(problem.map(Arc::new));
+        // A member without a leader does not know whether the others have changed anything.
+        if now.is_current {
+            second = current_second();
+        }
+        if shipper.is_shipping {
+            let position = Position::of(&replica.view.load());
+            let _ = backup.sender.try_send_later(Input::Tick { position, second, is_last: false });
+            backup.sender.wake();
+        }
+    }
+}
+
+fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Observation {
+    let (raft, view) = (replica.raft_status.read(), replica.view.load());
+    let rank = |member_id| {
+        let is_voter = view.members.get(member_id).is_some_and(|member| !member.is_learner);
+        Rank { is_leader: member_id == raft.leader, is_voter, member_id }
+    };
+    let others = view.members.iter().filter(|member| member.id != replica.settings.member_id).filter_map(|member| {
+        let is_new = replica.connected_since(member.id)?.elapsed() < FIRST_REPORT_DELAY;
+        Some((
+            rank(member.id),
+            if is_new { ShipperState::Ready } else { replica.member_connections.report(member.id).backup },
+        ))
+    });
+    Observation {
+        uptime,
+        rank: rank(replica.settings.member_id),
+        others: others.collect(),
+        is_current: raft.leader != 0
+            && raft.commit <= view.applied_index + APPLY_LAG_MAX
+            && !replica.is_disk_full.load(Relaxed),
+        applied_index: view.applied_index,
+        uploaded_index: status.uploaded_index,
+        has_failed: status.changes_error.is_some(),
+    }
+}

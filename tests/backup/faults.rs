@@ -1,0 +1,189 @@
+//! Targets that are away, damaged objects, wrong keys and credentials, and clusters that begin again.
+
+use std::{fs, path::Path};
+
+use actd::backup::current_second;
+#[cfg(feature = "cloud")]
+use rand::RngExt;
+
+use crate::{
+    common::{self, Server},
+    support::*,
+};
+
+fn problems(server: &Server) -> String {
+    common::http_get(server.client_port, "/readyz?verbose").unwrap_or_default()
+}
+
+fn put(server: &Server, key: &str, value: &str) -> i64 {
+    let response = run_on(server, &format!("put {key} {value} -w json"));
+    serde_json::from_str::<serde_json::Value>(&response).expect("JSON")["header"]["revision"]
+        .as_i64()
+        .expect("a revision")
+}
+
+fn value(server: &Server, key: &str) -> String {
+    run_on(server, &format!("get {key} --print-value-only")).trim().to_owned()
+}
+
+#[test]
+fn the_backup_catches_up_after_its_target_was_away() {
+    let place = Place::directory();
+    let server = place.start_server(&[]);
+    // Nothing can be created below a file.
+    let moved = place.dir.path().join("moved");
+    wait_until("the directory is replaced", || {
+        let _ = fs::remove_dir_all(&moved);
+        fs::rename(place.path(), &moved).and_then(|()| fs::File::create_new(place.path())).is_ok()
+    });
+    let overwritten = put(&server, "key", "first");
+    let newest = put(&server, "key", "second");
+    run_on(&server, "compaction --physical now");
+    wait_until("the problem is reported", || {
+        problems(&server).contains("The continuous backup is late: nothing was written for")
+    });
+    assert_eq!(server.metric(r#"actd_problem{problem="backup_late"}"#), Some(1.0));
+
+    // Exchange both at once. Otherwise the server could create a new directory in between.
+    let (cwd, exchange) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);
+    rustix::fs::renameat_with(cwd, &moved, cwd, place.path(), exchange).expect("put the directory back");
+    place.wait_for_revision(newest);
+    wait_until("the problem ends", || !problems(&server).contains("backup"));
+    assert_eq!(value(&place.restore(&format!("--revision={overwritten}")), "key"), "first");
+    let restored = place.restore("");
+    assert_eq!(value(&restored, "key"), "second");
+    let old_read = actdctl(&format!("get key --rev={overwritten} --endpoints={}", restored.endpoint())).output();
+    assert!(failure(old_read.expect("run the tool")).contains("compacted"));
+}
+
+#[test]
+fn a_restart_continues_the_series_and_a_new_cluster_does_not() {
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    put(&server, "key", "old");
+    server.kill();
+    server.restart();
+    place.wait_for_revision(put(&server, "key", "older"));
+    assert_eq!(place.series().len(), 1);
+    let old_series = place.series()[0]["name"].as_str().expect("a name").to_owned();
+
+    // The new cluster has the same ID, and is ahead of the backup when it first looks at it.
+    server.terminate();
+    fs::remove_dir_all(server.data_dir()).expect("delete the data");
+    server.add_flags(&["--backup-url="]);
+    server.restart();
+    let revision = (0..12).map(|_| put(&server, "key", "new")).last().expect("a revision");
+    server.terminate();
+    place.attach(&mut server);
+    server.restart();
+    place.wait_for_revision(revision);
+    assert!(server.log().contains("the last series has another history"), "{}", server.stderr_tail());
+    assert_eq!(value(&place.restore(""), "key"), "new");
+    assert_eq!(value(&place.restore(&format!("--series={old_series}")), "key"), "older");
+}
+
+fn flip_a_bit(file: &Path) {
+    let mut content = fs::read(file).expect("read the object");
+    let position = content.len() - 20;
+    content[position] ^= 1;
+    fs::write(file, content).expect("write the object");
+}
+
+#[test]
+fn damage_is_found_and_never_restored() {
+    let place = Place::directory();
+    let mut server = place.start_server(&["--backup-keep=every 1s for 1h, every 2s for 1h"]);
+    place.wait_for_revision(put(&server, "key", "first"));
+    let second = put(&server, "key", "second");
+    wait_until("a base with both puts", || {
+        place.series()[0]["bases"].as_array().is_some_and(|bases| bases.iter().any(|base| base["revision"] == second))
+    });
+    server.terminate();
+    let has_revision = |file: &&std::path::PathBuf| {
+        file.file_name().and_then(|name| name.to_str()?.split('-').nth(2)) == Some(&second.to_string())
+    };
+
+    // An older base and its changes replace damaged bases.
+    place.files("/bases/").iter().filter(has_revision).for_each(|base| flip_a_bit(base));
+    assert!(failure(place.run("backup verify")).contains("is damaged: a checksum is wrong"));
+    assert_eq!(value(&place.restore(""), "key"), "second");
+
+    let changes = place.files("/changes/");
+    flip_a_bit(changes.iter().find(has_revision).expect("the changes of the second put"));
+    let target = place.dir.path().join("restored");
+    let text = failure(place.run(&format!("restore --data-dir={}", target.display())));
+    assert!(text.contains("no other object replaces it"), "{text}");
+    assert!(!target.exists(), "a failed restore leaves nothing behind");
+    assert_eq!(value(&place.restore(&format!("--revision={}", second - 1)), "key"), "first");
+}
+
+#[test]
+fn old_objects_are_deleted() {
+    let place = Place::directory();
+    let server = place.start_server(&["--backup-keep=every 1s for 3s, every 2s for 4s"]);
+    put(&server, "key", "kept");
+    let (first_base, first_changes) = (place.files("/bases/")[0].clone(), place.files("/changes/")[0].clone());
+    let first_second = next_second();
+    wait_until("the first objects are deleted", || {
+        put(&server, "clock", &current_second().to_string());
+        !first_base.exists() && !first_changes.exists() && current_second() > first_second + 9
+    });
+    drop(server);
+    let text =
+        failure(place.run(&format!("restore --at=@{first_second} --data-dir={}/restored", place.dir.path().display())));
+    assert!(text.contains("the backup does not contain") && text.contains("the nearest it has"), "{text}");
+    assert_eq!(value(&place.restore(""), "key"), "kept");
+    assert!(stdout(place.run("backup verify")).contains("is intact"));
+}
+
+#[test]
+fn an_encrypted_backup_needs_its_key() {
+    let mut place = Place::directory();
+    place.encrypt_with("a");
+    let mut server = place.start_server(&[]);
+    put(&server, "password", "correct-horse");
+    server.terminate();
+    for file in place.files("") {
+        assert!(!String::from_utf8_lossy(&fs::read(file).expect("read the object")).contains("horse"));
+    }
+    assert_eq!(value(&place.restore(""), "password"), "correct-horse");
+    place.encrypt_with("b");
+    assert!(failure(place.run("backup verify")).contains("it was encrypted with another key"));
+    let key_file = place.key_file.take();
+    assert!(failure(place.run("backup verify")).contains("it is encrypted; set --backup-key-file"));
+
+    // A new key begins a new series, which can be restored without the old key.
+    place.key_file = key_file;
+    server.restart();
+    place.wait_for_revision(put(&server, "password", "new"));
+    assert_eq!((place.series().len(), value(&place.restore(""), "password")), (2, "new".to_owned()));
+}
+
+#[cfg(feature = "cloud")]
+#[test]
+fn wrong_credentials_are_reported_but_not_shown() {
+    let Some((place, _minio)) = s3::start() else { return };
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    place.attach(&mut server);
+    server.env.extend([("AWS_ACCESS_KEY_ID", s3::ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", "wrong-key-of-the-test")]);
+    server.restart();
+    // The base is uploaded in several parts.
+    common::calls::block_on(async {
+        let client = client(std::slice::from_ref(&server));
+        for key in 0..18 {
+            let mut value = vec![0_u8; 1 << 20];
+            random().fill(&mut value[..]);
+            client.put(key.to_string(), value).await.expect("put");
+        }
+    });
+    wait_until("the problem is reported", || problems(&server).contains("SignatureDoesNotMatch"));
+    let pages = ["/metrics", "/debug/vars", "/cluster", "/revision"]
+        .map(|path| common::http_get(server.client_port, path).expect(path));
+    assert!(!(pages.concat() + &server.log()).contains("key-of-the-test"));
+
+    server.kill();
+    place.attach(&mut server);
+    server.restart();
+    place.wait_for_revision(19);
+    assert!(all_keys(&place.restore("")) == all_keys(&server));
+}

@@ -1,0 +1,13 @@
+//! The continuous backup, with real servers, a directory and a real S3 server (`minio`).
+//!
+//! With `ACTD_BACKUP=all`, all members are lost 20 times for each kind of target, and 30 seconds of an hour are restored.
+
+#![cfg(all(feature = "server", feature = "ctl"))]
+
+mod commands;
+#[path = "../common/mod.rs"]
+mod common;
+mod faults;
+mod losses;
+mod seconds;
+mod support;

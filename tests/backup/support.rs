@@ -1,0 +1,264 @@
+//! What all tests of the backup need: targets, the command line tool, and waiting.
+
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+    time::Instant,
+};
+
+use actd::{
+    backup::{current_second, format_second},
+    client::{Client, KeyValue, RangeRequest},
+};
+use rand::{SeedableRng, rngs::StdRng};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::{
+    self, Server,
+    calls::{TIMEOUT, block_on},
+};
+
+pub fn is_long_run() -> bool {
+    std::env::var("ACTD_BACKUP").as_deref() == Ok("all")
+}
+
+pub fn random() -> StdRng {
+    StdRng::seed_from_u64(RandomState::new().hash_one(0))
+}
+
+pub fn program() -> PathBuf {
+    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
+}
+
+#[track_caller]
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + 2 * TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timeout: {what}");
+        (0..5).for_each(|_| common::pause());
+    }
+}
+
+/// Waits for the beginning of the next second, and returns it.
+pub fn next_second() -> u64 {
+    let next = current_second() + 1;
+    while current_second() < next {
+        common::pause();
+    }
+    next
+}
+
+/// The place of a backup.
+pub struct Place {
+    pub url: String,
+    /// The environment that servers and tools need.
+    pub env: Vec<(&'static str, &'static str)>,
+    pub dir: TempDir,
+    pub key_file: Option<PathBuf>,
+}
+
+impl Place {
+    pub fn directory() -> Self {
+        let dir = tempfile::tempdir().expect("create a directory");
+        Self { url: format!("file://{}/backup", dir.path().display()), env: Vec::new(), dir, key_file: None }
+    }
+
+    pub fn path(&self) -> PathBuf {
+        self.dir.path().join("backup")
+    }
+
+    pub fn encrypt_with(&mut self, key: &str) {
+        let file = self.key_file.insert(self.dir.path().join("key"));
+        std::fs::write(file, key.repeat(32) + "\n").expect("write the key");
+    }
+
+    fn key_flag(&self) -> Option<String> {
+        self.key_file.as_ref().map(|file| format!("--backup-key-file={}", file.display()))
+    }
+
+    /// Lets a server write its backup here from its next start on.
+    pub fn attach(&self, server: &mut Server) {
+        server.add_flags(&[format!("--backup-url={}", self.url)]);
+        server.add_flags(self.key_flag().as_slice());
+        server.env.clone_from(&self.env);
+    }
+
+    /// Starts a single server that writes its backup here, and waits for its first base.
+    pub fn start_server(&self, flags: &[&str]) -> Server {
+        let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), flags);
+        self.attach(&mut server);
+        server.restart();
+        wait_until("the first base", || server.log().contains("wrote a base"));
+        server
+    }
+
+    /// Prepares three members that write their backup here.
+    pub fn prepare_cluster(&self) -> Vec<Server> {
+        let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 3);
+        servers.iter_mut().for_each(|server| self.attach(server));
+        servers
+    }
+
+    /// Runs a command of `actdctl` that reads this backup. `args` are separated by spaces.
+    pub fn run(&self, args: &str) -> Output {
+        let url_flag = if args.starts_with("backup") || args.starts_with("restore") { "from" } else { "backup-url" };
+        let mut tool = actdctl(args);
+        tool.arg(format!("--{url_flag}={}", self.url)).args(self.key_flag()).envs(self.env.iter().copied());
+        tool.output().expect("run the tool")
+    }
+
+    /// Returns the series of the backup, from old to new.
+    pub fn series(&self) -> Vec<Value> {
+        let listed: Value = serde_json::from_slice(&self.run("backup list -w json").stdout).unwrap_or_default();
+        listed["series"].as_array().cloned().unwrap_or_default()
+    }
+
+    pub fn wait_for_second(&self, second: u64) {
+        let has_second = |series: &Value| {
+            let last = series["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
+            last >= Some(&format_second(second))
+        };
+        wait_until("the backup reaches the second", || self.series().iter().any(has_second));
+    }
+
+    pub fn wait_for_revision(&self, revision: i64) {
+        let has_revision =
+            |series: &Value| series["newest_revision"].as_i64() >= Some(revision) && series["bases"][0].is_object();
+        wait_until("the backup reaches the revision", || self.series().last().is_some_and(has_revision));
+    }
+
+    /// Restores a single member with these flags of `restore`, and starts `program` on it.
+    pub fn restore_with(&self, program: &Path, flags: &str) -> Server {
+        let mut server = Server::prepare_in(&std::env::temp_dir(), program, &[]);
+        let (dir, port) = (server.data_dir(), server.peer_port);
+        let args = format!("restore --initial-cluster=m0=http://127.0.0.1:{port} --data-dir={} {flags}", dir.display());
+        stdout(self.run(&args));
+        server.restart();
+        server
+    }
+
+    pub fn restore(&self, flags: &str) -> Server {
+        self.restore_with(&program(), flags)
+    }
+
+    /// Returns the files of the backup whose path contains `part`, from old to new.
+    pub fn files(&self, part: &str) -> Vec<PathBuf> {
+        let (mut files, mut dirs) = (Vec::new(), vec![self.path()]);
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+                if entry.path().is_dir() { &mut dirs } else { &mut files }.push(entry.path());
+            }
+        }
+        let object =
+            |file: &PathBuf| actd::backup::catalog::Object::parse(file.strip_prefix(self.path()).ok()?.to_str()?, 0);
+        files.retain(|file| file.to_string_lossy().contains(part) && object(file).is_some());
+        files.sort_by_key(|file| object(file).map(|object| object.order()));
+        files
+    }
+}
+
+/// Prepares a command of `actdctl`. `args` are separated by spaces.
+pub fn actdctl(args: &str) -> Command {
+    let mut tool = Command::new(program());
+    tool.arg0("actdctl").args(args.split_whitespace()).stdin(Stdio::null());
+    tool
+}
+
+/// Runs a command of `actdctl` against a server, and returns its output. The command must succeed.
+#[track_caller]
+pub fn run_on(server: &Server, args: &str) -> String {
+    stdout(actdctl(&format!("{args} --endpoints={}", server.endpoint())).output().expect("run the tool"))
+}
+
+#[track_caller]
+pub fn stdout(output: Output) -> String {
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
+    text
+}
+
+/// Returns everything that a failed command has printed.
+#[track_caller]
+pub fn failure(output: Output) -> String {
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(!output.status.success(), "the command has succeeded: {text}");
+    text
+}
+
+pub fn client(servers: &[Server]) -> Client {
+    Client::new(servers.iter().map(Server::endpoint)).expect("the endpoints are valid").with_timeout(Some(TIMEOUT))
+}
+
+/// Returns the revision of a server, and all its keys.
+pub fn all_keys(server: &Server) -> (i64, BTreeMap<String, KeyValue>) {
+    let read = async { client(std::slice::from_ref(server)).range(RangeRequest::prefix("")).await };
+    let response = block_on(read).expect("read all keys");
+    let keys = common::calls::records(&response.kvs).into_iter().map(|kv| (common::calls::text(&kv.key), kv));
+    (response.header.expect("a header").revision, keys.collect())
+}
+
+/// Returns the position of the member that has uploaded the newest changes.
+pub fn shipping_member(servers: &[Server]) -> usize {
+    let newest = |i: &usize| servers[*i].metric("actd_backup_newest_timestamp_seconds").unwrap_or(0.0) as u64;
+    (0..servers.len()).max_by_key(newest).expect("there are members")
+}
+
+#[cfg(feature = "cloud")]
+pub mod s3 {
+    use std::process::Child;
+
+    use super::*;
+
+    pub const ACCESS_KEY: &str = "access-key-of-the-test";
+    pub const SECRET_KEY: &str = "secret-key-of-the-test";
+
+    /// An S3 server. Dropping it kills the process.
+    pub struct Minio(Child);
+
+    impl Drop for Minio {
+        fn drop(&mut self) {
+            let _ = (self.0.kill(), self.0.wait());
+        }
+    }
+
+    /// Starts an S3 server with one bucket. Returns `None` if `minio` or `curl` is missing.
+    pub fn start() -> Option<(Place, Minio)> {
+        let (minio, curl) = common::require_tool("minio").zip(common::require_tool("curl"))?;
+        let (dir, [port, console_port]) = (tempfile::tempdir().expect("create a directory"), common::free_ports());
+        let mut command = Command::new(minio);
+        command.arg("server").arg(dir.path().join("minio")).arg("--certs-dir").arg(dir.path().join("certs"));
+        command.args([format!("--address=127.0.0.1:{port}"), format!("--console-address=127.0.0.1:{console_port}")]);
+        command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)]);
+        command.envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")]);
+        let server = Minio(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("start minio"));
+        let endpoint = format!("http://127.0.0.1:{port}");
+        let mut create_bucket = Command::new(curl);
+        create_bucket.args([
+            "--fail",
+            "--silent",
+            "--noproxy",
+            "*",
+            "--request",
+            "PUT",
+            "--aws-sigv4",
+            "aws:amz:us-east-1:s3",
+        ]);
+        create_bucket.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        create_bucket.args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}"), &format!("{endpoint}/bucket")]);
+        wait_until("minio creates the bucket", || create_bucket.status().expect("run curl").success());
+        // The credentials are in a profile, as the tool `aws` stores them.
+        let profile = dir.path().join("credentials");
+        let text = format!("[backup]\naws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}\n");
+        std::fs::write(&profile, text).expect("write the credentials");
+        let env = vec![
+            ("AWS_ENDPOINT_URL", &*endpoint.leak()),
+            ("AWS_SHARED_CREDENTIALS_FILE", &*profile.display().to_string().leak()),
+            ("AWS_PROFILE", "backup"),
+        ];
+        Some((Place { url: "s3://bucket/etcd/main".to_owned(), env, dir, key_file: None }, server))
+    }
+}
