@@ -1,6 +1,7 @@
-//! Shows how one server behaves with very much data, many revisions, streams or leases, and while a new member joins.
-//! See `benches/README.md`.
+//! Shows how one server behaves with very much data, many revisions, streams or leases, while a new member joins,
+//! and with a continuous backup. See `benches/README.md`.
 
+mod backup;
 #[allow(dead_code)]
 #[path = "../versus_etcd/client.rs"]
 mod client;
@@ -49,12 +50,14 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// Runs one of the measurements in [`ROWS`] and prints its results.
 type Measure = fn(&Options);
 
-const ROWS: [(&str, Measure); 5] = [
+const ROWS: [(&str, Measure); 7] = [
     ("data", data::measure),
     ("revisions", revisions::measure),
     ("streams", fan_out::measure),
     ("leases", leases::measure),
     ("new member", new_member::measure),
+    ("backup: cpu", backup::measure_cpu),
+    ("backup: restore", backup::measure_restore),
 ];
 
 fn main() {

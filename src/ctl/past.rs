@@ -93,7 +93,10 @@ impl<'a> History<'a> {
 
     /// Asks all members for the revision at `second`. A member that was behind reports a lower one, so the highest counts.
     async fn revision_at(&self, client: &Client, second: u64) -> Result<i64, Exit> {
-        let members = client.member_list(MemberListRequest::default()).await?.members;
+        let members = match client.member_list(MemberListRequest::default()).await {
+            Err(client::Error::PermissionDenied(_)) => Vec::new(),
+            response => response?.members,
+        };
         let listed = members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
         let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
         let answers = join_all(

@@ -42,7 +42,7 @@ fn the_backup_catches_up_after_its_target_was_away() {
     wait_until("the problem is reported", || {
         problems(&server).contains("The continuous backup is late: nothing was written for")
     });
-    assert_eq!(server.metric(r#"actd_problem{problem="backup_late"}"#), Some(1.0));
+    assert_eq!(server.metric(r#"actd_problem{problem="backup_late",severity="warning"}"#), Some(1.0));
 
     // Exchange both at once. Otherwise the server could create a new directory in between.
     let (cwd, exchange) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);

@@ -1,0 +1,88 @@
+//! The continuous backup: what it costs for each put, a base of many GiB while clients write, and its restore.
+
+use std::{
+    os::unix::process::CommandExt,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    Goal::{Any, AtMost},
+    MIB, NO_QUOTA, START_TIMEOUT,
+    client::Connections,
+    cluster::Cluster,
+    common::pause,
+    load::{Measurement, alternate, closed_loop, sleep},
+    options::Options,
+    peak_memory_bytes, probe, report,
+    requests::{Operation, calls, put},
+    start_cluster,
+};
+
+/// Returns a new directory, and its URL.
+fn backup_dir(options: &Options) -> (tempfile::TempDir, String) {
+    let dir = tempfile::tempdir_in(&options.args.data).expect("create a directory");
+    let url = format!("file://{}/backup", dir.path().canonicalize().expect("the directory exists").display());
+    (dir, url)
+}
+
+pub fn measure_cpu(options: &Options) {
+    let (_dir, url) = backup_dir(options);
+    let clusters = [url.as_str(), ""]
+        .map(|url| Cluster::start(options, &options.args.actd, 1, &[NO_QUOTA, &format!("--backup-url={url}")]));
+    let calls = calls(options.keys, options.value_bytes, &[Operation::Put]);
+    for clients in [100, 1] {
+        let connections = clusters.each_ref().map(|cluster| Connections::open(cluster, clients));
+        let [with, without] = alternate(options, |i| {
+            Measurement::of(&clusters[i], || {
+                let latencies = closed_loop(&connections[i], clients, &calls, || sleep(options.args.round_time));
+                // The last changes are uploaded after the last put.
+                sleep(options.wait_time(Duration::from_millis(600)));
+                latencies
+            })
+        });
+        let name = format!("backup: CPU per put by {clients} clients, with ÷ without");
+        report(&name, with.cpu_micros() / without.cpu_micros(), "×", AtMost(1.05));
+    }
+}
+
+pub fn measure_restore(options: &Options) {
+    let value_bytes = options.args.number("--large-value-bytes", 10_000, 65_536);
+    let mib = options.args.number("--backup-mib", 4, 8_192);
+    let name = |result: &str| format!("backup of {mib} MiB: {result}");
+    let mut cluster = start_cluster(options, 1);
+    Connections::open(&cluster, usize::MAX).send_all((mib << 20) / value_bytes, move |i| put(i, value_bytes));
+
+    let (dir, url) = backup_dir(options);
+    cluster.members[0].terminate();
+    cluster.members[0].add_flags(&[format!("--backup-url={url}")]);
+    cluster.members[0].restart();
+    let start = Instant::now();
+    peak_memory_bytes(&cluster);
+    let puts = probe::puts_during(&cluster, || {
+        while !cluster.members[0].log().contains("wrote a base") {
+            assert!(start.elapsed() < START_TIMEOUT, "there is no base");
+            pause();
+        }
+    });
+    report(&name("time for a base"), start.elapsed().as_secs_f64(), "s", Any);
+    report(&name("peak memory meanwhile"), peak_memory_bytes(&cluster) / MIB, "MiB", Any);
+    report(&name("p99 of puts meanwhile"), puts.p99_millis(), "ms", Any);
+    report(&name("longest put meanwhile"), puts.max_millis(), "ms", AtMost(100.0));
+
+    let server = &mut cluster.members[0];
+    server.terminate();
+    std::fs::remove_dir_all(server.data_dir()).expect("delete the data");
+    let mut restore = Command::new(&options.args.actd);
+    restore.arg0("actdctl").args(["restore", "--from", &url, "--data-dir"]).arg(server.data_dir());
+    restore.arg(format!("--initial-cluster=n0=http://127.0.0.1:{}", server.peer_port));
+    let start = Instant::now();
+    let output = restore.output().expect("run the tool");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    report(&name("restore"), start.elapsed().as_secs_f64(), "s", AtMost(60.0));
+    let start = Instant::now();
+    server.add_flags(&["--backup-url="]);
+    server.restart();
+    report(&name("start of the restored member"), start.elapsed().as_secs_f64(), "s", Any);
+    drop(dir);
+}
