@@ -258,7 +258,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: The continuous backup is late"
-          description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Check that the place in --backup-url can be reached, has space, and accepts the credentials. The backup then catches up by itself."
+          description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
       - alert: actdRequestsRefused
         expr: actd_problem{problem="requests_refused"} == 1
         for: 5m

@@ -22,6 +22,7 @@ mod root_user;
 mod security;
 mod srv;
 mod tasks;
+mod timeline;
 mod v2;
 mod versions;
 mod wiring;
@@ -46,7 +47,6 @@ use crate::{
         placement::{ActorThreads, Thread},
     },
     apply::{self, AnswerQueues},
-    backup::{Position, current_second, timeline::Mark},
     config::{self, Config},
     http::{
         allow_lists::AllowLists,
@@ -67,6 +67,7 @@ use descriptors::Descriptors;
 use history::HistoryFile;
 use pipeline::{Pipeline, StartedPipeline};
 use security::Security;
+use timeline::TimelineChecker;
 use wiring::SharedState;
 
 /// Number of threads that serve clients: one per core.
@@ -188,8 +189,14 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
         corruption::check_at_start(&node).await?;
     }
     tasks::start_after_joining(&node, config);
-    shared.backup.timeline.start(Mark { second: current_second(), position: Position::of(&shared.view.load()) });
-    let backup = backup.map(|backup| backup.start(&mut actor_threads, config, &node)).transpose()?;
+    let checker = TimelineChecker::new(node.replica.clone());
+    let backup = match backup {
+        Some(backup) => Some(backup.start(&mut actor_threads, config, &node, checker)?),
+        None => {
+            tokio::spawn(checker.run());
+            None
+        }
+    };
     tracing::info!(
         member_id = format!("{:x}", ids.member),
         cluster_id = format!("{:x}", ids.cluster),

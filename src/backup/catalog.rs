@@ -52,7 +52,8 @@ pub struct Object {
     /// The object contains the changes after this log index.
     pub from_index: u64,
     pub to: Position,
-    /// The object tells which state belongs to each second from `from_second` to `to_second`.
+    /// The object tells which state belongs to each second after `from_second`, up to `to_second`. Often there is no
+    /// such second.
     pub from_second: u64,
     pub to_second: u64,
     pub member_id: u64,
@@ -86,6 +87,10 @@ impl Object {
             bytes,
         };
         (object.name() == name).then_some(object)
+    }
+
+    fn knows_second(&self, second: u64) -> bool {
+        self.from_second < second && second <= self.to_second
     }
 
     /// Sorts objects from old to new.
@@ -123,32 +128,36 @@ impl Chain<'_> {
     /// Returns the periods that can be restored, in ascending order.
     pub fn spans(&self) -> Vec<Span> {
         let start = self.base.to_second;
-        let changes = self.changes.iter().filter(|object| object.to_second >= start);
-        let spans = changes.map(|object| Span { first: object.from_second.max(start), last: object.to_second });
-        merge_spans(spans.chain([Span { first: start, last: start }]).collect())
+        let spans =
+            self.changes.iter().map(|object| Span { first: start.max(object.from_second + 1), last: object.to_second });
+        merge_spans(spans.filter(|span| span.first <= span.last).chain([Span { first: start, last: start }]).collect())
     }
 
-    /// Returns the objects that must be read for `goal`, the base first.
-    fn objects_for(&self, goal: Goal) -> Vec<Object> {
+    fn plan(&self, goal: Goal) -> Plan {
+        let changes = || self.changes.iter().copied().copied();
+        let with_marks: Vec<_> =
+            changes().filter(|object| matches!(goal, Goal::Second(second) if object.knows_second(second))).collect();
+        let last_index = with_marks.iter().map(|object| object.to.index).max().unwrap_or(0);
         let mut objects = vec![self.base];
-        let mut index = self.base.to.index;
-        objects.extend(
-            self.changes
-                .iter()
-                .copied()
-                .filter(|object| object.to.index > std::mem::replace(&mut index, object.to.index)),
-        );
-        let count = match goal {
-            Goal::Newest => objects.len(),
-            Goal::Revision(revision) => objects.iter().take_while(|object| object.to.revision < revision).count() + 1,
-            Goal::Second(second) => {
-                // A member that is cut off from the others sees no changes. So empty objects do not count here.
-                let earlier = objects.iter().rposition(|object| object.to_second < second).unwrap_or(0) + 1;
-                earlier + usize::from(objects.get(earlier).is_some_and(|next| next.from_second <= second))
+        for object in changes() {
+            let reached = objects[objects.len() - 1].to;
+            let is_needed = match goal {
+                Goal::Newest => true,
+                Goal::Revision(revision) => reached.revision <= revision,
+                Goal::Second(_) => reached.index < last_index,
+            };
+            if is_needed && object.to.index > reached.index {
+                objects.push(object);
             }
+        }
+        let second = match goal {
+            Goal::Second(second) => second,
+            Goal::Revision(revision) => {
+                objects.iter().find(|object| object.to.revision >= revision).map_or(0, |object| object.to_second)
+            }
+            Goal::Newest => self.spans().last().map_or(0, |span| span.last),
         };
-        objects.truncate(count);
-        objects
+        Plan { objects, with_marks, goal, second, warnings: Vec::new() }
     }
 }
 
@@ -191,7 +200,16 @@ impl Series {
     }
 
     pub fn last_second(&self) -> u64 {
-        self.objects().map(|object| object.to_second).max().unwrap_or(0)
+        self.newest().map_or(0, |object| object.to_second)
+    }
+
+    pub fn last_revision(&self) -> i64 {
+        self.newest().map_or(0, |object| object.to.revision)
+    }
+
+    /// This is not always the object with the latest time, because a clock may have been wrong.
+    fn newest(&self) -> Option<&Object> {
+        self.bases.last().into_iter().chain(self.changes.last()).max_by_key(|object| object.order())
     }
 
     pub fn chain(&self, base: &Object) -> Chain<'_> {
@@ -231,13 +249,13 @@ impl Series {
         found
     }
 
-    fn plan(&self, goal: Goal) -> Option<Vec<Object>> {
+    fn plan(&self, goal: Goal) -> Option<Plan> {
         let contains_goal = |chain: &Chain<'_>| match goal {
             Goal::Newest => self.objects().all(|object| object.to.index <= chain.end.index),
             Goal::Revision(revision) => (chain.base.to.revision..=chain.end.revision).contains(&revision),
             Goal::Second(second) => chain.spans().iter().any(|span| (span.first..=span.last).contains(&second)),
         };
-        self.bases.iter().rev().map(|base| self.chain(base)).find(contains_goal).map(|chain| chain.objects_for(goal))
+        self.bases.iter().rev().map(|base| self.chain(base)).find(contains_goal).map(|chain| chain.plan(goal))
     }
 }
 
@@ -246,9 +264,13 @@ impl Series {
 pub struct Plan {
     /// A base, and the changes after it.
     pub objects: Vec<Object>,
+    /// The objects whose marks tell the state at the second of `goal`.
+    pub with_marks: Vec<Object>,
     pub goal: Goal,
     /// The second of the state. For a revision, the last second of its object.
     pub second: u64,
+    /// Reasons why this may not be the state that the user wants.
+    pub warnings: Vec<String>,
 }
 
 /// Selects the objects for `goal`. `catalog` is the result of [`Series::group`].
@@ -262,27 +284,43 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
         goal = Goal::Newest;
     }
     let found = match goal {
-        Goal::Newest => newest.plan(goal).map(|objects| (newest, objects)),
+        Goal::Newest => newest.plan(goal).map(|plan| (newest, plan)),
         _ => with_base().find_map(|series| Some((series, series.plan(goal)?))),
     };
-    let (series, objects) = found.ok_or_else(|| Error::Failed(explain_missing(catalog, newest, goal)))?;
-    let second = match goal {
-        Goal::Newest => end,
-        Goal::Second(second) => second,
-        Goal::Revision(_) => objects.last().map_or(0, |object| object.to_second),
-    };
-    let ran_beside = |other: &&Series| {
-        other.id.cluster_id != series.id.cluster_id
-            && other.id.start < second
-            && other.last_second() > series.id.start + 1
-            && other.last_second() + IDLE_SECONDS >= second
-    };
-    match with_base().find(ran_beside) {
-        Some(other) => Err(Error::Failed(format!(
-            "two clusters have written to this backup at the same time; choose one with --series={} or --series={}",
-            series.id, other.id
-        ))),
-        None => Ok(Plan { objects, goal, second }),
+    let (series, mut plan) = found.ok_or_else(|| Error::Failed(explain_missing(catalog, newest, goal)))?;
+    for other in catalog.iter().filter(|other| other.id != series.id) {
+        plan.warnings.extend(compare_series(series, &plan, other).map_err(|reason| {
+            Error::Failed(format!("{reason}; choose with --series={} or --series={}", other.id, series.id))
+        })?);
+    }
+    Ok(plan)
+}
+
+/// Checks whether the user might want `other` instead of `series`. Returns a warning, or an error if that is likely.
+fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option<String>, String> {
+    let (id, end, revision) = (other.id, format_second(other.last_second()), other.last_revision());
+    if other.bases.is_empty() {
+        let is_newer = plan.goal == Goal::Newest && other.last_second() > series.last_second();
+        return Ok(is_newer.then(|| format!("the newer series {id} goes on until {end}, but has no complete base")));
+    }
+    let is_same_cluster = id.cluster_id == series.id.cluster_id;
+    let overlaps_in_time = id.start < plan.second && other.last_second() > series.id.start + 1;
+    if !is_same_cluster && overlaps_in_time && other.last_second() + IDLE_SECONDS >= plan.second {
+        return Err("two clusters have written to this backup at the same time".to_owned());
+    }
+    match plan.goal {
+        // Members that have lost their disks may be restarted automatically, and then back up an empty store.
+        Goal::Newest if revision > series.last_revision() => {
+            let text = format!(
+                "the newest series has only reached revision {}, but the series {id} had revision {revision} at {end}",
+                series.last_revision()
+            );
+            if is_same_cluster { Err(text) } else { Ok(Some(text)) }
+        }
+        Goal::Revision(_) if other.plan(plan.goal).is_some() => {
+            Ok(Some(format!("the older series {id} has this revision, too, perhaps with other data")))
+        }
+        _ => Ok(None),
     }
 }
 
@@ -302,9 +340,9 @@ fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
             let after = spans.iter().map(|span| span.first).filter(|first| *first > second).min();
             let nearest: Vec<_> = before.into_iter().chain(after).map(format_second).collect();
             format!(
-                "the backup does not contain {}; the nearest it has: {}",
+                "the backup does not contain {}; the nearest available time is {}",
                 format_second(second),
-                nearest.join(" and ")
+                nearest.join(" or ")
             )
         }
     }

@@ -16,13 +16,13 @@ pub fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn Objec
     // Operators must learn soon that the target is away. The uploader retries for as long as necessary.
     let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
     Ok(match scheme {
-        "s3" => Arc::new(s3().with_bucket_name(bucket).with_retry(retry).build()?),
+        "s3" => Arc::new(s3()?.with_bucket_name(bucket).with_retry(retry).build()?),
         "gs" => Arc::new(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build()?),
         _ => Arc::new(MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build()?),
     })
 }
 
-fn s3() -> AmazonS3Builder {
+fn s3() -> object_store::Result<AmazonS3Builder> {
     let mut builder = AmazonS3Builder::from_env();
     let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".to_owned());
     // The environment has priority, and credentials must not come from two places.
@@ -45,7 +45,19 @@ fn s3() -> AmazonS3Builder {
         }
     }
     let endpoints = [builder.get_config_value(&S3Key::Endpoint), env::var("AWS_ENDPOINT_URL_S3").ok()];
-    builder.with_allow_http(endpoints.iter().flatten().any(|endpoint| endpoint.starts_with("http://")))
+    let invalid = |reason: &str| Err(object_store::Error::Generic { store: "S3", source: reason.into() });
+    let is_url = |endpoint: &String| {
+        endpoint.parse::<http::Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
+    };
+    if !endpoints.iter().flatten().all(is_url) {
+        return invalid("AWS_ENDPOINT_URL must be a URL that begins with http:// or https://");
+    }
+    let mut values =
+        [S3Key::AccessKeyId, S3Key::Token, S3Key::Region].into_iter().filter_map(|key| builder.get_config_value(&key));
+    if values.any(|value| !value.bytes().all(|byte| byte.is_ascii_graphic())) {
+        return invalid("the access key, token or region contains a space or a line break");
+    }
+    Ok(builder.with_allow_http(endpoints.iter().flatten().any(|endpoint| endpoint.starts_with("http://"))))
 }
 
 /// Returns a value from the section `[profile]` or `[profile profile]` of an INI file.

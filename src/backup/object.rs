@@ -197,7 +197,7 @@ impl<'a> Reader<'a> {
         if let Some(cipher) = &frames.cipher {
             let mut buffer = block.to_vec();
             let Ok(plain) = cipher.open_in_place(frames.nonce(), aead::Aad::from([is_last]), &mut buffer) else {
-                return Err(Error::Key { object: self.name.clone(), reason: "it was encrypted with another key" });
+                return Err(Error::Key { object: self.name.clone(), reason: "it was encrypted with a different key" });
             };
             let plain_len = plain.len();
             block = Bytes::from(buffer).slice(..plain_len);

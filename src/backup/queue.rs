@@ -68,7 +68,7 @@ impl Queue {
         let mut in_file = Vec::new();
         if state.memory_bytes >= MEMORY_BYTES_MAX {
             match self.write_to_file(&mut state, &std::mem::take(&mut changes.blocks)) {
-                Ok(places) => in_file = places,
+                Ok(ranges) => in_file = ranges,
                 Err(_) => changes.from_index = changes.to.index,
             }
         }
@@ -95,13 +95,13 @@ impl Queue {
         if state.file_bytes >= FILE_BYTES_MAX || disk.f_bavail * disk.f_frsize <= FREE_BYTES_MIN {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut places = Vec::new();
+        let mut ranges = Vec::new();
         for block in blocks {
             file.write_all_at(block, state.file_bytes)?;
-            places.push((state.file_bytes, block.len()));
+            ranges.push((state.file_bytes, block.len()));
             state.file_bytes += block.len() as u64;
         }
-        Ok(places)
+        Ok(ranges)
     }
 
     /// Waits for changes. Joins those that follow each other without a gap.

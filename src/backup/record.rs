@@ -33,7 +33,7 @@ pub enum Record<B = Bytes> {
     Reset,
     /// The records since the last commit lead to this state.
     Commit(Position),
-    /// The marks of an object come before its rows.
+    /// Tells the state at the seconds of an object. Marks come before all rows.
     Mark(Mark),
     /// Hash of the first row of the object's newest revision. A member compares it with its own row before it continues
     /// a backup. This is the first record of an object, unless the row was already compacted.

@@ -4,9 +4,12 @@
 //! backup. A tick wakes the actor twice a second. If the inbox is full, batches are dropped, and the uploader reads them
 //! from the store.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use super::{
@@ -48,7 +51,7 @@ impl Message for Input {
     }
 }
 
-/// The way into the actor.
+/// Sends batches and ticks to the actor.
 #[derive(Clone)]
 pub struct BackupSender {
     pub sender: Sender<Input, ()>,
@@ -79,7 +82,7 @@ impl Recorder {
     /// Records the step to the state `to`. Without `batch`, the backup gets a gap, which the uploader fills.
     pub(super) fn record_at(&mut self, second: u64, to: Position, batch: Option<&WriteBatch>) {
         let from = std::mem::replace(&mut self.position, to);
-        if second > self.last_second {
+        if second != self.last_second {
             self.last_second = second;
             self.timeline.add(Mark { second, position: from });
         }
@@ -126,13 +129,13 @@ pub struct Compressor {
     /// The changes that are not passed on yet. Their blocks are still in `records`.
     pending: Changes,
     records: Vec<u8>,
-    /// From this second on, a tick is passed on even without changes.
-    confirm_at: u64,
+    /// Ticks with other seconds are passed on even without changes.
+    quiet_seconds: Range<u64>,
 }
 
 impl Compressor {
     pub(super) fn new(queue: Arc<Queue>) -> Self {
-        Self { queue, pending: Changes::default(), records: Vec::new(), confirm_at: 0 }
+        Self { queue, pending: Changes::default(), records: Vec::new(), quiet_seconds: 0..0 }
     }
 
     /// Continues at `position`. The batches before it were dropped or not recorded.
@@ -141,7 +144,7 @@ impl Compressor {
             self.flush();
         }
         (self.pending.from_index, self.pending.to) = (position.index, position);
-        self.confirm_at = 0;
+        self.quiet_seconds = 0..0;
     }
 
     fn flush(&mut self) {
@@ -150,7 +153,7 @@ impl Compressor {
         self.queue.push(Changes { blocks, ..self.pending.clone() });
         self.pending.from_index = self.pending.to.index;
         // The second after a change is confirmed at once, so that the change can be restored by its time.
-        self.confirm_at = self.pending.second + if has_changes { 1 } else { IDLE_SECONDS };
+        self.quiet_seconds = self.pending.second..self.pending.second + if has_changes { 1 } else { IDLE_SECONDS };
     }
 }
 
@@ -174,8 +177,8 @@ impl Actor for Compressor {
                 if position.index > self.pending.to.index {
                     self.skip_to(position);
                 }
-                (self.pending.second, self.pending.is_last) = (self.pending.second.max(second), is_last);
-                if !self.records.is_empty() || self.pending.second >= self.confirm_at || is_last {
+                (self.pending.second, self.pending.is_last) = (second, is_last);
+                if !self.records.is_empty() || !self.quiet_seconds.contains(&second) || is_last {
                     self.flush();
                 }
             }

@@ -33,6 +33,8 @@ pub type KeyRowSink<'a> = &'a mut dyn FnMut(&Bytes, &Bytes) -> Result<(), Error>
 pub struct Replayed {
     pub revision: i64,
     pub rows: BTreeMap<(Bucket, Bytes), Bytes>,
+    /// Whether the keys are newer than the other rows, because a member has read these changes from its store.
+    pub has_older_users: bool,
 }
 
 /// Reads the objects of `plan`. `on_progress` is called with the number of bytes that were read since its last call.
@@ -42,12 +44,13 @@ pub fn replay(
     on_progress: impl Fn(u64) + 'static,
     sink: KeyRowSink<'_>,
 ) -> Result<Replayed, Error> {
-    let mut download = target.download(&plan.objects, on_progress);
-    let mut state = State::default();
-    if let Goal::Revision(revision) = plan.goal {
-        state.limit = Some(Position { index: u64::MAX, revision });
-    }
-    for (i, object) in plan.objects.iter().enumerate() {
+    let limit = match plan.goal {
+        Goal::Newest => None,
+        Goal::Revision(revision) => Some(Position { index: u64::MAX, revision }),
+        Goal::Second(second) => Some(position_at(target, plan, second)?),
+    };
+    let (mut download, mut state) = (target.download(&plan.objects, on_progress), State { limit, ..State::default() });
+    for object in &plan.objects {
         let mut reader = Reader::new(target, &mut download, object)?;
         while let Some(record) = reader.next_record()? {
             match record {
@@ -61,13 +64,7 @@ pub fn replay(
                         return Ok(state.finish());
                     }
                 }
-                Record::Mark(mark) => {
-                    let is_goal = matches!(plan.goal, Goal::Second(second) if mark.second >= second);
-                    if is_goal && i + 1 == plan.objects.len() {
-                        state.limit.get_or_insert(mark.position);
-                    }
-                }
-                Record::RowHash(_) => {}
+                Record::Mark(_) | Record::RowHash(_) => {}
                 other => state.uncommitted.push(other),
             }
         }
@@ -76,6 +73,26 @@ pub fn replay(
         }
     }
     Ok(state.finish())
+}
+
+/// Returns the state at the beginning of `second`. A member that was behind tells an older one, so the newest counts.
+fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Error> {
+    let mut newest = plan.objects[0].to;
+    for object in &plan.with_marks {
+        let mut download = target.download(&[*object], drop);
+        let mut reader = Reader::new(target, &mut download, object)?;
+        let position = loop {
+            match reader.next_record()? {
+                Some(Record::Mark(mark)) if mark.second >= second && mark.position.index < object.to.index => {
+                    break mark.position;
+                }
+                Some(Record::Mark(_) | Record::RowHash(_)) => {}
+                _ => break object.to,
+            }
+        };
+        newest = std::cmp::max_by_key(newest, position, |position| position.index);
+    }
+    Ok(newest)
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -98,6 +115,7 @@ struct State {
     uncommitted: Vec<Record>,
     /// The leases of the keys that were accepted since the last commit. Only collected if there is a limit.
     uncommitted_leases: BTreeSet<i64>,
+    has_older_users: bool,
 }
 
 impl State {
@@ -126,6 +144,7 @@ impl State {
             return Ok(Step::Continue);
         }
         if self.index > 0 && self.limit.is_some_and(|limit| to.index > limit.index || to.revision > limit.revision) {
+            self.has_older_users = self.last_row.main > self.revision && records.contains(&Record::Reset);
             self.keep_leases(records, leases);
             return Ok(Step::Done);
         }
@@ -141,7 +160,7 @@ impl State {
             }
         }
         (self.index, self.revision) = (to.index, to.revision);
-        let is_done = self.limit.is_some_and(|limit| limit.index == u64::MAX && limit.revision == to.revision);
+        let is_done = self.limit.is_some_and(|limit| to.index >= limit.index);
         Ok(if is_done { Step::Done } else { Step::Continue })
     }
 
@@ -164,7 +183,11 @@ impl State {
     }
 
     fn finish(self) -> Replayed {
-        Replayed { revision: self.revision.max(self.last_row.main), rows: self.rows }
+        Replayed {
+            revision: self.revision.max(self.last_row.main),
+            rows: self.rows,
+            has_older_users: self.has_older_users,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The backup is late if a change is not in it after this time.
-const DELAY_MAX: Duration = Duration::from_secs(5);
+pub const DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// What a member tells the others about its part in the backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,15 +18,18 @@ use tokio::{runtime::Runtime, task::JoinHandle};
 use super::{
     Error,
     catalog::{Object, Series, SeriesId},
+    current_second,
     object::Key,
 };
-use crate::config::BackupUrl;
+use crate::config::{BackupUrl, secrets::hide_in_urls};
 
 /// Larger objects are uploaded in parts of this size. S3 allows 10,000 parts, so a base can have 160 GiB.
 const PART_BYTES: usize = 16 << 20;
 /// Objects are downloaded in pieces of at most this size, and this number of pieces at a time.
 const PIECE_BYTES: u64 = 4 << 20;
 const PIECES_IN_FLIGHT: usize = 16;
+/// The clocks of members may differ by this number of seconds.
+const CLOCK_DIFFERENCE_MAX: u64 = 60;
 /// An incomplete upload is deleted if its file has not changed for this time.
 const INCOMPLETE_UPLOAD_AGE_MAX: Duration = Duration::from_secs(3600);
 
@@ -115,7 +118,9 @@ impl Target {
 
     /// Returns the newest changes of a series, without listing all of them.
     pub fn newest_changes(&self, series: SeriesId) -> Result<Option<Object>, Error> {
-        for (_, dir) in self.change_dirs(series)?.iter().rev() {
+        // A directory in the future comes from a wrong clock, and may have older changes than the others.
+        let latest = current_second() + CLOCK_DIFFERENCE_MAX;
+        for (_, dir) in self.change_dirs(series)?.iter().rev().filter(|(first, _)| *first <= latest) {
             if let Some(newest) = self.list(dir)?.into_iter().max_by_key(Object::order) {
                 return Ok(Some(newest));
             }
@@ -281,11 +286,11 @@ fn failed(error: object_store::Error) -> Error {
     Error::Failed(text)
 }
 
-/// Removes the parts of an error text that can contain credentials: parameters of URLs, and the response of the server
+/// Removes the parts of an error text that can contain credentials: users and parameters of URLs, and the response of the server
 /// except for its error code.
 pub(super) fn without_credentials(text: &str) -> String {
     let (text, response) = text.split_at(text.find(['<', '{']).unwrap_or(text.len()));
     let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
     let words = text.split_whitespace().map(|word| word.split('?').next().unwrap_or_default());
-    words.chain(code).collect::<Vec<_>>().join(" ")
+    hide_in_urls(&words.chain(code).collect::<Vec<_>>().join(" "))
 }

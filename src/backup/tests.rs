@@ -13,7 +13,7 @@ use super::{
     shipper::{Observation, Rank, Shipper, ShipperState},
     target::{Target, without_credentials},
     thinning::{SeriesSummary, find_obsolete},
-    timeline::{Mark, Timeline},
+    timeline::{ClockCheck, Mark, Reading, Timeline},
     *,
 };
 use crate::{
@@ -52,7 +52,7 @@ fn a_plan_begins_at_the_last_base_before_its_goal() {
     assert_eq!(planned(&objects, Goal::Newest), Ok(vec![9, 12]));
     assert_eq!(planned(&objects, Goal::Second(12)), Ok(vec![5, 8]));
     assert_eq!(planned(&objects, Goal::Second(14)), Ok(vec![5, 8, 9]));
-    assert_eq!(planned(&objects, Goal::Revision(5)), Ok(vec![5]));
+    assert_eq!(planned(&objects, Goal::Revision(5)), Ok(vec![5, 8]), "users may have changed before the next revision");
     assert_eq!(planned(&objects, Goal::Revision(6)), Ok(vec![5, 8]));
     assert_eq!(planned(&objects, Goal::Second(17 + IDLE_SECONDS)), Ok(vec![9, 12]));
     for goal in [Goal::Second(10), Goal::Second(60), Goal::Revision(4), Goal::Revision(13)] {
@@ -84,6 +84,8 @@ fn two_clusters_in_one_backup_are_not_confused() {
     let successor = [other(101, base(1, 102)), other(101, changes((1, 2), (101, 105)))];
     assert_eq!(planned(&[first, successor].concat(), Goal::Newest), Ok(vec![1, 2]));
     assert_eq!(planned(&[first, successor].concat(), Goal::Second(50)), Ok(vec![5, 8]));
+    let emptied = successor.map(|object| Object { series: SeriesId { start: 101, ..SERIES }, ..object });
+    assert!(planned(&[first, emptied].concat(), Goal::Newest).unwrap_err().contains("has only reached revision 2"));
     let neighbour = [other(20, base(1, 21)), other(20, changes((1, 2), (20, 105)))];
     assert!(planned(&[first, neighbour].concat(), Goal::Newest).unwrap_err().contains("--series"));
 }
@@ -92,7 +94,7 @@ fn two_clusters_in_one_backup_are_not_confused() {
 fn thinning_keeps_what_the_rule_promises() {
     const HOUR: u64 = 3600;
     let rule: KeepRule = KeepRule::DEFAULT.parse().unwrap();
-    let mut all = [SeriesSummary { id: SERIES, bases: Vec::new(), last_second: 0 }];
+    let mut all = [SeriesSummary { id: SERIES, bases: Vec::new(), last_second: 0, last_revision: 7 }];
     let mut first_change = 0;
     for hour in 1..=40 * 24 {
         all[0].bases.push(base(hour, hour * HOUR + 1));
@@ -105,10 +107,13 @@ fn thinning_keeps_what_the_rule_promises() {
     let expected: Vec<u64> = (11..=33).map(|day| day * 24).chain(33 * 24 + 1..=40 * 24).collect();
     assert_eq!((hours, first_change), (expected, 39 * 24 * HOUR + 1));
 
-    // Years later, only the newest state is left, although another cluster uses the backup.
+    // Years later, only the newest state is left, although the cluster has started again with an empty store.
     let [old] = all;
-    let (id, now) = (SeriesId { cluster_id: 0xc2, ..SERIES }, 100_000 * HOUR);
-    let all = [old, SeriesSummary { id, bases: vec![Object { series: id, ..base(1, now) }], last_second: now }];
+    let (id, now) = (SeriesId { start: 2, ..SERIES }, 100_000 * HOUR);
+    let all = [
+        old,
+        SeriesSummary { id, bases: vec![Object { series: id, ..base(1, now) }], last_second: now, last_revision: 1 },
+    ];
     let obsolete = find_obsolete(&all, &rule, now);
     assert_eq!(obsolete[0].bases, all[0].bases[..all[0].bases.len() - 1]);
     assert_eq!((obsolete[0].changes_up_to_index, obsolete[1].bases.len()), (40 * 24, 0));
@@ -201,6 +206,9 @@ fn overlapping_changes_of_two_members_are_merged() {
         &[mark(11, 3), mark(13, 5), Record::Reset, user("bob"), row(4, 0), row(5, 7), row(6, 8), commit(6)],
     );
 
+    // The third member was paused, and has applied these entries later.
+    write(&target, Object { member_id: 3, ..changes((2, 3), (10, 13)) }, &[mark(20, 2), row(3, 0), commit(3)]);
+
     let state = |goal| {
         let (revisions, replayed) = replay_to(&target, goal).unwrap();
         assert_eq!(revisions, (2..=replayed.revision).collect::<Vec<_>>());
@@ -218,19 +226,55 @@ fn overlapping_changes_of_two_members_are_merged() {
 }
 
 #[test]
-fn the_timeline_knows_only_the_times_since_its_start() {
+fn the_timeline_knows_only_the_times_in_its_periods() {
     let timeline = Timeline::default();
-    timeline.add(Mark { second: 5, position: at(1) });
-    assert_eq!(timeline.position_at(5, at(9)), None);
-    timeline.start(Mark { second: 10, position: at(4) });
-    [(10, 5), (12, 6), (15, 8)]
-        .into_iter()
-        .for_each(|(second, index)| timeline.add(Mark { second, position: at(index) }));
+    let add = |second, index| timeline.add(Mark { second, position: at(index) });
     let index_at = |second| timeline.position_at(second, at(9)).map(|position| position.index);
-    assert_eq!([9, 10, 11, 12, 13, 15, 16].map(index_at), [None, Some(4), Some(6), Some(6), Some(8), Some(8), Some(9)]);
-    assert_eq!(timeline.marks_between(6, 8), [Mark { second: 12, position: at(6) }]);
-    (100..300).for_each(|second| timeline.add(Mark { second, position: at(second) }));
+    add(5, 1);
+    assert_eq!(index_at(5), None);
+    timeline.start_period(Mark { second: 10, position: at(4) });
+    [(10, 5), (12, 6), (15, 8)].into_iter().for_each(|(second, index)| add(second, index));
+    timeline.extend_period(15);
+    assert_eq!([10, 11, 12, 13, 15, 16, 17].map(index_at), [None, Some(6), Some(6), Some(8), Some(8), Some(9), None]);
+    assert_eq!(timeline.marks_for(10, 13).iter().map(|mark| mark.second).collect::<Vec<_>>(), [12, 15]);
+    (100..300).for_each(|second| add(second, second));
+    timeline.extend_period(300);
     assert_eq!([199, 200].map(index_at), [None, Some(200)]);
+}
+
+#[test]
+fn pauses_partitions_and_clock_steps_interrupt_the_timeline() {
+    // Readings of uptime, clock, revision and whether the member is up to date. Returns the known seconds from 101 to 112.
+    let known_seconds = |readings: &[(u64, u64, i64, bool)]| {
+        let reading = |(uptime, second, revision, is_current)| Reading {
+            uptime: Duration::from_secs(uptime),
+            second,
+            revision,
+            is_current,
+        };
+        let (timeline, mut check) =
+            (Timeline::default(), ClockCheck::new(reading((0, 100, 1, true)), Duration::from_secs(4)));
+        timeline.start_period(Mark { second: 100, position: at(1) });
+        for now in readings.iter().copied().map(reading) {
+            if !check.check(now, &timeline) && now.is_current {
+                check.on_caught_up(now, now.revision as u64, &timeline);
+            }
+        }
+        (101..=112)
+            .map(|second| if timeline.position_at(second, at(1)).is_some() { '+' } else { '-' })
+            .collect::<String>()
+    };
+    let current = |uptime, revision| (uptime, 100 + uptime, revision, true);
+    let without_leader = |uptime| (uptime, 100 + uptime, 1, false);
+    assert_eq!(known_seconds(&[current(1, 1), without_leader(3), current(4, 5)]), "+++++-------", "an election");
+    assert_eq!(known_seconds(&[current(1, 1), current(8, 5), current(9, 5)]), "++------++--", "a pause");
+    assert_eq!(known_seconds(&[current(1, 1), current(8, 1)]), "+++++++++---", "a pause without changes");
+    assert_eq!(known_seconds(&[without_leader(2), without_leader(4), current(6, 5)]), "+-----+-----", "a partition");
+    assert_eq!(
+        known_seconds(&[current(1, 1), (2, 110, 1, true), current(3, 1), current(4, 1)]),
+        "++-++-------",
+        "a step"
+    );
 }
 
 #[test]
@@ -303,7 +347,7 @@ fn the_member_with_the_best_rank_ships() {
 
 #[test]
 fn errors_of_a_target_contain_no_credentials() {
-    let error = "PUT https://host/a?sig=secret failed: <?xml?><Error><Code>Denied</Code><AWSAccessKeyId>secret</AWSAccessKeyId>";
-    assert_eq!(without_credentials(error), "PUT https://host/a failed: Denied");
+    let error = "PUT https://u:secret@host/a?sig=secret failed: <?xml?><Error><Code>Denied</Code><AWSAccessKeyId>secret</AWSAccessKeyId>";
+    assert_eq!(without_credentials(error), "PUT https://xxxxx@host/a failed: Denied");
     assert_eq!(without_credentials(r#"token request failed: {"key": "secret"}"#), "token request failed:");
 }

@@ -11,6 +11,7 @@ pub struct SeriesSummary {
     /// From old to new.
     pub bases: Vec<Object>,
     pub last_second: u64,
+    pub last_revision: i64,
 }
 
 /// The objects of a series that are deleted.
@@ -22,7 +23,8 @@ pub struct Obsolete {
     pub changes_up_to_index: u64,
 }
 
-/// Returns the obsolete objects of each series. The newest state of each cluster is never obsolete, however old it is.
+/// Returns the obsolete objects of each series. The end of a series is never obsolete, however old it is, unless a later
+/// series of the same cluster has reached its revision.
 pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
     let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
     bases.sort_by_key(|base| base.to_second);
@@ -35,10 +37,14 @@ pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Ob
     }
     let oldest_second = now.saturating_sub(rule.every_second_for);
     let obsolete_of = |series: &SeriesSummary| {
-        let same_cluster =
-            all.iter().filter(|other| other.id.cluster_id == series.id.cluster_id && !other.bases.is_empty());
-        let is_newest = same_cluster.max_by_key(|other| other.last_second).is_some_and(|newest| newest.id == series.id);
-        let (needed_from, changes_before, changes_up_to_index) = if series.last_second < oldest_second && !is_newest {
+        let replaces_it = |other: &SeriesSummary| {
+            other.id.cluster_id == series.id.cluster_id
+                && other.last_second > series.last_second
+                && other.last_revision >= series.last_revision
+                && !other.bases.is_empty()
+        };
+        let is_replaced = series.bases.is_empty() || all.iter().any(replaces_it);
+        let (needed_from, changes_before, changes_up_to_index) = if series.last_second < oldest_second && is_replaced {
             (series.bases.len(), u64::MAX, u64::MAX)
         } else {
             // The oldest second is restored from the last base before it.

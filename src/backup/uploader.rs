@@ -3,12 +3,14 @@
 
 use std::{
     io,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         mpsc::{self, Receiver, SyncSender},
     },
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -40,6 +42,8 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this number of seconds, the target is checked again for the newest base. So a failed or deleted base is replaced.
 const BASE_CHECK_SECONDS: u64 = 60;
+/// Old objects are deleted only if the clock has not jumped for this number of seconds, or for the interval of bases.
+const STEADY_CLOCK_SECONDS: u64 = 600;
 /// While clients write, reading a base pauses for this time after each millisecond, up to a total.
 const BASE_PAUSE: Duration = Duration::from_millis(2);
 const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
@@ -70,6 +74,10 @@ pub struct Status {
     pub changes_error: Option<String>,
     /// Why the last base has failed, or the deletion of old objects.
     pub base_error: Option<String>,
+    /// Since when the series has no base, so that it cannot be restored.
+    pub without_base_since: Option<Instant>,
+    /// Whether old objects were deleted after the last base.
+    is_thinned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -87,19 +95,31 @@ pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
     let queue = Arc::new(Queue::new(wiring.queue_file.clone()));
     let compressor = Compressor::new(queue.clone());
     let (end_signal, ended) = mpsc::sync_channel(0);
-    let uploader =
-        Uploader { member: Arc::new(wiring), newest: None, base_job: None, base_check_at: 0, _end_signal: end_signal };
+    let uploader = Uploader {
+        member: Arc::new(wiring),
+        newest: None,
+        base_job: None,
+        seconds_without_base: 0..0,
+        _end_signal: end_signal,
+    };
     thread::Builder::new().name("backup-changes".to_owned()).spawn(move || uploader.run(&queue))?;
     Ok((compressor, ended))
+}
+
+/// Turns a panic into an error, so that operators see it. The libraries for buckets panic on some invalid settings.
+fn without_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
+    catch_unwind(AssertUnwindSafe(run))
+        .unwrap_or_else(|_| Err(Error::Failed("internal error; the log has the reason".to_owned())))
 }
 
 struct Uploader {
     member: Arc<Wiring>,
     /// The last changes that this member has uploaded.
     newest: Option<Object>,
-    /// The thread that writes a base, and whether it is the first base of its series.
-    base_job: Option<(JoinHandle<()>, bool)>,
-    base_check_at: u64,
+    /// The thread that writes a base.
+    base_job: Option<JoinHandle<()>>,
+    /// In these seconds, no base is due.
+    seconds_without_base: Range<u64>,
     _end_signal: SyncSender<()>,
 }
 
@@ -107,7 +127,7 @@ impl Uploader {
     fn run(mut self, queue: &Queue) {
         loop {
             let changes = queue.take();
-            while let Err(e) = self.upload(&changes) {
+            while let Err(e) = without_panic(|| self.upload(&changes)) {
                 self.member.metrics.backup_failures.increment(1);
                 self.member.status.lock().changes_error = Some(e.to_string());
                 thread::park_timeout(RETRY_PAUSE);
@@ -117,7 +137,8 @@ impl Uploader {
             drop(status);
             if changes.is_last {
                 // Changes are useless without a base.
-                if let Some((job, true)) = self.base_job {
+                let has_base = self.member.status.lock().without_base_since.is_none();
+                if let Some(job) = self.base_job.filter(|_| !has_base) {
                     let _ = job.join();
                 }
                 return;
@@ -130,11 +151,11 @@ impl Uploader {
         let Some(newest) = self.newest.filter(|newest| newest.to.index >= changes.from_index) else {
             return self.catch_up(changes);
         };
-        if (changes.to.index, changes.second) <= newest.order() {
+        if changes.to.index < newest.to.index || (changes.to.index, changes.second) == newest.order() {
             return Ok(());
         }
         let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
-        let (object, mut writer) = self.begin_changes(object, newest.to_second)?;
+        let (object, mut writer) = self.begin_changes(object, &newest)?;
         changes.blocks.iter().try_for_each(|block| writer.add_block(block.clone()))?;
         self.finish_changes(object, writer)
     }
@@ -145,7 +166,7 @@ impl Uploader {
         member.target.create_directory()?;
         let newest = member.newest_changes()?;
         if newest.is_some_and(|newest| newest.to.index > member.view.load().applied_index) {
-            // Either another member is a little ahead, or the backup belongs to an earlier life of this cluster.
+            // Either another member is a little ahead, or the backup belongs to an earlier cluster with the same ID.
             if changes.is_last {
                 return Ok(());
             }
@@ -167,41 +188,39 @@ impl Uploader {
         // The new series must sort after the old one, even if that ended in this second.
         let start = current_second().max(newest.map_or(0, |newest| newest.series.start + 1));
         let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id };
-        let second = state.second;
-        let object = Object {
-            series,
-            from_index: state.position.index,
-            to: state.position,
-            to_second: second,
-            ..Object::default()
-        };
-        let (object, writer) = self.begin_changes(object, second)?;
+        let (from_index, to, to_second) = (state.position.index, state.position, changes.second);
+        let object = Object { series, from_index, to, to_second, ..Object::default() };
+        let (object, writer) = self.begin_changes(object, &object)?;
         self.finish_changes(object, writer)?;
         tracing::info!(%series, "started a new series in the backup, because {reason}");
-        self.start_base_job(true, move |member| member.write_base(series, state));
+        member.status.lock().without_base_since.get_or_insert_with(Instant::now);
+        self.start_base_job(move |member| member.write_base(series, state));
         Ok(())
     }
 
     fn continue_series(&mut self, newest: Object, state: StoreState, second: u64) -> Result<(), Error> {
-        // The times of changes before the start of this process are unknown.
-        let first_known = self.member.timeline.first().filter(|first| first.position.revision > newest.to.revision);
-        let from_second = newest.to_second.max(first_known.map_or(0, |first| first.second));
         let object = Object { from_index: newest.to.index, to: state.position, to_second: second, ..newest };
-        let (object, mut writer) = self.begin_changes(object, from_second)?;
+        let (object, mut writer) = self.begin_changes(object, &newest)?;
         if object.to.index > object.from_index {
             state.write(&mut writer, false, &mut || {})?;
         }
         self.finish_changes(object, writer)?;
-        self.base_check_at = 0;
+        self.seconds_without_base = 0..0;
         Ok(())
     }
 
-    /// Completes the name of an object with changes, and writes its first records.
-    fn begin_changes(&self, mut object: Object, from_second: u64) -> Result<(Object, Writer), Error> {
+    /// Completes the name of the object with the changes after `previous`, and writes its first records.
+    fn begin_changes(&self, mut object: Object, previous: &Object) -> Result<(Object, Writer), Error> {
         let member = &self.member;
-        let marks = member.timeline.marks_between(object.from_index, object.to.index);
-        object.to_second = object.to_second.max(marks.last().map_or(0, |mark| mark.second)).max(from_second);
-        (object.from_second, object.member_id) = (from_second, member.member_id);
+        // The times of changes before the member's current period are unknown. After a restart, there may be none.
+        let known_from = match member.timeline.period_before(object.to_second) {
+            Some(period) if self.newest.is_none() && period.start.position.revision <= previous.to.revision => 0,
+            Some(period) => period.start.second,
+            None => object.to_second,
+        };
+        object.from_second = previous.to_second.max(known_from).min(object.to_second);
+        object.member_id = member.member_id;
+        let marks = member.timeline.marks_for(object.from_second, object.to_second);
         let mut writer = Writer::new(&member.target, &object)?;
         if let Some(hash) = member.row_hash(object.to.revision)? {
             writer.add(&Record::RowHash(hash))?;
@@ -221,32 +240,42 @@ impl Uploader {
     /// Writes a base at the beginning of each interval, and then deletes old objects.
     fn check_base(&mut self) {
         let (now, interval) = (current_second(), self.member.rule.base_interval());
-        let is_running = self.base_job.as_ref().is_some_and(|(job, _)| !job.is_finished());
-        let Some(Object { series, .. }) = self.newest.filter(|_| now >= self.base_check_at && !is_running) else {
-            return;
-        };
-        self.base_check_at = (now + BASE_CHECK_SECONDS).min(now - now % interval + interval);
-        self.start_base_job(false, move |member| {
+        let is_due =
+            !self.seconds_without_base.contains(&now) && self.base_job.as_ref().is_none_or(JoinHandle::is_finished);
+        let Some(Object { series, .. }) = self.newest.filter(|_| is_due) else { return };
+        let interval_start = now - now % interval;
+        self.seconds_without_base = now..(now + BASE_CHECK_SECONDS).min(interval_start + interval);
+        self.start_base_job(move |member| {
             let bases = member.target.list(&format!("{series}/bases"))?;
+            let mut status = member.status.lock();
+            status.without_base_since =
+                bases.is_empty().then(|| status.without_base_since.unwrap_or_else(Instant::now));
+            drop(status);
             // The second of a base is the one after it was taken.
-            if bases.iter().any(|base| base.to_second > now - now % interval) {
-                return Ok(());
+            if !bases.iter().any(|base| base.to_second > interval_start && base.to_second <= now + interval) {
+                member.write_base(series, StoreState::read(&member.storage, 0)?)?;
             }
-            member.write_base(series, StoreState::read(&member.storage, 0)?)?;
-            member.delete_old_objects()
+            let steady_since = now.saturating_sub(interval.min(STEADY_CLOCK_SECONDS));
+            let is_clock_steady =
+                member.timeline.period_before(steady_since).is_some_and(|period| period.last + 2 >= now);
+            if is_clock_steady && !member.status.lock().is_thinned {
+                member.delete_old_objects()?;
+                member.status.lock().is_thinned = true;
+            }
+            Ok(())
         });
     }
 
-    fn start_base_job(&mut self, is_first: bool, job: impl FnOnce(&Wiring) -> Result<(), Error> + Send + 'static) {
+    fn start_base_job(&mut self, job: impl FnOnce(&Wiring) -> Result<(), Error> + Send + 'static) {
         let member = self.member.clone();
         let run = move || {
             threads::lower_priority();
-            let error = job(&member).err().map(|e| e.to_string());
+            let error = without_panic(|| job(&member)).err().map(|e| e.to_string());
             member.metrics.backup_failures.increment(u64::from(error.is_some()));
             member.status.lock().base_error = error;
         };
         match thread::Builder::new().name("backup-base".to_owned()).spawn(run) {
-            Ok(job) => self.base_job = Some((job, is_first)),
+            Ok(job) => self.base_job = Some(job),
             Err(e) => self.member.status.lock().base_error = Some(format!("cannot start a thread: {e}")),
         }
     }
@@ -276,13 +305,13 @@ impl Wiring {
         Ok(read(false)?.map_or_else(|| read(true), |row| Ok(Some(row)))?.map(|row| xxh3_64(&row)))
     }
 
-    /// Checks that the store has developed from the end of the backup, and still has all rows since then. The cluster ID
+    /// Checks that the store continues the history in the backup, and still has all rows since then. The cluster ID
     /// does not show this, because a cluster that is restored or created again can have the same ID.
     fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
         let own_hash = self.row_hash(newest.to.revision).ok().flatten();
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
         if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
-            Err("the last series has another history than this cluster")
+            Err("the cluster's data does not continue the last series; it was restored or created again")
         } else if state.compact_revision > newest.to.revision {
             Err("the changes since the last series are compacted")
         } else {
@@ -306,6 +335,9 @@ impl Wiring {
         state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
         let bytes = writer.finish()?;
         self.metrics.backup_bytes.increment(bytes);
+        let mut status = self.status.lock();
+        (status.without_base_since, status.is_thinned) = (None, false);
+        drop(status);
         tracing::info!(revision = to.revision, bytes, "wrote a base of the backup");
         Ok(())
     }
@@ -316,8 +348,13 @@ impl Wiring {
         for id in target.series_ids()? {
             let mut bases = target.list(&format!("{id}/bases"))?;
             bases.sort_by_key(Object::order);
-            let last_second = target.newest_changes(id)?.iter().chain(&bases).map(|object| object.to_second).max();
-            all.push(SeriesSummary { id, bases, last_second: last_second.unwrap_or(0) });
+            let newest = target
+                .newest_changes(id)?
+                .into_iter()
+                .chain(bases.last().copied())
+                .max_by_key(Object::order)
+                .unwrap_or_default();
+            all.push(SeriesSummary { id, bases, last_second: newest.to_second, last_revision: newest.to.revision });
         }
         for (series, obsolete) in all.iter().zip(thinning::find_obsolete(&all, &self.rule, current_second())) {
             for (_, dir) in target.change_dirs(series.id)?.iter().filter(|(first, _)| *first < obsolete.changes_before)

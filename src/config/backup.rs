@@ -23,12 +23,16 @@ impl FromStr for BackupUrl {
     /// The error does not repeat the URL, because it might contain a password.
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once("://") {
+            None if text.starts_with('/') => Ok(Self::Directory(text.into())),
             Some(("file", path)) if path.starts_with('/') => Ok(Self::Directory(path.into())),
             Some(("s3" | "gs" | "az", rest)) if rest.contains(['@', '?']) => {
                 Err("the URL must not contain credentials or parameters; set them in the environment".to_owned())
             }
             Some((scheme @ ("s3" | "gs" | "az"), rest)) if !rest.is_empty() && !rest.starts_with('/') => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                if !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
+                    return Err("the name of a bucket consists of letters, digits, hyphens and dots".to_owned());
+                }
                 let [scheme, bucket, prefix] = [scheme, bucket, prefix.trim_matches('/')].map(str::to_owned);
                 Ok(Self::Cloud { scheme, bucket, prefix })
             }

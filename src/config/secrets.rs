@@ -43,7 +43,7 @@ fn hide_in_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// Hides the user information in all URLs of `text`: `http://user:password@host` becomes `http://xxxxx@host`.
-fn hide_in_urls(text: &str) -> String {
+pub fn hide_in_urls(text: &str) -> String {
     let mut parts = text.split("://");
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |shown, part| {

@@ -78,6 +78,7 @@ impl Backup {
         mut read: impl FnMut(&Target, &Plan, Box<dyn Fn(u64)>) -> Result<T, backup::Error>,
     ) -> Result<(Plan, T), Exit> {
         let mut plan = catalog::plan(&self.catalog, goal)?;
+        plan.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
         let end = plan.objects.last().map(|object| object.to);
         loop {
             let bar = progress_bar(&plan.objects);
@@ -85,7 +86,12 @@ impl Backup {
             let result = blocking(|| read(&self.target, &plan, Box::new(move |bytes| shown.inc(bytes))));
             bar.finish_and_clear();
             let Err(error @ backup::Error::Damaged { object: name, .. }) = &result else { return Ok((plan, result?)) };
-            let damaged = *plan.objects.iter().find(|object| object.name() == *name).expect("the object was read");
+            let damaged = *plan
+                .objects
+                .iter()
+                .chain(&plan.with_marks)
+                .find(|object| object.name() == *name)
+                .expect("the object was read");
             for series in &mut self.catalog {
                 [&mut series.bases, &mut series.changes]
                     .into_iter()
@@ -96,7 +102,7 @@ impl Backup {
             let Some(other) = catalog::plan(&self.catalog, goal).ok().filter(has_same_end) else {
                 let advice = match damaged.is_base {
                     true => "`actdctl backup list` shows other bases".to_owned(),
-                    false => format!("the time before it is {}", format_second(damaged.from_second)),
+                    false => format!("to restore the state before it, use --at={}", format_second(damaged.from_second)),
                 };
                 return Err(Exit::failed(format!("{error}, and no other object replaces it; {advice}")));
             };
@@ -182,7 +188,7 @@ fn to_json(catalog: &[Series]) -> Value {
             "name": series.id.to_string(),
             "bases": series.bases.iter().map(base).collect::<Vec<_>>(),
             "spans": spans.collect::<Vec<_>>(),
-            "newest_revision": series.objects().map(|object| object.to.revision).max(),
+            "newest_revision": series.last_revision(),
             "bytes": total_bytes(series.objects()),
         })
     });
@@ -248,6 +254,9 @@ async fn verify(call: Call) -> Result<(), Exit> {
     if catalog.iter().all(|series| series.bases.is_empty()) {
         problems.push("there is no complete base".to_owned());
     }
+    for series in catalog.iter().filter(|series| series.bases.is_empty()) {
+        eprintln!("Warning: the series {} has no complete base, so it cannot be restored", series.id);
+    }
     let unreachable = catalog.iter().flat_map(Series::unreachable_changes);
     problems.extend(unreachable.map(|object| format!("changes are missing before the object {}", object.name())));
     if problems.is_empty() {
@@ -299,8 +308,8 @@ Series 99-c1-1 (cluster c1)
   1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
   1970-01-01T02:01:40Z  base at revision 8, 2.0 kB
   1970-01-01T02:03:20Z  revision 19; every second since 1970-01-01T02:01:40Z, 2.0 kB
-                        gap of 9 s
-  1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:30Z, 2.0 kB
+                        gap of 10 s
+  1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:31Z, 2.0 kB
 Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
 ";
         assert_eq!(timeline(&Series::group(objects.into()), 7503), expected);

@@ -52,11 +52,11 @@ pub static DIFF: Command = Command::new(
 
 pub static UNDO: Command = Command::new(
     "undo --prefix PREFIX --since TIME",
-    "Puts the keys with a prefix back to how they were at a time.\n\nShows what it would write, and asks first. Keys that \
-     somebody changes after that stay as they are. Keys whose lease has ended are not put back.",
+    "Reverts the keys with a prefix to their values at a time.\n\nShows what it would write, and asks first. Keys that \
+     somebody changes after that stay as they are. Keys whose lease has ended are not reverted.",
 )
 .flags(&[
-    Flag::text("prefix", "", "the keys to put back; '' means all"),
+    Flag::text("prefix", "", "the keys to revert; '' means all"),
     Flag::text("since", "", "undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'"),
     Flag::switch("dry-run", "only show what would be written"),
     Flag::switch("yes", "do not ask"),
@@ -104,7 +104,9 @@ impl<'a> History<'a> {
         )
         .await;
         let revision = answers.iter().flatten().filter_map(|answer| answer["revision"].as_i64()).max();
-        revision.ok_or_else(|| Exit::failed("no member remembers this time: they were started later, or run etcd"))
+        revision.ok_or_else(|| {
+            Exit::failed("no member knows the revision at this time (they were not running, were behind, or run etcd)")
+        })
     }
 
     /// Reads with `from_store` at the revision of `second`. If the store does not have it, reads `request` from the backup.
@@ -250,6 +252,9 @@ async fn diff(call: Call) -> Result<(), Exit> {
     }
     let (from, format) = (past_second(&call, "from")?, Format::of(&call)?);
     let to = (!["", "now"].contains(&call.given.text("to"))).then(|| past_second(&call, "to")).transpose()?;
+    if to.is_some_and(|to| to < from) {
+        return Err(Exit::bad_args("--to is earlier than --from"));
+    }
     let (mut history, prefix) = (History::new(&call).await?, call.given.text("prefix"));
     let found = differences(history.keys(prefix, Some(from)).await?, history.keys(prefix, to).await?);
     if format != Format::Json {
@@ -272,12 +277,12 @@ async fn undo(call: Call) -> Result<(), Exit> {
     let (writes, expired) = split_by_lease(&client, all).await?;
     let mut text = format_differences(&writes);
     for Difference { key, .. } in &expired {
-        let _ = writeln!(text, "{} is not put back, because its lease has ended", format_key(key));
+        let _ = writeln!(text, "{} is not reverted, because its lease has ended", format_key(key));
     }
     if writes.is_empty() {
         return write(format!("{text}Nothing to undo since {}.\n", format_second(since)).as_bytes());
     }
-    let _ = writeln!(text, "This puts {} back to {}.", count_keys(writes.len()), format_second(since));
+    let _ = writeln!(text, "This reverts {} to {}.", count_keys(writes.len()), format_second(since));
     write(text.as_bytes())?;
     if given.is_on("dry-run") {
         return Ok(());
@@ -287,9 +292,9 @@ async fn undo(call: Call) -> Result<(), Exit> {
     }
     let (mut written, mut conflicts) = (0, Vec::new());
     let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
-    let conflict = |key: &Bytes| format!("{} is not put back, because it was changed meanwhile\n", format_key(key));
+    let conflict = |key: &Bytes| format!("{} is not reverted, because it was changed meanwhile\n", format_key(key));
     write(
-        format!("{}Put back {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)).as_bytes(),
+        format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)).as_bytes(),
     )?;
     result.map_err(|e| Exit::failed(format!("{}; run the command again for the other keys", Exit::from(e).text)))?;
     match conflicts.len() {

@@ -15,7 +15,7 @@ use super::{
     export::write_database,
     output::write,
     restore::{self, INCOMPLETE_DIR},
-    times::past_second,
+    times::{self, past_second},
 };
 use crate::{
     backup::{
@@ -41,7 +41,7 @@ pub static RESTORE: Command = Command::new(
     "Creates the data directories of a new cluster from the continuous backup.\n\nExamples:\n  \
      actdctl restore --from s3://bucket/etcd --at '2026-12-23 12:03:07'\n  \
      actdctl restore --from file:///backup --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,…\n\n\
-     To restore on each machine separately, add --name, and use the same --revision and --initial-cluster-token on all.",
+     To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all.",
 )
 .flags(&[
     FROM,
@@ -68,6 +68,8 @@ struct Settings {
     token: String,
     /// The names and data directories of the members to create.
     members: Vec<(String, PathBuf)>,
+    /// Whether other members are restored by other commands.
+    is_one_of_several: bool,
     is_for_etcd: bool,
     revision_bump: i64,
 }
@@ -104,9 +106,12 @@ fn settings(call: &Call) -> Result<Settings, Exit> {
         return Err(Exit::bad_args(format!("--initial-cluster has no member {}", given.text("name"))));
     }
     // Members that begin with different data would never notice it.
-    if names.len() < cluster.names().count() && (goal == Goal::Newest || !given.is_set("initial-cluster-token")) {
+    let is_one_of_several = names.len() < cluster.names().count();
+    let is_fixed = given.is_set("revision") || times::is_same_everywhere(given.text("at"));
+    if is_one_of_several && !(is_fixed && given.is_set("initial-cluster-token")) {
         return Err(Exit::bad_args(
-            "all members must get the same data and IDs, so --name needs --revision or --at, and --initial-cluster-token",
+            "all members must get the same data and IDs, so --name needs --initial-cluster-token, and --revision or --at \
+             with a time zone, as in 2026-12-23T12:03:07Z",
         ));
     }
     let members = names.iter().map(|name| {
@@ -124,7 +129,7 @@ fn settings(call: &Call) -> Result<Settings, Exit> {
     };
     let revision_bump = i64::try_from(given.uint("bump-revision")).ok().filter(|bump| *bump <= i64::MAX / 2);
     let revision_bump = revision_bump.ok_or_else(|| Exit::bad_args("--bump-revision is too large"))?;
-    Ok(Settings { goal, cluster, token, members, is_for_etcd, revision_bump })
+    Ok(Settings { goal, cluster, token, members, is_one_of_several, is_for_etcd, revision_bump })
 }
 
 async fn restore(call: Call) -> Result<(), Exit> {
@@ -139,7 +144,7 @@ async fn restore(call: Call) -> Result<(), Exit> {
     let (plan, revision) = result?;
     let time = format_second(plan.second);
     let mut text = match settings.goal {
-        Goal::Revision(_) => format!("Restored revision {revision} from {}.\n", backup.url),
+        Goal::Revision(_) => format!("Restored revision {revision} (written at about {time}) from {}.\n", backup.url),
         _ => format!("Restored {time} (revision {revision}) from {}.\n", backup.url),
     };
     if plan.goal != settings.goal {
@@ -158,12 +163,21 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
     let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(INCOMPLETE_DIR)).collect();
     let store_name = new_cluster.entries().len().to_string();
     let (plan, (stores, store, replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
+        if settings.is_one_of_several && plan.goal != settings.goal {
+            let end = format_second(plan.second);
+            return Err(backup::Error::Failed(format!("the backup ends at {end}; use --at={end} for all members")));
+        }
         let _ = fs::remove_dir_all(&temp_dirs[0]);
         let stores = StoreDir::open(&temp_dirs[0])?;
         let store = stores.create_incomplete(&store_name, &Options { value_cache_bytes: 0, ..Options::default() })?;
         let replayed = load_keys(&store, target, plan, on_progress)?;
         Ok((stores, Arc::new(store), replayed))
     })?;
+    if replayed.has_older_users {
+        eprintln!(
+            "Warning: the backup was interrupted at this time, so users, roles and leases are from before the interruption"
+        );
+    }
     let revision = replayed.revision;
     let finish = || {
         add_other_rows(&store, replayed, &new_cluster, settings.revision_bump)?;
@@ -216,7 +230,7 @@ fn add_other_rows(
     cluster: &NewCluster,
     revision_bump: i64,
 ) -> anyhow::Result<()> {
-    let Replayed { revision, mut rows } = replayed;
+    let Replayed { revision, mut rows, .. } = replayed;
     rows.retain(|(bucket, _), _| !matches!(bucket, Bucket::Members | Bucket::MembersRemoved | Bucket::Alarm));
     let member_rows = restore::members(cluster)?.1.into_iter();
     rows.extend(member_rows.filter_map(|(key, value)| Some(((Bucket::Members, key), value?))));

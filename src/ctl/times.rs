@@ -32,16 +32,27 @@ pub fn past_second(call: &Call, flag: &str) -> Result<u64, Exit> {
     }
 }
 
+/// Returns whether a time means the same on all machines and at all times.
+pub fn is_same_everywhere(text: &str) -> bool {
+    let [first, second] = [(1 << 30, 0), (1 << 31, 1)]
+        .map(|(now, hours)| parse(text, now, |_| UtcOffset::from_hms(hours, 0, 0).unwrap_or(UtcOffset::UTC)));
+    first.is_some() && first == second
+}
+
 /// `offset_at` returns the offset of the local time zone at a second.
 fn parse(text: &str, now: u64, offset_at: impl Fn(u64) -> UtcOffset) -> Option<u64> {
     let text = text.trim();
     if let Some(age) = text.strip_suffix("ago") {
-        return now.checked_sub(parse_seconds(age.trim_end())?);
+        // The first letter of the unit is enough.
+        let (number, unit) = age.split_at(age.find(|c: char| !c.is_ascii_digit())?);
+        let names = ["seconds", "minutes", "hours", "days"];
+        let unit = names.into_iter().find(|name| !unit.trim().is_empty() && name.starts_with(unit.trim()))?;
+        return now.checked_sub(parse_seconds(&format!("{number}{}", &unit[..1]))?);
     }
     if let Some(second) = text.strip_prefix('@') {
         return second.parse::<u32>().ok().map(u64::from);
     }
-    if let Ok(time) = time::OffsetDateTime::parse(&text.replacen(' ', "T", 1), &Rfc3339) {
+    if let Ok(time) = time::OffsetDateTime::parse(&text.replace(" UTC", "Z").replacen(' ', "T", 1), &Rfc3339) {
         return time.unix_timestamp().try_into().ok();
     }
     let (date, time) = match text.split_once([' ', 'T']) {
@@ -77,10 +88,14 @@ mod tests {
             "13:03:07",
             "@1798027387",
             "0s ago",
+            "0 min ago",
+            "2026-12-23 12:03:07 UTC",
         ] {
             assert_eq!(parse(text), Some(NOW), "{text}");
         }
         assert_eq!((parse("10m ago"), parse("13:03")), (Some(NOW - 600), Some(NOW - 7)));
+        let texts = ["2026-12-23T12:03:07Z", "@5", "2026-12-23 12:03:07", "1m ago", ""];
+        assert_eq!(texts.map(is_same_everywhere), [true, true, false, false, false]);
         assert_eq!(parse("2026-07-01 12:00:00").map(format_second).as_deref(), Some("2026-07-01T10:00:00Z"));
         for text in ["", "yesterday", "25:00:00", "2026-13-01 00:00:00", "1969-01-01T00:00:00Z", "10 ago", "99999d ago"]
         {

@@ -11,14 +11,14 @@ use std::{
 
 use anyhow::{Context, anyhow};
 
-use super::ticks;
+use super::{ticks, timeline::TimelineChecker};
 use crate::{
     actor::{Inbox, placement::ActorThreads},
     backup::{
-        Position, current_second,
+        Position,
         object::Key,
         recorder::{self, BackupSender, Input},
-        shipper::{Observation, Rank, Shipper, ShipperState},
+        shipper::{DELAY_MAX, Observation, Rank, Shipper, ShipperState},
         target::Target,
         uploader::{self, SharedStatus},
     },
@@ -28,8 +28,7 @@ use crate::{
 
 /// If all members are lost, the backup lacks the changes of this time, and of the time that their upload takes.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// A member that has just connected has not sent its report yet. For this time, it is expected to ship the backup if it has
-/// the best rank. Otherwise all members of a new cluster would write a base.
+/// A member that has just connected has not sent its report yet.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(6);
 /// A member that has not applied this many committed entries leaves the backup to others.
 const APPLY_LAG_MAX: u64 = 20_000;
@@ -65,6 +64,7 @@ impl PreparedBackup {
         actor_threads: &mut ActorThreads,
         config: &Config,
         node: &Node,
+        checker: TimelineChecker,
     ) -> anyhow::Result<RunningBackup> {
         let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
         let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
@@ -86,7 +86,7 @@ impl PreparedBackup {
         };
         let (compressor, uploader_end) = uploader::start(wiring).context("cannot start a thread for the backup")?;
         actor_threads.start(self.inbox, move || compressor);
-        let ticker = tokio::spawn(tick(replica.clone(), self.sender.clone(), status));
+        let ticker = tokio::spawn(tick(replica.clone(), self.sender.clone(), status, checker));
         Ok(RunningBackup { sender: self.sender, ticker, uploader_end })
     }
 }
@@ -96,7 +96,7 @@ impl RunningBackup {
     /// member has not received. Must be called after the applier has stopped. Blocks.
     pub fn finish(self, replica: &Replica) {
         self.ticker.abort();
-        let (position, second) = (Position::of(&replica.view.load()), current_second());
+        let (position, second) = (Position::of(&replica.view.load()), replica.backup.timeline.last_second());
         let _ = self.sender.sender.send_unlimited(Input::Tick { position, second, is_last: true });
         if self.uploader_end.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
             tracing::warn!(
@@ -106,11 +106,11 @@ impl RunningBackup {
     }
 }
 
-async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>) {
+async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>, mut checker: TimelineChecker) {
     let (mut ticks, began, mut shipper) = (ticks(TICK_INTERVAL), Instant::now(), Shipper::default());
-    let mut second = 0;
     loop {
         ticks.tick().await;
+        checker.check().await;
         let status = status.lock().clone();
         let now = observe(&replica, began.elapsed(), &status);
         replica.backup.shipper_state.store(Arc::new(shipper.update(&now)));
@@ -120,23 +120,26 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
                 false => tracing::info!("another member ships the backup from now on"),
             }
         }
-        let delay = shipper.delay.map(|delay| {
-            let reason = status.changes_error.as_deref().unwrap_or("the target is slow");
-            format!("nothing was written for {} s: {reason}", delay.as_secs())
-        });
-        let base_error = status.base_error.filter(|_| shipper.is_shipping);
-        let problem = delay.or(base_error.map(|e| format!("cannot write a base or delete old objects: {e}")));
-        replica.backup.problem.store(problem.map(Arc::new));
-        // A member without a leader does not know whether the others have changed anything.
-        if now.is_current {
-            second = current_second();
-        }
+        replica.backup.problem.store(shipper.is_shipping.then(|| problem(&shipper, status)).flatten().map(Arc::new));
         if shipper.is_shipping {
-            let position = Position::of(&replica.view.load());
+            let (second, position) = (replica.backup.timeline.last_second(), Position::of(&replica.view.load()));
             let _ = backup.sender.try_send_later(Input::Tick { position, second, is_last: false });
             backup.sender.wake();
         }
     }
+}
+
+/// Returns what is wrong with the backup of a member that ships it.
+fn problem(shipper: &Shipper, status: uploader::Status) -> Option<String> {
+    if let Some(delay) = shipper.delay {
+        let reason = status.changes_error.as_deref().unwrap_or("the target is slow");
+        return Some(format!("nothing was written for {} s: {reason}", delay.as_secs()));
+    }
+    if let Some(error) = status.base_error {
+        return Some(format!("cannot write a base or delete old objects: {error}"));
+    }
+    let time = status.without_base_since.map(|since| since.elapsed()).filter(|time| *time >= DELAY_MAX)?;
+    Some(format!("its first base is not complete after {} s", time.as_secs()))
 }
 
 fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Observation {
@@ -146,11 +149,13 @@ fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Ob
         Rank { is_leader: member_id == raft.leader, is_voter, member_id }
     };
     let others = view.members.iter().filter(|member| member.id != replica.settings.member_id).filter_map(|member| {
-        let is_new = replica.connected_since(member.id)?.elapsed() < FIRST_REPORT_DELAY;
-        Some((
-            rank(member.id),
-            if is_new { ShipperState::Ready } else { replica.member_connections.report(member.id).backup },
-        ))
+        let state = match replica.connected_since(member.id)?.elapsed() < FIRST_REPORT_DELAY {
+            // Otherwise all members of a new cluster would write a base.
+            true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
+            true => ShipperState::Unable,
+            false => replica.member_connections.report(member.id).backup,
+        };
+        Some((rank(member.id), state))
     });
     Observation {
         uptime,

@@ -152,7 +152,7 @@ problems! {
     BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
-        "Check that the place in --backup-url can be reached, has space, and accepts the credentials. The backup then catches up by itself.";
+        "Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
     REQUESTS_REFUSED, Warning, "requests_refused", "actdRequestsRefused",
         "Requests of clients are refused",
         "These clients get errors.",

@@ -57,7 +57,7 @@ fn the_past_is_read_from_the_store_without_a_backup() {
     };
     let text = refused(&format!("get /app/a --at=@{second}"));
     assert!(text.contains("the store has compacted it, and the cluster has no --backup-url"), "{text}");
-    assert!(refused("get /app/a --at=2020-01-01T00:00:00Z").contains("no member remembers this time"));
+    assert!(refused("get /app/a --at=2020-01-01T00:00:00Z").contains("no member knows the revision"));
     assert!(refused("get /app/a --at=2999-01-01T00:00:00Z").contains("is in the future"));
     assert!(refused("get /app/a --at=noon").contains("cannot read the time"));
 }
@@ -74,7 +74,7 @@ fn a_compacted_past_is_read_from_the_backup_and_put_back() {
     let undo = format!("undo --prefix=/app/ --since=@{second} --endpoints={}", server.endpoint());
     let before = all_keys(&server);
     assert!(
-        stdout(actdctl(&format!("{undo} --dry-run")).output().expect("run the tool")).contains("This puts 3 keys back")
+        stdout(actdctl(&format!("{undo} --dry-run")).output().expect("run the tool")).contains("This reverts 3 keys")
     );
     assert!(failure(actdctl(&undo).output().expect("run the tool")).contains("nothing was written"));
     assert_eq!(all_keys(&server), before);
@@ -89,8 +89,8 @@ fn a_compacted_past_is_read_from_the_backup_and_put_back() {
     tool.stdin.take().expect("a pipe").write_all(b"y\n").expect("answer");
     output.read_to_string(&mut text).expect("read the output");
     assert!(!tool.wait().expect("the tool ends").success());
-    assert!(text.contains("/app/lock is not put back, because its lease has ended\n"), "{text}");
-    assert!(text.ends_with("/app/b is not put back, because it was changed meanwhile\nPut back 2 keys.\n"), "{text}");
+    assert!(text.contains("/app/lock is not reverted, because its lease has ended\n"), "{text}");
+    assert!(text.ends_with("/app/b is not reverted, because it was changed meanwhile\nReverted 2 keys.\n"), "{text}");
     assert_eq!(run_on(&server, "get / --prefix"), "/app/a\n1\n/app/b\nmine\n/app/same\n3\n/other\n5\n");
 
     // The backup also answers without a cluster.

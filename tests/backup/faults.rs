@@ -5,6 +5,7 @@ use std::{fs, path::Path};
 use actd::backup::current_second;
 #[cfg(feature = "cloud")]
 use rand::RngExt;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     common::{self, Server},
@@ -77,7 +78,7 @@ fn a_restart_continues_the_series_and_a_new_cluster_does_not() {
     place.attach(&mut server);
     server.restart();
     place.wait_for_revision(revision);
-    assert!(server.log().contains("the last series has another history"), "{}", server.stderr_tail());
+    assert!(server.log().contains("does not continue the last series"), "{}", server.stderr_tail());
     assert_eq!(value(&place.restore(""), "key"), "new");
     assert_eq!(value(&place.restore(&format!("--series={old_series}")), "key"), "older");
 }
@@ -131,7 +132,7 @@ fn old_objects_are_deleted() {
     drop(server);
     let text =
         failure(place.run(&format!("restore --at=@{first_second} --data-dir={}/restored", place.dir.path().display())));
-    assert!(text.contains("the backup does not contain") && text.contains("the nearest it has"), "{text}");
+    assert!(text.contains("the backup does not contain") && text.contains("the nearest available time"), "{text}");
     assert_eq!(value(&place.restore(""), "key"), "kept");
     assert!(stdout(place.run("backup verify")).contains("is intact"));
 }
@@ -148,7 +149,7 @@ fn an_encrypted_backup_needs_its_key() {
     }
     assert_eq!(value(&place.restore(""), "password"), "correct-horse");
     place.encrypt_with("b");
-    assert!(failure(place.run("backup verify")).contains("it was encrypted with another key"));
+    assert!(failure(place.run("backup verify")).contains("it was encrypted with a different key"));
     let key_file = place.key_file.take();
     assert!(failure(place.run("backup verify")).contains("it is encrypted; set --backup-key-file"));
 
@@ -186,4 +187,45 @@ fn wrong_credentials_are_reported_but_not_shown() {
     server.restart();
     place.wait_for_revision(19);
     assert!(all_keys(&place.restore("")) == all_keys(&server));
+}
+
+#[test]
+fn a_paused_member_gives_no_wrong_times() {
+    let place = Place::directory();
+    let mut servers = place.prepare_cluster();
+    common::start_all(&mut servers);
+    place.wait_for_revision(put(&servers[0], "key", "0"));
+    let paused = shipping_member(&servers);
+    let (pid, other) = (Pid::from_raw(servers[paused].pid() as i32).expect("a process ID"), &servers[(paused + 1) % 3]);
+    kill_process(pid, Signal::STOP).expect("pause the member");
+    let (paused_at, mut values) = (current_second(), Vec::new());
+    let is_shipping = |i: usize| {
+        i != paused && servers[i].metric("actd_backup_newest_timestamp_seconds") > Some(paused_at as f64 + 3.0)
+    };
+    wait_until("another member ships", || {
+        let value = values.len().to_string();
+        let is_written = actdctl(&format!("put key {value} --endpoints={}", other.endpoint()))
+            .output()
+            .expect("run the tool")
+            .status
+            .success();
+        // All running members have applied the put before the next second.
+        if is_written && (0..3).all(|i| i == paused || self::value(&servers[i], "key") == value) {
+            values.push((next_second(), value));
+        }
+        values.len() > 2 && (0..3).any(is_shipping)
+    });
+    kill_process(pid, Signal::CONT).expect("continue the member");
+    let newest = put(&servers[paused], "key", "last");
+    place.wait_for_revision(newest);
+    servers.iter_mut().for_each(|server| _ = server.terminate());
+    for (second, value) in values {
+        assert_eq!(
+            stdout(place.run(&format!(
+                "get key --at=@{second} --print-value-only --endpoints=unix:///nowhere --command-timeout=1ms"
+            )))
+            .trim(),
+            value
+        );
+    }
 }
