@@ -12,6 +12,7 @@ mod dns;
 mod etcd_files;
 mod history;
 mod join;
+pub mod kubernetes;
 mod lease_expiry;
 mod peers;
 mod pipeline;

@@ -119,8 +119,8 @@ service:
     client: 2379
 
 serviceAccount:
-  # Pods read the size of their StatefulSet with this account, to see whether their member must leave the cluster. An account
-  # that is not created here gets the same permission.
+  # Pods read the size of their StatefulSet with this account, to find the other members, and to see whether their own must
+  # leave the cluster. An account that is not created here gets the same permission.
   create: true
   # Empty: the name of the release.
   name: ""

@@ -368,6 +368,9 @@ pub static TABLE: &[Group] = &[
             flag("discovery-password", Text(|c| &mut c.discovery.password), "",
                 "password for the discovery service; --discovery-user must then contain only the name")
                 .key("discovery-config.client.auth.password"),
+            flag("discovery-kubernetes", Bool(|c| &mut c.discovery_kubernetes), "false",
+                "with --initial-cluster-state=auto: the initial members are the pods that the StatefulSet of this pod \
+                 has at the moment; --name must be the name of the pod, and part of its peer URLs"),
             flag("discovery-srv", Text(|c| &mut c.discovery_srv), "",
                 "domain whose DNS SRV records list the members of a new cluster"),
             flag("discovery-srv-name", Text(|c| &mut c.discovery_srv_name), "",

@@ -126,6 +126,7 @@ with_empty! {
         pub initial_cluster_token: String,
         pub advertise_client_urls: Vec<Url>,
         pub discovery: Discovery,
+        pub discovery_kubernetes: bool,
         pub discovery_srv: String,
         pub discovery_srv_name: String,
         pub discovery_fallback: String,

@@ -99,6 +99,9 @@ pub(super) fn check(draft: &Draft) -> Result<(), String> {
     if !["new", "existing", "auto"].contains(&config.initial_cluster_state.as_str()) {
         return Err(format!("unexpected clusterState {:?}", config.initial_cluster_state));
     }
+    if config.discovery_kubernetes && !config.joins_by_itself() {
+        return Err("--discovery-kubernetes needs --initial-cluster-state=auto".into());
+    }
     check_bootstrap(config)?;
     check_raft_times(config)?;
     if draft.is_set("listen-client-urls") && config.advertise_client_urls.is_empty() {

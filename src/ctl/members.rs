@@ -1,6 +1,9 @@
 //! The commands `member`, `move-leader` and `downgrade`.
 
-use std::io::Write;
+use std::{
+    io::Write,
+    time::{Duration, Instant},
+};
 
 use http::Method;
 use prost::Message;
@@ -9,7 +12,6 @@ use super::{
     command::{BAD_ARGS, Call, Command, Exit, Flag},
     go::{self, quote},
     http::request,
-    kubernetes,
     kv::is_serializable,
     output::{Fields, Format, Output, error_text, json, write},
     table,
@@ -20,6 +22,7 @@ use crate::{
         DowngradeRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
         MemberUpdateRequest, MoveLeaderRequest, ResponseHeader, StatusRequest, downgrade_request::DowngradeAction,
     },
+    server::kubernetes,
 };
 
 const PEER_URLS: Flag = Flag::text("peer-urls", "", "addresses of the member for other members, separated by commas");
@@ -151,8 +154,24 @@ async fn add(call: Call) -> Result<(), Exit> {
     show(&output, "MemberAddResponse", &added, text)
 }
 
+/// Asks Kubernetes whether the StatefulSet of this pod no longer has a place for it. Retries for a minute, because a member
+/// that stays although its pod ends for good would still count towards the quorum.
+async fn is_scaled_down() -> Result<bool, Exit> {
+    let name = std::env::var("HOSTNAME").map_err(|_| Exit::failed("cannot find this pod: HOSTNAME is not set"))?;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        match kubernetes::Pod::read(&name).await {
+            Ok(pod) => return Ok(pod.is_scaled_down()),
+            Err(kubernetes::Error::NoResponse(_)) if Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Err(e) => return Err(Exit::failed(e.to_string())),
+        }
+    }
+}
+
 async fn leave(call: Call) -> Result<(), Exit> {
-    if call.given.is_on("kubernetes") && !kubernetes::is_scaled_down().await? {
+    if call.given.is_on("kubernetes") && !is_scaled_down().await? {
         return write(b"The StatefulSet still has a place for this pod, so its member stays in the cluster.\n");
     }
     let target = call.target().await?;

@@ -21,7 +21,6 @@ mod export;
 mod files;
 pub mod go;
 pub mod http;
-mod kubernetes;
 mod kv;
 mod leases;
 mod limits;

@@ -14,7 +14,10 @@ use std::{
 use anyhow::{Context, bail};
 use futures_util::future::join_all;
 
-use super::join::{self, InitialLog};
+use super::{
+    join::{self, InitialLog},
+    kubernetes::{self, Pod},
+};
 use crate::{
     cluster::bootstrap::{Answer, FirstStart, InitialCluster},
     config::Config,
@@ -27,15 +30,17 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for joining, which changes the member list up to two times.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const KUBERNETES_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The reason is logged after each series of this many failed attempts.
 const ATTEMPTS_PER_LOG: u32 = 20;
 
 /// Joins the cluster of the members in `--initial-cluster`, or creates it with them.
 pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
-    let others: Vec<_> =
-        initial.names().filter(|name| *name != config.name).map(|name| initial.urls_of(name)).collect();
     let mut failed_attempts = 0;
     loop {
+        let initial = &current_members(config, initial).await?;
+        let others: Vec<_> =
+            initial.names().filter(|name| *name != config.name).map(|name| initial.urls_of(name)).collect();
         let answers = join_all(others.iter().map(|urls| ask(client, urls))).await;
         let reason = match initial.first_start(&config.name, &config.initial_cluster_token, &answers) {
             FirstStart::Create => return join::create_cluster(config, client, initial).await,
@@ -47,13 +52,28 @@ pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialC
                 ),
                 Err(e) => e.to_string(),
             },
-            FirstStart::Wait => "no cluster runs, and some members in --initial-cluster do not respond".to_owned(),
+            FirstStart::Wait => "no cluster runs, and some of the initial members do not respond".to_owned(),
         };
         failed_attempts += 1;
         if failed_attempts % ATTEMPTS_PER_LOG == 0 {
             tracing::warn!("cannot join or create the cluster yet: {reason}; trying again");
         }
         tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members that
+/// `kubectl scale` has added, and a member without data could create a second cluster beside them.
+async fn current_members(config: &Config, given: &InitialCluster) -> anyhow::Result<InitialCluster> {
+    if !config.discovery_kubernetes {
+        return Ok(given.clone());
+    }
+    loop {
+        match Pod::read(&config.name).await {
+            Err(e @ kubernetes::Error::NoResponse(_)) => tracing::warn!("{e}; trying again"),
+            pod => return Ok(pod?.members(&join::advertised_peer_urls(config))?),
+        }
+        tokio::time::sleep(KUBERNETES_RETRY_PAUSE).await;
     }
 }
 

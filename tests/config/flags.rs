@@ -57,6 +57,7 @@ fn actd_has_the_flags_of_etcd() {
         "audit-log-prefixes",
         "audit-log-users",
         "auth-root-password-file",
+        "discovery-kubernetes",
         "disk-reserve-bytes",
         "enable-v2",
         "max-client-memory-bytes",

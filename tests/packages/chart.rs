@@ -97,8 +97,6 @@ fn number_of_members_does_not_change_the_pods() {
     let Some(chart) = Chart::pack() else { return };
     let [one, three, five] = [1, 3, 5].map(|count| {
         let objects = chart.render(&format!("replicaCount={count}"));
-        let members = find(&objects, "ConfigMap", "db-actd")["data"]["initial-cluster"].as_str().unwrap().to_owned();
-        assert_eq!(members.split(',').count(), count, "{members}");
         let set = &find(&objects, "StatefulSet", "db-actd")["spec"];
         assert_eq!(set["replicas"], count);
         set["template"].clone()
@@ -126,16 +124,7 @@ fn pods_have_only_settings_that_the_server_knows() {
 fn values_select_the_objects() {
     let Some(chart) = Chart::pack() else { return };
     let default = chart.render("");
-    let expected = [
-        "ConfigMap",
-        "PodDisruptionBudget",
-        "Role",
-        "RoleBinding",
-        "Secret",
-        "Service",
-        "ServiceAccount",
-        "StatefulSet",
-    ];
+    let expected = ["PodDisruptionBudget", "Role", "RoleBinding", "Secret", "Service", "ServiceAccount", "StatefulSet"];
     assert_eq!(kinds(&default), BTreeSet::from(expected));
 
     let own_secrets = "auth.rbac.existingSecret=a,auth.client.existingSecret=b,auth.peer.existingSecret=c";
@@ -266,6 +255,11 @@ fn cluster_in_kubernetes_changes_under_load() {
     let step = |text: &str| eprintln!("== {text}");
 
     step("install");
+    // Helm's own dry run does not send the objects to the API server.
+    let objects = dir.join("objects.yaml");
+    std::fs::write(&objects, helm("template db", "metrics.dashboards.enabled=true")).expect("write the file");
+    kubectl(&format!("create --dry-run=server --validate=strict --filename={}", objects.display()));
+    helm("install db --dry-run=server", "");
     helm("install db", "");
     let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
     let _context = runtime.enter();
@@ -326,6 +320,18 @@ fn cluster_in_kubernetes_changes_under_load() {
     });
     kubernetes.hold(None);
     wait_for_members(&kubernetes, &client, 3);
+
+    step("grow from 1 member without Helm, and lose its volume");
+    helm("upgrade db --reuse-values", "replicaCount=1");
+    wait_for_members(&kubernetes, &client, 1);
+    kubectl("scale statefulset/db-actd --replicas=3");
+    wait_for_members(&kubernetes, &client, 3);
+    kubernetes.lose_volume("data-db-actd-0");
+    kubectl("delete pod db-actd-0");
+    wait_for_members(&kubernetes, &client, 3);
+    // Any member may answer the client above, also if the first pod has created a second cluster.
+    let joined = |id: &String| kubernetes.log(id).contains("joining the running cluster");
+    assert!(kubernetes.pod_ids().iter().all(joined), "a pod has not joined the running cluster");
 
     step("uninstall, and install again");
     let password = kubernetes.secret("db-actd", "etcd-root-password");

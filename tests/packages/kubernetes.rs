@@ -214,7 +214,8 @@ impl Kubernetes {
 
     /// The next pod with this volume claim finds an empty volume.
     pub fn lose_volume(&self, claim: &str) {
-        fs::rename(self.dir.join("volumes").join(claim), self.dir.join("lost")).expect("the volume exists");
+        let lost = tempfile::tempdir_in(&self.dir).expect("create a directory").keep();
+        fs::rename(self.dir.join("volumes").join(claim), lost).expect("the volume exists");
     }
 
     pub fn secret(&self, name: &str, key: &str) -> Vec<u8> {
@@ -514,9 +515,6 @@ fn environment(kubernetes: &Kubernetes, pod: &Value, container: &Value) -> Vec<(
         let source = &variable["valueFrom"];
         let value = if let Some(path) = source["fieldRef"]["fieldPath"].as_str() {
             text(&pod[path.split('.').next().unwrap()][path.split('.').nth(1).unwrap()]).to_owned()
-        } else if let Some(name) = source["configMapKeyRef"]["name"].as_str() {
-            let map = kubernetes.api("GET", &format!("/api/v1/namespaces/default/configmaps/{name}"), &Value::Null);
-            text(&map["data"][text(&source["configMapKeyRef"]["key"])]).to_owned()
         } else if let Some(name) = source["secretKeyRef"]["name"].as_str() {
             let secret = kubernetes.secret(name, text(&source["secretKeyRef"]["key"]));
             String::from_utf8(secret).expect("the secret is text")

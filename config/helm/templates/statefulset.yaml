@@ -84,11 +84,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ETCD_DATA_DIR
               value: /var/lib/etcd/data
-            # Join the cluster if one is running, else create it together with the members in the ConfigMap.
+            # Join the cluster if one is running, else create it together with the other pods of this StatefulSet.
             - name: ETCD_INITIAL_CLUSTER_STATE
               value: auto
-            - name: ETCD_INITIAL_CLUSTER
-              valueFrom: {configMapKeyRef: {name: {{ $name }}, key: initial-cluster}}
+            - name: ETCD_DISCOVERY_KUBERNETES
+              value: "true"
             - name: ETCD_INITIAL_CLUSTER_TOKEN
               value: {{ $name }}.{{ .Release.Namespace }}
             - name: ETCD_LISTEN_PEER_URLS
