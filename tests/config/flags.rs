@@ -179,6 +179,7 @@ fn required_flags(name: &str) -> &'static [&'static str] {
         "listen-client-urls" => &["advertise-client-urls"],
         "discovery-endpoints" => &["discovery-token"],
         "discovery-token" => &["discovery-endpoints"],
+        "discovery-kubernetes" => &["initial-cluster-state"],
         "enable-log-rotation" => &["log-outputs"],
         _ => &[],
     }
@@ -202,6 +203,7 @@ fn every_flag_is_read_from_each_source() {
         for name in required_flags(flag.name) {
             let flag = flags::find(name).expect("the flag exists");
             let (text, in_file) = match *name {
+                "initial-cluster-state" => ("auto".to_owned(), "auto".to_owned()),
                 "log-outputs" => ("file.log".to_owned(), "[file.log]".to_owned()),
                 _ => non_default_value(flag),
             };

@@ -26,6 +26,7 @@ use tempfile::TempDir;
 use crate::{
     common::{self, calls::block_on},
     kubernetes::{Kubernetes, SERVICE_ADDRESS, output, own_namespaces, wait_until},
+    release::{self, VERSION},
 };
 
 /// Packs the chart into `out`. Returns the path of the archive.
@@ -247,7 +248,10 @@ fn cluster_in_kubernetes_changes_under_load() {
         return;
     }
     let Some(dir) = own_namespaces("chart::cluster_in_kubernetes_changes_under_load") else { return };
-    let chart = Chart::pack().expect("helm is installed");
+    let mut chart = Chart::pack().expect("helm is installed");
+    if let Some(released) = release::dir() {
+        chart.archive = released.join(format!("actd-{VERSION}.tgz"));
+    }
     let kubernetes = Kubernetes::start(&dir);
     let helm =
         |command: &str, settings: &str| output(chart.helm(command, settings).env("KUBECONFIG", kubernetes.config()));

@@ -17,7 +17,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{self, tls::Authority};
+use crate::{
+    common::{self, tls::Authority},
+    release::{self, ARCH, VERSION},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -63,21 +66,22 @@ pub struct Images(TempDir);
 impl Images {
     fn build() -> Self {
         let dir = tempfile::tempdir().expect("create a directory");
-        let programs = Path::new(env!("CARGO_BIN_EXE_actd")).parent().expect("the programs have a directory");
-        let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-        let built = Command::new(".ci/packages/image")
-            .args([programs, Path::new(arch), dir.path()])
-            .envs([("ACTD_VERSION", "0.1.0"), ("ETCD_VERSION", "3.7.1"), ("SOURCE_DATE_EPOCH", "1790000000")])
-            .output()
-            .expect("the script starts");
-        assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+        let packed = release::dir().unwrap_or_else(|| {
+            let built = Command::new(".ci/packages/image")
+                .args([&release::programs(), Path::new(ARCH), dir.path()])
+                .envs([("ACTD_VERSION", VERSION), ("ETCD_VERSION", "3.7.1"), ("SOURCE_DATE_EPOCH", "1790000000")])
+                .output()
+                .expect("the script starts");
+            assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+            dir.path().to_owned()
+        });
         let images = Self(dir);
         for flavour in ["", "-shell"] {
             let (root, archive) = (images.root(flavour), images.archive(flavour));
             for dir in [&root, &archive] {
                 fs::create_dir(dir).expect("create a directory");
             }
-            let tar = images.0.path().join(format!("actd-0.1.0-image{flavour}-{arch}.tar"));
+            let tar = packed.join(format!("actd-{VERSION}-image{flavour}-{ARCH}.tar"));
             expect_success(&run(&format!("tar -xf {} -C {}", tar.display(), archive.display())));
             for layer in read_json(&archive.join("manifest.json"))[0]["Layers"].as_array().expect("a list") {
                 let layer = archive.join(layer.as_str().expect("a path"));

@@ -13,11 +13,13 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{free_ports, pause, require_tool};
+use crate::{
+    common::{free_ports, pause, require_tool},
+    release::{self, ARCH, VERSION},
+};
 
 const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 const ACTDCTL: &str = env!("CARGO_BIN_EXE_actdctl");
-const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 const UNIT: &str = "usr/lib/systemd/system/etcd.service";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -239,7 +241,8 @@ fn package_works_in_new_debian_systems() {
     }
     let dir = tempfile::tempdir().expect("create a directory");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("the mode can be set");
-    let package = build(built(), "0.1.0", dir.path());
+    let released = release::dir().map(|released| released.join(format!("actd_{VERSION}-1_{ARCH}.deb")));
+    let package = released.unwrap_or_else(|| build(built(), VERSION, dir.path()));
     // `build` does not compress the package.
     let not_compressed = "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
     run(Command::new("lintian")
@@ -249,7 +252,7 @@ fn package_works_in_new_debian_systems() {
     let (clean, replaced) = (dir.path().join("clean"), dir.path().join("replaced"));
     run(Command::new("debootstrap").args(["--variant=minbase", "bookworm"]).arg(&clean));
     run(Command::new("cp").arg("-a").args([&clean, &replaced]));
-    installs_upgrades_and_purges(&clean, &package, &build(built(), "0.1.1", dir.path()));
+    installs_upgrades_and_purges(&clean, &package, &build(&release::programs(), &format!("{VERSION}.1"), dir.path()));
     replaces_etcd(&replaced, &package);
 }
 

@@ -22,7 +22,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::pause;
+use crate::{common::pause, release};
 
 /// The address of the API server, and of the service for clients.
 const HOST: &str = "10.9.0.1";
@@ -133,7 +133,7 @@ impl Kubernetes {
             command.args(flags).stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate the handle")).stderr(log);
             processes.push(command.spawn().unwrap_or_else(|e| panic!("{program} does not start: {e}")));
         };
-        start(env!("CARGO_BIN_EXE_actd"), &[format!("--data-dir={}", file("store"))]);
+        start(&release::programs().join("actd").to_string_lossy(), &[format!("--data-dir={}", file("store"))]);
         start(
             "kube-apiserver",
             &[
@@ -456,9 +456,9 @@ fn create_image(root: &Path) {
         fs::create_dir_all(root.join(dir)).expect("create a directory");
     }
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("change the mode");
-    for program in [env!("CARGO_BIN_EXE_actd"), env!("CARGO_BIN_EXE_actdctl")] {
-        let name = Path::new(program).file_name().expect("a name");
-        fs::copy(program, root.join("usr/local/bin").join(name)).expect("copy the program");
+    for name in ["actd", "actdctl"] {
+        let program = release::programs().join(name);
+        fs::copy(&program, root.join("usr/local/bin").join(name)).expect("copy the program");
         // A static program has no libraries, and `ldd` fails.
         let libraries = Command::new("ldd").arg(program).output().expect("ldd runs");
         for library in

@@ -10,3 +10,4 @@ mod debian;
 mod image;
 mod kubernetes;
 mod readme;
+mod release;

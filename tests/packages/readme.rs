@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::common;
+use crate::{common, release};
 
 /// Commands that this test replaces, with the body of the script that runs instead of each. The script gets the
 /// arguments of the command.
@@ -67,7 +67,7 @@ fn all_commands_of_the_readme_work() {
     for (name, body) in REPLACED {
         script(&if name.contains('/') { name.to_owned() } else { format!("bin/{name}") }, body);
     }
-    symlink(env!("CARGO_BIN_EXE_actd"), dir.path().join("bin/actd")).expect("create a link");
+    symlink(release::programs().join("actd"), dir.path().join("bin/actd")).expect("create a link");
     // Each command is printed before it runs. The first one that fails ends the script.
     fs::write(dir.path().join("readme"), format!("set -ev -o pipefail\nip link set lo up\n{commands}\n"))
         .expect("write the commands");
@@ -78,7 +78,7 @@ fn all_commands_of_the_readme_work() {
         .current_dir(dir.path())
         .env("PATH", path)
         .env("REPLACED", &replaced)
-        .env("ACTDCTL", env!("CARGO_BIN_EXE_actdctl"))
+        .env("ACTDCTL", release::programs().join("actdctl"))
         .stdin(Stdio::null())
         .output()
         .expect("run the commands");

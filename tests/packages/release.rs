@@ -1,0 +1,57 @@
+//! The parts of `.ci/release` that take seconds, and the programs that the other tests use.
+//!
+//! The tests pack the programs that cargo has built. `.ci/check-release` lets them use a release instead: `ACTD_DIST` names
+//! the directory with its files, and `ACTD_PROGRAMS` that of its unpacked archive.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use crate::kubernetes::output;
+
+/// The architecture of this machine, as packages name it.
+pub const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Returns the directory of the release, if one is tested.
+pub fn dir() -> Option<PathBuf> {
+    env::var_os("ACTD_DIST").map(PathBuf::from)
+}
+
+/// Returns the directory with `actd` and `actdctl`.
+pub fn programs() -> PathBuf {
+    let built = Path::new(env!("CARGO_BIN_EXE_actd")).parent().expect("the programs have a directory");
+    env::var_os("ACTD_PROGRAMS").map_or_else(|| built.to_owned(), PathBuf::from)
+}
+
+#[test]
+fn memory_functions_agree_with_simple_loops() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let program = dir.path().join("memory");
+    let sources = [".ci/packages/memory.c", "tests/packages/memory.c"];
+    output(
+        Command::new("cc").args(["-O2", "-ffreestanding", "-Wall", "-Werror"]).args(sources).arg("-o").arg(&program),
+    );
+    output(&mut Command::new(program));
+}
+
+#[test]
+fn archive_has_the_name_and_the_programs_of_etcd() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    // Real programs take long to compress.
+    for name in ["actd", "actdctl", "LICENSES.txt"] {
+        fs::write(dir.path().join(name), name).expect("write a file");
+    }
+    let mut pack = Command::new(".ci/packages/archive");
+    pack.args([dir.path(), Path::new("arm64"), dir.path()]).env("LICENCES", dir.path().join("LICENSES.txt"));
+    output(pack.env("ETCD_VERSION", "3.7.1").env("SOURCE_DATE_EPOCH", "1790000000"));
+    for (name, content) in
+        [("etcd", "actd"), ("etcdctl", "actdctl"), ("etcdutl", "actdctl"), ("LICENSES.txt", "LICENSES.txt")]
+    {
+        let mut unpack = Command::new("tar");
+        unpack.current_dir(dir.path()).args(["-xOf", "etcd-v3.7.1-linux-arm64.tar.gz"]);
+        assert_eq!(output(unpack.arg(format!("etcd-v3.7.1-linux-arm64/{name}"))), content);
+    }
+}
