@@ -6,8 +6,8 @@
 replicaCount: 3
 
 image:
-  # Host name of the registry. Empty: the default registry of the nodes.
-  registry: ""
+  # Host name of the registry to which you have pushed the image. With localhost, the nodes must have loaded its file.
+  registry: localhost
   # Name of the image.
   repository: etcd
   # Empty: the release to which the chart belongs.

@@ -91,6 +91,9 @@ fn archive_is_reproducible_and_valid() {
     output(&mut chart.helm("lint --strict", ""));
     let shown = output(&mut chart.helm("show chart", ""));
     assert!(shown.contains("appVersion: 3.7.1-actd1.2.3\n") && shown.contains("\nversion: 1.2.3\n"), "{shown}");
+    let objects = chart.render("");
+    let container = &find(&objects, "StatefulSet", "db-actd")["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(container["image"], "localhost/etcd:3.7.1-actd1.2.3", "the name that `.ci/packages/image` gives");
 }
 
 #[test]
