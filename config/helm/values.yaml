@@ -6,8 +6,8 @@
 replicaCount: 3
 
 image:
-  # Host name of the registry. Empty: the default registry of the nodes.
-  registry: ""
+  # Host name of the registry to which you have pushed the image. With localhost, the nodes must have loaded its file.
+  registry: localhost
   # Name of the image.
   repository: etcd
   # Empty: the release to which the chart belongs.
@@ -119,8 +119,8 @@ service:
     client: 2379
 
 serviceAccount:
-  # Pods read the size of their StatefulSet with this account, to see whether their member must leave the cluster. An account
-  # that is not created here gets the same permission.
+  # Pods read the size of their StatefulSet with this account, to find the other members, and to see whether their own must
+  # leave the cluster. An account that is not created here gets the same permission.
   create: true
   # Empty: the name of the release.
   name: ""

@@ -22,7 +22,6 @@ mod export;
 mod files;
 pub mod go;
 pub mod http;
-mod kubernetes;
 mod kv;
 mod leases;
 mod limits;

@@ -22,7 +22,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::pause;
+use crate::{common::pause, release};
 
 /// The address of the API server, and of the service for clients.
 const HOST: &str = "10.9.0.1";
@@ -133,7 +133,7 @@ impl Kubernetes {
             command.args(flags).stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate the handle")).stderr(log);
             processes.push(command.spawn().unwrap_or_else(|e| panic!("{program} does not start: {e}")));
         };
-        start(env!("CARGO_BIN_EXE_actd"), &[format!("--data-dir={}", file("store"))]);
+        start(&release::programs().join("actd").to_string_lossy(), &[format!("--data-dir={}", file("store"))]);
         start(
             "kube-apiserver",
             &[
@@ -214,7 +214,8 @@ impl Kubernetes {
 
     /// The next pod with this volume claim finds an empty volume.
     pub fn lose_volume(&self, claim: &str) {
-        fs::rename(self.dir.join("volumes").join(claim), self.dir.join("lost")).expect("the volume exists");
+        let lost = tempfile::tempdir_in(&self.dir).expect("create a directory").keep();
+        fs::rename(self.dir.join("volumes").join(claim), lost).expect("the volume exists");
     }
 
     pub fn secret(&self, name: &str, key: &str) -> Vec<u8> {
@@ -455,9 +456,9 @@ fn create_image(root: &Path) {
         fs::create_dir_all(root.join(dir)).expect("create a directory");
     }
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("change the mode");
-    for program in [env!("CARGO_BIN_EXE_actd"), env!("CARGO_BIN_EXE_actdctl")] {
-        let name = Path::new(program).file_name().expect("a name");
-        fs::copy(program, root.join("usr/local/bin").join(name)).expect("copy the program");
+    for name in ["actd", "actdctl"] {
+        let program = release::programs().join(name);
+        fs::copy(&program, root.join("usr/local/bin").join(name)).expect("copy the program");
         // A static program has no libraries, and `ldd` fails.
         let libraries = Command::new("ldd").arg(program).output().expect("ldd runs");
         for library in
@@ -514,9 +515,6 @@ fn environment(kubernetes: &Kubernetes, pod: &Value, container: &Value) -> Vec<(
         let source = &variable["valueFrom"];
         let value = if let Some(path) = source["fieldRef"]["fieldPath"].as_str() {
             text(&pod[path.split('.').next().unwrap()][path.split('.').nth(1).unwrap()]).to_owned()
-        } else if let Some(name) = source["configMapKeyRef"]["name"].as_str() {
-            let map = kubernetes.api("GET", &format!("/api/v1/namespaces/default/configmaps/{name}"), &Value::Null);
-            text(&map["data"][text(&source["configMapKeyRef"]["key"])]).to_owned()
         } else if let Some(name) = source["secretKeyRef"]["name"].as_str() {
             let secret = kubernetes.secret(name, text(&source["secretKeyRef"]["key"]));
             String::from_utf8(secret).expect("the secret is text")
