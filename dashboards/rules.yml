@@ -231,6 +231,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: Requests are slow"
           description: "Requests wait longer than usual. The dashboard and `actdctl top` show which part they wait for, and why."
+      - alert: actdPrefixFull
+        expr: actd_problem{problem="prefix_full"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: A prefix has reached its budget"
+          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
       - alert: actdMemberBehind
         expr: actd_problem{problem="member_behind"} == 1
         for: 5m

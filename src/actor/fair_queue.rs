@@ -26,9 +26,10 @@ impl Source {
     pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, connection: 0 };
 
     /// Returns the source of a request that must not wait behind those of greedy clients, such as the renewal of a lease.
-    /// All such requests share one queue. It has a high weight, and a limit, so that nobody can take all places with it.
-    pub fn ahead_of_clients(connection: u64) -> Self {
-        Self { owner: u64::MAX, weight: 10 * DEFAULT_WEIGHT, connection }
+    /// Each owner has a second queue for them, with ten times the usual weight. An owner that abuses this queue gets no
+    /// more than that share, and fills no queue of others.
+    pub fn ahead_of_clients(self) -> Self {
+        Self { owner: self.owner | 1 << 63, weight: 10 * DEFAULT_WEIGHT, ..self }
     }
 }
 
@@ -262,6 +263,22 @@ mod tests {
         }
         assert!(queue.is_full_for(source(2, 0), 10) && !queue.is_full_for(source(3, 0), 10));
         assert!(!queue.is_full_for(Source::MEMBER, 10));
+    }
+
+    #[test]
+    fn abuse_of_the_queue_for_renewals_neither_stops_nor_refuses_others() {
+        let mut queue = FairQueue::default();
+        while !queue.is_full_for(source(1, 0).ahead_of_clients(), 1_000) {
+            queue.push(source(1, 0).ahead_of_clients(), 10, 'a');
+        }
+        assert!(!queue.is_full_for(source(2, 1).ahead_of_clients(), 1_000));
+        for _ in 0..100 {
+            queue.push(source(2, 1).ahead_of_clients(), 10, 'r');
+            queue.push(source(3, 2), 10, 'c');
+        }
+        let admitted = &admit_all(&mut queue)[..105];
+        let count = |name| admitted.iter().filter(|admitted| **admitted == name).count();
+        assert_eq!(['a', 'r', 'c'].map(count), [50, 50, 5]);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::{
     ops::Deref,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -47,7 +47,11 @@ struct Rate {
 
 impl Rate {
     fn set(&self, per_second: Option<u64>) {
-        self.per_second.store(per_second.map_or(0, |rate| rate.max(1)), Relaxed);
+        let new = per_second.map_or(0, |rate| rate.max(1));
+        // One long response can use the budget of hours. A higher limit must help at once.
+        if self.per_second.swap(new, Relaxed) != new {
+            self.paid_at.store(0, Relaxed);
+        }
     }
 
     fn is_unlimited(&self) -> bool {
@@ -80,6 +84,40 @@ pub struct Usage {
     pub sent_bytes: AtomicU64,
     /// Number of watchers now.
     pub watchers: AtomicU64,
+    pub listed_prefix: MainPrefix,
+    pub watched_prefix: MainPrefix,
+}
+
+/// Finds the prefix that most of the recent ranges have, with the majority vote algorithm of Boyer and Moore. Contains the
+/// leading prefix, and by how many ranges it leads.
+#[derive(Debug, Default)]
+pub struct MainPrefix(Mutex<(Vec<u8>, u32)>);
+
+impl MainPrefix {
+    const BYTES_MAX: usize = 256;
+    /// A prefix with a smaller lead is not shown.
+    const LEAD_MIN: u32 = 3;
+    /// The lead is limited, so that another prefix can take over soon.
+    const LEAD_MAX: u32 = 100;
+
+    /// Counts a range for the longest prefix that contains it and ends with a slash.
+    pub fn add(&self, key: &[u8], range_end: &[u8]) {
+        let equal_bytes = key.iter().zip(range_end).take_while(|(a, b)| a == b).count();
+        // The range of a prefix ends at the same text with a higher last byte.
+        let shared_bytes = if range_end.is_empty() { key.len() } else { key.len().min(equal_bytes + 1) };
+        let shared = &key[..shared_bytes.min(Self::BYTES_MAX)];
+        let prefix = &shared[..shared.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)];
+        let (leading, lead) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if *lead == 0 {
+            prefix.clone_into(leading);
+        }
+        *lead = if leading == prefix { (*lead + 1).min(Self::LEAD_MAX) } else { *lead - 1 };
+    }
+
+    pub fn get(&self) -> Option<String> {
+        let (leading, lead) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (*lead >= Self::LEAD_MIN && !leading.is_empty()).then(|| String::from_utf8_lossy(leading).into_owned())
+    }
 }
 
 impl Usage {
@@ -122,13 +160,18 @@ impl Owner {
         self.0.bytes.set(budget.bytes_per_second);
     }
 
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    pub fn has_budget(&self) -> bool {
+        !(self.0.requests.is_unlimited() && self.0.bytes.is_unlimited())
+    }
+
     /// Counts a request of `bytes` bytes towards the owner's budget. Returns how long the request must wait, or an error
-    /// if this is too long. Most owners have no budget, so this takes only a moment.
+    /// if this is too long.
     pub fn take(&self, bytes: usize, now: Instant) -> Result<Duration, QueueFull> {
         let (requests, sent) = (&self.0.requests, &self.0.bytes);
-        if requests.is_unlimited() && sent.is_unlimited() {
-            return Ok(Duration::ZERO);
-        }
         let now = now.saturating_duration_since(self.0.created_at);
         let wait = requests.wait(now).max(sent.wait(now));
         if wait > BUDGET_WAIT_MAX {
@@ -180,5 +223,32 @@ mod tests {
         owner.set_budget(&OwnerBudget { bytes_per_second: Some(1_000), ..OwnerBudget::default() });
         let take = |bytes, ms| owner.take(bytes, start + Duration::from_millis(ms)).map(|wait| wait.as_millis());
         assert_eq!((take(1_500, 10_000), take(1, 10_000)), (Ok(0), Ok(500)));
+    }
+
+    #[test]
+    fn a_higher_budget_helps_at_once_after_a_long_response() {
+        let owner = Owner::new(1, "a");
+        let budget = |bytes| OwnerBudget { bytes_per_second: Some(bytes), ..OwnerBudget::default() };
+        owner.set_budget(&budget(1_000));
+        owner.take_sent(1 << 30);
+        owner.set_budget(&budget(1_000));
+        assert_eq!(owner.take(0, Instant::now()), Err(QueueFull));
+        owner.set_budget(&budget(1 << 30));
+        assert_eq!(owner.take(0, Instant::now()), Ok(Duration::ZERO));
+    }
+
+    #[test]
+    fn the_prefix_of_most_ranges_is_found() {
+        let found = |ranges: &[(&str, &str)]| {
+            let main = MainPrefix::default();
+            (0..200).for_each(|_| main.add(b"/earlier/", b"/earlier0"));
+            ranges.iter().cycle().take(600).for_each(|(key, end)| main.add(key.as_bytes(), end.as_bytes()));
+            main.get()
+        };
+        let pages = [("/r/pods/", "/r/pods0"), ("/r/pods/a/b\0", "/r/pods0"), ("/x/1", "")];
+        assert_eq!(found(&pages).as_deref(), Some("/r/pods/"));
+        assert_eq!(found(&[("/locks/1", ""), ("/locks/2", "")]).as_deref(), Some("/locks/"));
+        assert_eq!(found(&[("/a/1", ""), ("/b/1", ""), ("/c/1", "")]), None);
+        assert_eq!(found(&[("\0", "\0")]), None);
     }
 }

@@ -14,10 +14,14 @@ use crate::{
     pb::etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
         RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv, request_op,
+        response_op,
     },
     request,
     telemetry::requests::RequestKind,
 };
+
+/// A range with at least this number of rows counts as a list.
+const LIST_ROWS_MIN: usize = 100;
 
 service!(Kv, keys {
         put(PutRequest) -> PutResponse;
@@ -39,7 +43,7 @@ service!(Kv, keys {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let caller = self.caller(&request);
         let request = request.into_inner();
-        self.node.keys.check_txn(&request)?;
+        self.node.keys.check_txn(&caller, &request)?;
         if txn::is_read_only(&request) {
             return read_only_txn(self, &caller, request).await;
         }
@@ -63,7 +67,14 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
         true => range::range(&view.kv, &*replica.storage, &request),
         false => range::range_with_limits(&view.kv, &*replica.storage, long_response::SHORT_READ, &request),
     };
-    let result = match replica.read(view.clone(), read) {
+    let short_read = replica.read(view.clone(), read);
+    if short_read
+        .as_ref()
+        .map_or_else(|e| matches!(e, mvcc::Error::TooLong), |(_, read)| read.kvs.len() >= LIST_ROWS_MIN)
+    {
+        caller.note_list(&request.key, &request.range_end);
+    }
+    let result = match short_read {
         Err(mvcc::Error::TooLong) if range::RangeCursor::supports(&request) => {
             long_response::send_in_pieces(replica, caller, view, request).await
         }
@@ -91,6 +102,7 @@ async fn range_stream(
     let caller = &caller.with_span("range_streaming", || span_attributes::range_stream(&request));
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
+    caller.note_list(&request.key, &request.range_end);
     if !range::RangeCursor::supports(&request) {
         // Sorting by anything but the key needs the whole range in memory (KV-38).
         let to_message = |response| RangeStreamResponse { range_response: Some(response) };
@@ -108,6 +120,7 @@ async fn send_whole_range<T: Message + Default + 'static>(
     request: RangeRequest,
     to_message: fn(RangeResponse) -> T,
 ) -> Result<Response<T>, Status> {
+    let rows = range::count_visited_keys(&view.kv, &request) as usize;
     let (request_clone, replica_clone) = (request.clone(), replica.clone());
     let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
     let read = move |view: &View| {
@@ -115,7 +128,7 @@ async fn send_whole_range<T: Message + Default + 'static>(
         response.header = Some(replica_clone.header_of(view));
         Ok((to_message(response), ()))
     };
-    long_response::send_whole(replica, caller, view, estimate, read).await.map(|(response, ())| response)
+    long_response::send_whole(replica, caller, view, rows, estimate, read).await.map(|(response, ())| response)
 }
 
 async fn read_only_txn(
@@ -146,11 +159,17 @@ async fn read_only_txn(
                 let response = txn::txn_read_only(&view.kv, &*replica_clone.storage, &request_to_read)?;
                 Ok(complete(&replica_clone, view, response))
             };
-            long_response::send_whole(replica, caller, view, estimate, read).await
+            let rows = txn::count_visited_keys(&view.kv, &request, u32::MAX.into()) as usize;
+            long_response::send_whole(replica, caller, view, rows, estimate, read).await
         }
         result => result.map_err(Status::from).and_then(|(view, response)| {
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from)?;
             let (response, lookups) = complete(replica, &view, response);
+            let rows = response.responses.iter().map(|op| match &op.response {
+                Some(response_op::Response::ResponseRange(range)) => range.kvs.len(),
+                _ => 0,
+            });
+            caller.count_rows(rows.sum());
             Ok((Response::new(response), lookups))
         }),
     };

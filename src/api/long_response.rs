@@ -14,9 +14,9 @@
 //! The HTTP/2 library requests the next piece before it has sent all of the previous one. So up to two pieces of a
 //! response are in memory. The permit of a piece is released when the piece has been sent.
 //!
-//! Only a few pieces are read and sent at a time. The gate `lists` admits them, so that many lists leave time for short
-//! requests. Its permit is released when the piece has been sent, or after [`SEND_TIME_MAX`], because a slow client needs
-//! little time of the server.
+//! Only a few pieces or whole responses are read at a time. The gate `lists` admits them, so that many lists leave time for
+//! short requests. Owners take turns there, by the rows that they visit and the bytes that they hold. The permit of a piece
+//! is released when the piece has been sent, or after [`SEND_TIME_MAX`], because a slow client needs little time of the server.
 
 use std::{
     convert::Infallible,
@@ -40,7 +40,7 @@ use crate::{
     actor::{Gate, Permit},
     apply::View,
     mvcc::{
-        self,
+        self, KeyRange,
         range::{RangeCursor, ReadLimits},
     },
     node::{Caller, Replica},
@@ -57,6 +57,8 @@ pub const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
 /// `SMALL_PIECE_BYTES`. A row that is larger than the limit is a piece of its own.
 const PIECE_BYTES: usize = 1 << 20;
 const SMALL_PIECE_BYTES: usize = 32 << 10;
+/// At the gate `lists`, a visited row counts as this number of bytes.
+const ROW_COST: usize = 128;
 /// Maximum time for which a piece counts towards the gate `lists` after it was read.
 const SEND_TIME_MAX: Duration = Duration::from_millis(20);
 /// A whole response is passed to the HTTP/2 library in slices of this size.
@@ -155,17 +157,20 @@ fn compress_message(message: &[u8]) -> BytesMut {
     packed
 }
 
-/// Waits for a memory permit, then reads the whole response and sends it. `estimate` returns the approximate size of
-/// the response in bytes. `read` returns the response, and an additional value that this function returns, too.
+/// Waits for a memory permit, then reads the whole response and sends it. The read visits `rows` rows. `estimate` returns
+/// the approximate size of the response in bytes. `read` returns the response, and an additional value that this function returns, too.
 pub async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
     replica: &Arc<Replica>,
     caller: &Caller,
     view: Arc<View>,
+    rows: usize,
     estimate: impl FnOnce(&View) -> usize + Send + 'static,
     read: impl Fn(&View) -> Result<(T, X), mvcc::Error> + Send + 'static,
 ) -> Result<(Response<T>, X), Status> {
     let view_to_estimate = view.clone();
-    let bytes = run_on_reader_thread(move || estimate(&view_to_estimate)).await?;
+    let list_permit = enter_lists(replica, caller, rows, 0).await?;
+    let (bytes, _) = run_with_permit(list_permit, move || Ok(estimate(&view_to_estimate))).await?;
+    caller.count_rows(rows);
     let timeout = replica.settings.request_timeout;
     // Twice the estimated size: the rows and their encoded form are in memory at the same time.
     let memory = replica.limits.whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
@@ -175,8 +180,9 @@ pub async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
         ))
     })?;
     let permit = permit.map_err(request::Error::from)?;
-    let replica_clone = replica.clone();
+    let (replica_clone, list_permit) = (replica.clone(), enter_lists(replica, caller, rows, bytes).await?);
     let read = move || {
+        let _list_permit = list_permit;
         let checked_auth_revision = view.auth.revision_if_enabled();
         let (view, (response, extra)) = replica_clone.read(view, read)?;
         view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from)?;
@@ -240,9 +246,9 @@ async fn send_slices(message: Bytes, permit: Permit, gate: Gate, slices: mpsc::S
     }
 }
 
-/// Waits until the caller may read the next piece of a list.
-async fn enter_lists(replica: &Replica, caller: &Caller) -> Result<Permit, Status> {
-    let permit = replica.limits.lists.enter_from(caller.source(), PIECE_BYTES).await;
+/// Waits until the caller may visit `rows` rows, and hold `bytes` bytes of them.
+async fn enter_lists(replica: &Replica, caller: &Caller, rows: usize, bytes: usize) -> Result<Permit, Status> {
+    let permit = replica.limits.lists.enter_from(caller.source(), rows * ROW_COST + bytes).await;
     Ok(permit.map_err(request::Error::from)?)
 }
 
@@ -302,6 +308,8 @@ struct RangeReader {
     cursor: RangeCursor,
     /// The auth revision (version of users and roles) at which the caller's permission was checked.
     checked_auth_revision: u64,
+    /// Number of rows in the previous piece. The next one is expected to have as many.
+    previous_rows: usize,
 }
 
 impl RangeReader {
@@ -313,7 +321,7 @@ impl RangeReader {
 
     /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and that of the gate `lists`.
     async fn next(&mut self, keys: usize) -> Result<(RangeResponse, PieceMemory, Permit), Status> {
-        let list_permit = enter_lists(&self.replica, &self.caller).await?;
+        let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, PIECE_BYTES).await?;
         let replica = self.replica.clone();
         let mut cursor = self.cursor.clone();
         let read = move || {
@@ -324,7 +332,7 @@ impl RangeReader {
             Ok((cursor, part, memory))
         };
         let ((cursor, part, memory), list_permit) = run_with_permit(list_permit, read).await?;
-        self.cursor = cursor;
+        (self.cursor, self.previous_rows) = (cursor, part.kvs.len());
         self.caller.count_rows(part.kvs.len());
         Ok((part, memory, list_permit))
     }
@@ -338,7 +346,10 @@ pub async fn send_in_pieces(
     view: Arc<View>,
     req: RangeRequest,
 ) -> Result<Response<RangeResponse>, Status> {
-    let list_permit = enter_lists(replica, caller).await?;
+    // To compute the length, the first step visits all rows of the response.
+    let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys as usize;
+    let rows = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
+    let list_permit = enter_lists(replica, caller, rows, PIECE_BYTES).await?;
     let (replica_clone, checked_auth_revision) = (replica.clone(), view.auth.revision_if_enabled());
     let read_first = move || {
         let memory = PieceMemory::reserve(&replica_clone);
@@ -361,8 +372,9 @@ pub async fn send_in_pieces(
     let length = head.encoded_len() as u64 + row_bytes + tail.len() as u64;
     let mut piece = message_head(length, head.encoded_len())?;
     head.encode(&mut piece).expect("the buffer grows");
-    caller.count_rows(first.kvs.len());
-    let range_reader = RangeReader { replica: replica.clone(), caller: caller.clone(), cursor, checked_auth_revision };
+    let (caller, previous_rows) = (caller.clone(), first.kvs.len());
+    caller.count_rows(previous_rows);
+    let range_reader = RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows };
     let mut message = SplitMessage { range_reader, unsent_row_bytes: row_bytes, tail };
     let first = memory.attach_to(message.append_rows(piece, first.kvs)?, list_permit);
     let pieces = stream::try_unfold((message, Some(first)), |(mut message, first)| async move {
@@ -429,7 +441,8 @@ pub fn send_range_stream(
     let cursor = RangeCursor::new(&view.kv, &*replica.storage, req)?;
     let header = replica.header_of(view);
     let (caller, checked_auth_revision) = (caller.clone(), view.auth.revision_if_enabled());
-    let range_reader = RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision };
+    let range_reader =
+        RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows: 0 };
     let messages =
         stream::try_unfold((range_reader, FIRST_PART_KEYS_MAX), move |(mut range_reader, keys)| async move {
             if range_reader.cursor.is_done() {

@@ -65,6 +65,15 @@ impl Handler {
         self.node.replica.owner(&self.owner, token, forwarded_for)
     }
 
+    /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.
+    pub fn http_caller(&self, headers: &HeaderMap) -> Caller {
+        let mut caller = self.caller.clone();
+        let token = headers.get(http::header::AUTHORIZATION);
+        caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+        caller.owner = Some(self.owner_of(headers));
+        caller
+    }
+
     /// Describes the caller of `request`: its token, certificate, deadline and trace span.
     fn caller<T>(&self, request: &tonic::Request<T>) -> Caller {
         let metadata = request.metadata().as_ref();

@@ -15,12 +15,8 @@ use tonic::{Status, body::Body};
 use super::{Handler, headers};
 use crate::{
     actor::Owner,
-    node::{self, Node},
-    telemetry::{
-        audit::{Event, Kind},
-        logs::PerCauseLogLimiter,
-        refusals,
-    },
+    node::Node,
+    telemetry::{logs::PerCauseLogLimiter, refusals},
 };
 
 static REFUSAL_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
@@ -78,10 +74,9 @@ pub fn explain(handler: &Handler, owner: &Owner, method: &str, response: Respons
     }
     // Refused logins have an event of their own.
     if PERMISSION_ERRORS.contains(&status.message()) && method != "Authenticate" {
-        let denied = || Some(Event::new(Kind::Denied, method.to_owned()));
         let mut caller = handler.caller.clone();
         caller.owner = Some(owner.clone());
-        node.replica.audit(&caller, denied, &Err::<(), _>(node::Error::Storage(status.message().to_owned())));
+        node.replica.audit_denial(&caller, method, status.message());
     }
     // A full store and a missing leader are problems of their own.
     if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text))
@@ -90,10 +85,18 @@ pub fn explain(handler: &Handler, owner: &Owner, method: &str, response: Respons
         refusals::count(status.message());
     }
     match status.message() {
-        _ if !is_overloaded => response,
+        _ if !is_overloaded || !status.details().is_empty() => response,
         NO_SPACE_ERROR => log_and_add_details(&status, space_details(node)).into_http(),
         _ => log_and_add_details(&status, overload_details(node)).into_http(),
     }
+}
+
+/// Adds the reason to the error for a write whose prefix has reached its budget.
+pub(super) fn explain_full_prefix(status: &Status, prefix: &str) -> Status {
+    let reason = format!(
+        "the prefix {prefix} has reached its budget; delete keys and compact, or raise the budget with `actdctl limit`"
+    );
+    log_and_add_details(status, HashMap::from([("reason".to_owned(), reason)]))
 }
 
 fn error_of(response_headers: &HeaderMap) -> Option<Status> {

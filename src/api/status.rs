@@ -2,6 +2,7 @@
 
 use tonic::{Code, Status};
 
+use super::overload;
 use crate::{
     auth,
     cluster::Refusal,
@@ -44,6 +45,7 @@ impl From<node::Error> for Status {
             Request(e) => return e.into(),
             Invalid(e) => return e.into(),
             Storage(_) => return Status::internal(e.to_string()),
+            PrefixFull { prefix } => return overload::explain_full_prefix(&request::Error::NoSpace.into(), &prefix),
             RequestTooLarge => Code::InvalidArgument,
             TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => {
                 Code::Unavailable

@@ -179,11 +179,20 @@ impl RequestReader {
     }
 }
 
-/// Returns etcd's error text if the caller has no permission to create this watch.
+/// Returns etcd's error text if the caller has no permission or no budget to create this watch.
 async fn permission_error(node: &Node, caller: &Caller, request: &WatchRequest) -> Option<String> {
     let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
     let range = watched_range(create);
-    let error = node.replica.check_watch(caller, range.key, range.end).await.err()?;
+    match caller.take_budget(0) {
+        Ok(None) => {}
+        Ok(Some(delay)) => delay.await,
+        Err(e) => return Some(status::to_text(&e.into())),
+    }
+    let Err(error) = node.replica.check_watch(caller, range.key, range.end).await else {
+        caller.owner.iter().for_each(|owner| owner.usage.watched_prefix.add(range.key, range.end));
+        return None;
+    };
+    node.replica.audit_denial(caller, "Watch", &error.to_string());
     let status = match error {
         node::Error::Request(request::Error::Auth(
             auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,

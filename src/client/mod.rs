@@ -179,6 +179,8 @@ pub struct Client {
     prefix: Arc<[u8]>,
     /// If this auth token is set, it is sent with each call instead of the token in `Shared`.
     token: Option<AsciiMetadataValue>,
+    /// The address of the client for which a proxy makes the calls.
+    forwarded_for: Option<AsciiMetadataValue>,
 }
 
 #[derive(Debug)]
@@ -208,7 +210,7 @@ impl Client {
             members: Lock::new((options.endpoints.clone(), Arc::new(pool))),
             options,
         };
-        Ok(Self { shared: Arc::new(shared), timeout: None, prefix: Arc::default(), token: None })
+        Ok(Self { shared: Arc::new(shared), timeout: None, prefix: Arc::default(), token: None, forwarded_for: None })
     }
 
     /// Creates a client for the endpoints in the environment variable `ETCD_ENDPOINTS`, separated by commas. Default:
@@ -255,6 +257,13 @@ impl Client {
     #[must_use]
     pub fn with_token(&self, token: Option<AsciiMetadataValue>) -> Self {
         Self { token, ..self.clone() }
+    }
+
+    /// Returns a client that uses the same connections, but tells the server that it is a proxy for this address. A server
+    /// believes this only if the proxy is in its `--trusted-proxies`.
+    #[must_use]
+    pub fn with_forwarded_for(self, address: Option<AsciiMetadataValue>) -> Self {
+        Self { forwarded_for: address, ..self }
     }
 
     /// Logs in as the user in the options, to get an auth token. Other calls do this automatically if the token is
@@ -491,6 +500,9 @@ impl Client {
             self.token.clone().or_else(|| self.shared.token.read().unwrap_or_else(PoisonError::into_inner).clone());
         if let Some(token) = token {
             request.metadata_mut().insert("token", token);
+        }
+        if let Some(address) = &self.forwarded_for {
+            request.metadata_mut().insert("x-forwarded-for", address.clone());
         }
         request
     }

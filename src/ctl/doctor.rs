@@ -21,14 +21,16 @@ use crate::{
     pb::etcdserverpb::{StatusRequest, StatusResponse},
     peer::client::Versions,
     telemetry::problems::{
-        CORRUPT, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, Problem, ProblemKind, STORE_FILLS, STORE_FULL,
+        CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, PREFIX_FULL, Problem, ProblemKind,
+        STORE_FILLS, STORE_FULL,
         Severity::{self, Critical, Note, Warning},
     },
 };
 
 pub static DOCTOR: Command = Command::new(
     "doctor",
-    "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work.\n\n\
+    "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work. \
+     While authentication is enabled, only root sees the prefixes behind problems.\n\n\
      Exit codes: 0 no problems, 1 warnings, 2 clients are affected now.",
 )
 .flags(&[Flag::switch_on("cluster", "also connect to the members that are not in --endpoints")])
@@ -107,6 +109,13 @@ static OLD_VERSION: ProblemKind = kind(
     "The cluster stays at the version of an older etcd, so that you can go back to it",
     "New features are off.",
     "If you do not need to go back, run `actdctl cluster finish`.",
+);
+static KEYS_BEHIND_PROBLEMS: ProblemKind = kind(
+    "keys_behind_problems",
+    Note,
+    "The keys behind these problems",
+    "See above.",
+    "`actdctl du` and `actdctl blame --prefix` show more about these keys.",
 );
 
 /// A problem, and the members or endpoints that have it.
@@ -212,6 +221,16 @@ impl Prober {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let clock_ahead = date.map(|date| date.assume_utc().unix_timestamp() as f64 - now);
         Ok((clock_ahead, serde_json::from_slice(response.body()).unwrap_or_default()))
+    }
+
+    /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns nothing
+    /// if the user is not root.
+    async fn keys_behind_problems(&self, endpoint: &str) -> Option<Vec<String>> {
+        let target = Target { endpoints: vec![endpoint.to_owned()], ..self.target.clone() };
+        let client = self.call.client_of(target.clone()).await.ok()?;
+        let body =
+            request(Some(TIMEOUT), &target, Some(&client), (Method::GET, "/causes"), String::new()).await.ok()?;
+        serde_json::from_slice(&body).ok()
     }
 
     fn uses_tls(&self, endpoint: &str) -> bool {
@@ -323,6 +342,20 @@ async fn doctor(call: Call) -> Result<(), Exit> {
         match port {
             Ok(port) => add_port_problems(endpoint, port, prober.uses_tls(endpoint), &mut outside),
             Err(error) => outside.add_own(endpoint, &ENDPOINT_AWAY, error),
+        }
+    }
+    let omits_keys = |Finding { problem, .. }: &Finding| {
+        let is_about_keys =
+            [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS].iter().any(|kind| kind.id == problem.id);
+        is_about_keys && !problem.text.contains(" below ")
+    };
+    if found.0.iter().any(omits_keys) {
+        let ask = |endpoint| tokio::time::timeout(2 * TIMEOUT, prober.keys_behind_problems(endpoint));
+        let answers = join_all(endpoints.iter().map(|endpoint| ask(endpoint.as_str()))).await;
+        for (endpoint, texts) in endpoints.iter().zip(answers) {
+            for text in texts.ok().flatten().unwrap_or_default() {
+                outside.add_own(endpoint, &KEYS_BEHIND_PROBLEMS, &text);
+            }
         }
     }
     let outside_text = outside.text();

@@ -1,7 +1,8 @@
 //! The endpoints `/actors`, `/gates` and `/budgets`. They show the load of each actor and gate and the use of budgets, and
-//! change their limits while the server runs.
+//! change their limits while the server runs. `/causes` names the keys behind problems.
 //!
-//! Every client that can read `/metrics` can read these endpoints. Changes need the role `root`. Only resuming a paused
+//! Every client that can read `/metrics` can read these endpoints, except for names of keys. These and changes need the role
+//! `root`. Only resuming a paused
 //! actor is always allowed for clients on this machine. While authentication is disabled, only clients on this machine
 //! can make changes. Changes by web pages of other sites are always refused.
 
@@ -52,7 +53,7 @@ type Refusal = (StatusCode, String);
 
 /// Returns whether [`respond`] handles `path`.
 pub fn handles_path(path: &str) -> bool {
-    ["/actors", "/gates", "/budgets"]
+    ["/actors", "/gates", "/budgets", "/causes"]
         .iter()
         .any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
 }
@@ -95,7 +96,11 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             // To check a new token, this member may have to ask the leader. The dashboard must not wait long for that.
             let authorization =
                 tokio::time::timeout(AUTHORIZATION_TIMEOUT, authorized_client(handler, request, false)).await;
-            overview["may_change"] = json!(serves_clients && matches!(authorization, Ok(Ok(_))));
+            let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
+            overview["may_change"] = json!(may_change);
+            if may_change || serves_clients && !node.replica.view.load().auth.is_enabled() {
+                overview["budgets"] = budgets_json(node);
+            }
             // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
             // machine may do so, and for them this check completes at once.
             let may_resume = serves_clients
@@ -112,12 +117,12 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             actor_json["types"] = report.message_type_totals(actor);
             Ok(actor_json)
         }
-        ["", "budgets"] => {
+        ["", name @ ("budgets" | "causes")] => {
             // Prefixes are names of keys.
             if node.replica.view.load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
-            Ok(budgets_json(node))
+            Ok(if name == "budgets" { budgets_json(node) } else { json!(node.problems.keys_behind_problems()) })
         }
         ["", "gates"] => Ok(gates().iter().map(gate_json).collect()),
         ["", "gates", name] => {
@@ -143,8 +148,11 @@ where
     let resume = ActorSettings { state: Some(ActorState::Running), ..Default::default() };
     let only_resumes =
         request.uri().path().starts_with("/actors/") && parse::<ActorSettings>(&body).is_ok_and(|new| new == resume);
-    let authorized_client =
-        authorized_client(handler, request, only_resumes).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+    let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
+    let authorized_client = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
+        handler.node.replica.audit_denial(&caller, &audited, &reason);
+        (StatusCode::FORBIDDEN, reason)
+    })?;
     let registry = &handler.node.registry;
     let (name, changed) = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
         ["", "actors", name] => (name, registry.configure(name, &parse::<ActorSettings>(&body)?)),
@@ -156,7 +164,7 @@ where
             // The disk may not respond.
             let changed = tokio::task::spawn_blocking(move || replica.change_budgets(change)).await;
             changed.unwrap_or_else(|e| Err(e.to_string())).map_err(|e| (StatusCode::BAD_REQUEST, e))?;
-            handler.node.replica.audit_administration(&handler.caller, &format!("PATCH {}", request.uri().path()));
+            handler.node.replica.audit_administration(&caller, &audited);
             return Ok(budgets_json(&handler.node));
         }
         _ => return Err((StatusCode::NOT_FOUND, "name an actor or a gate, as in /actors/wal".to_owned())),
@@ -165,7 +173,7 @@ where
         let is_unknown = matches!(e, control::Error::Unknown { .. });
         (if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::BAD_REQUEST }, e.to_string())
     })?;
-    handler.node.replica.audit_administration(&handler.caller, &format!("PATCH {}", request.uri().path()));
+    handler.node.replica.audit_administration(&caller, &audited);
     control::log_changes(name, &changed, &authorized_client);
     let change_json = |SettingChange { setting, old, new }: &SettingChange| {
         ((*setting).to_owned(), json!({ "old": old, "new": new }))
@@ -212,9 +220,7 @@ pub async fn authorized_client(handler: &Handler, request: &Request<()>, only_re
         && is_loopback_name(&allow_lists::host_name(request));
     let is_auth_enabled = handler.node.replica.view.load().auth.is_enabled();
     if is_auth_enabled && !(only_resumes && is_local) {
-        let token = request.headers().get(header::AUTHORIZATION);
-        let mut caller = handler.caller.clone();
-        caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+        let caller = handler.http_caller(request.headers());
         handler
             .node
             .replica
@@ -322,7 +328,7 @@ impl StatusReport<'_> {
                 }
             }
         }
-        let owner_json = |owners::Report { name, totals, per_second }: &owners::Report| {
+        let owner_json = |owners::Report { name, totals, per_second, .. }: &owners::Report| {
             json!({
                 "name": name,
                 "requests_per_second": per_second.requests,

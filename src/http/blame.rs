@@ -36,9 +36,7 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let key = requested_bytes(query, "key");
     let is_prefix = query_values(query, "prefix").first().is_some_and(|value| value == "true");
     let limit = query_values(query, "limit").first().and_then(|limit| limit.parse().ok()).unwrap_or(CHANGES_USUAL);
-    let mut caller = handler.caller.clone();
-    let token = request.headers().get(header::AUTHORIZATION);
-    caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+    let caller = handler.http_caller(request.headers());
     let found = if key.is_empty() && !is_prefix {
         Err(Status::invalid_argument("name a key, as in /blame?key=/a"))
     } else {

@@ -37,9 +37,7 @@ const PREFIX_BYTES_MAX: usize = 16 << 10;
 
 pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let prefix = requested_bytes(request.uri().query().unwrap_or(""), "prefix");
-    let mut caller = handler.caller.clone();
-    let token = request.headers().get(header::AUTHORIZATION);
-    caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+    let caller = handler.http_caller(request.headers());
     let key_sizes = &handler.node.key_sizes;
     let found = if prefix.len() > PREFIX_BYTES_MAX {
         Err(Status::invalid_argument(format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes")))

@@ -18,6 +18,7 @@ use crate::{
     actor::{Actor, Inbox, Message, Sender, Turn, placement::ActorThreads, shell::Flow},
     pb::etcdserverpb::LeaseCheckpoint,
     sim::{self, Bug, HashMap},
+    telemetry::logs::LogRateLimiter,
 };
 
 #[derive(Debug)]
@@ -77,8 +78,10 @@ pub type LeaseInbox = Inbox<LeaseRequest, Control>;
 
 /// Maximum number of requests in the inbox. API handlers retry if the inbox is full.
 const REQUESTS_MAX: usize = 10_000;
-/// If the process stood still for at least this time, leases are extended by it. Shorter pauses are normal.
+/// If the process or the applier stood still for at least this time, leases are extended by it. Shorter pauses are normal.
 const STALL_MS_MIN: u64 = 500;
+/// Maximum time by which one stall extends leases.
+const STALL_MS_MAX: u64 = 60_000;
 /// How often the timer checks whether the actor needs a tick.
 const TICK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -89,13 +92,15 @@ pub fn inbox() -> (LeaseSender, LeaseInbox) {
 }
 
 /// Starts the lease actor, and a timer that sends ticks to the actor. The function `leases` returns the leases of the
-/// current view. All deadlines are in milliseconds since `start`.
+/// current view. The function `busy_applier` returns the applied index, or `None` if all committed entries are applied. All
+/// deadlines are in milliseconds since `start`.
 pub fn start<P: Proposer + Send>(
     actor_threads: &mut ActorThreads,
     (sender, inbox): (LeaseSender, LeaseInbox),
     expirer: Expirer,
     proposer: P,
     leases: impl Fn() -> LeaseSet + Send + 'static,
+    busy_applier: impl Fn() -> Option<u64> + Send + 'static,
     start: Instant,
 ) {
     let timer = Arc::new(Timer::default());
@@ -104,19 +109,22 @@ pub fn start<P: Proposer + Send>(
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval(TICK_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut previous_index = None;
         loop {
             ticks.tick().await;
             let now = start.elapsed().as_millis() as u64;
-            timer.on_check(now);
-            if timer.next_tick_at() <= now {
+            let index = busy_applier();
+            let is_applier_stuck = std::mem::replace(&mut previous_index, index) == index && index.is_some();
+            if timer.on_check(now, is_applier_stuck) || timer.next_tick_at() <= now {
                 sender.control(Control::Tick);
             }
         }
     });
 }
 
-/// The timer that sends ticks to the actor. It also notices when the whole process has stood still, for example because
-/// it or its machine was suspended. All times are in milliseconds since the start.
+/// The timer that sends ticks to the actor. It also notices stalls, in which renewals are not answered: when the whole
+/// process stands still, for example because its machine was suspended, and when the applier does, for example because of
+/// its disk. All times are in milliseconds since the start.
 pub struct Timer {
     /// When the actor needs the next tick. `u64::MAX` means never.
     next_tick_at: AtomicU64,
@@ -125,10 +133,12 @@ pub struct Timer {
 
 #[derive(Default)]
 struct Stalls {
-    /// When the timer ran last. 0 if it does not run.
+    /// When the timer last found no stall, or the end of the counted part of a stall. 0 if the timer does not run.
     checked_at: u64,
     /// The length of a stall that the actor does not know yet.
     unreported_ms: u64,
+    /// The counted part of the current stall.
+    counted_ms: u64,
 }
 
 impl Default for Timer {
@@ -149,17 +159,25 @@ impl Timer {
         let mut stalls = self.stalls.lock().unwrap_or_else(PoisonError::into_inner);
         let pause = now.saturating_sub(stalls.checked_at);
         if stalls.checked_at > 0 && pause >= STALL_MS_MIN {
-            stalls.unreported_ms += pause;
+            let counted = pause.min(STALL_MS_MAX - stalls.counted_ms);
+            stalls.counted_ms += counted;
+            stalls.unreported_ms += counted;
             stalls.checked_at = now;
         }
         stalls
     }
 
-    fn on_check(&self, now: u64) {
-        self.update(now).checked_at = now.max(1);
+    /// Returns whether the actor must learn of a stall. It must do so at once, or it would also extend leases that were
+    /// renewed after the stall.
+    fn on_check(&self, now: u64, is_applier_stuck: bool) -> bool {
+        let mut stalls = self.update(now);
+        if !is_applier_stuck {
+            (stalls.checked_at, stalls.counted_ms) = (now.max(1), 0);
+        }
+        stalls.unreported_ms > 0
     }
 
-    /// Returns how long the process has stood still, or 0 if there was no stall since the last call.
+    /// Returns how long this member has stood still, or 0 if there was no stall since the last call.
     fn take_stall(&self, now: u64) -> u64 {
         std::mem::take(&mut self.update(now).unreported_ms)
     }
@@ -194,6 +212,7 @@ pub struct LeaseActor<P> {
     /// Clients that tried to renew an expired lease, by lease id. They get an answer when the lease is revoked.
     pending_renewals: HashMap<i64, Vec<oneshot::Sender<RenewalAnswer>>>,
     timer: Arc<Timer>,
+    stall_log_limiter: LogRateLimiter,
 }
 
 impl<P: Proposer> LeaseActor<P> {
@@ -205,7 +224,8 @@ impl<P: Proposer> LeaseActor<P> {
         timer: Arc<Timer>,
         start: Instant,
     ) -> Self {
-        Self { expirer, term: 0, proposer, leases, start, pending_renewals: HashMap::default(), timer }
+        let (pending_renewals, stall_log_limiter) = (HashMap::default(), LogRateLimiter::default());
+        Self { expirer, term: 0, proposer, leases, start, pending_renewals, timer, stall_log_limiter }
     }
 
     /// Extends all leases after a stall. Must run before each message, so that no lease expires before that.
@@ -213,7 +233,13 @@ impl<P: Proposer> LeaseActor<P> {
         let now = self.elapsed_ms(now);
         let stalled_ms = self.timer.take_stall(now);
         if stalled_ms > 0 && !self.expirer.is_empty() {
-            tracing::warn!(stalled_ms, "this member stood still, so it extends all leases by this time");
+            if let Some(suppressed) = self.stall_log_limiter.admit() {
+                tracing::warn!(
+                    stalled_ms,
+                    suppressed,
+                    "this member stood still, so it extends all leases by this time"
+                );
+            }
             self.expirer.on_stalled(stalled_ms, now);
         }
     }
@@ -395,15 +421,15 @@ mod tests {
         let expirer = Expirer::new(100, 7_000, None);
         let mut actor = LeaseActor::new(expirer, IgnoringProposer, view, timer.clone(), start);
         let turn = |ms| Turn { now: start + Duration::from_millis(ms) };
-        timer.on_check(1);
+        timer.on_check(1, false);
         actor.on_control(Control::BecameLeader { term: 2 }, &turn(1));
         let mut remaining = |ms, timer_runs_first| {
             if timer_runs_first {
-                timer.on_check(ms);
+                assert_eq!(timer.on_check(ms, false), ms > 101);
             }
             actor.on_control(Control::Tick, &turn(ms));
             actor.on_turn_end(&turn(ms));
-            timer.on_check(ms);
+            timer.on_check(ms, false);
             actor.expirer.remaining_ms(7, ms)
         };
         assert_eq!(remaining(101, true), Some(5_000));
@@ -411,6 +437,21 @@ mod tests {
         assert_eq!(remaining(20_101, false), Some(5_000), "the actor noticed the stall before the timer");
         assert_eq!(remaining(20_201, true), Some(4_900), "a stall counts once");
         assert_eq!(remaining(3_620_201, true), Some(4_900 + 60_000 - 3_600_000), "only a minute counts");
+    }
+
+    #[test]
+    fn each_stall_of_the_applier_counts_for_up_to_a_minute() {
+        let (timer, mut now) = (Timer::default(), 0);
+        let mut extension = |ms: u64, is_applier_stuck| {
+            for _ in 0..ms / 50 {
+                now += 50;
+                timer.on_check(now, is_applier_stuck);
+            }
+            timer.take_stall(now)
+        };
+        assert_eq!([extension(1_000, false), extension(400, true), extension(50, false)], [0; 3]);
+        assert_eq!([extension(10_000, true), extension(100_000, true), extension(50, false)], [10_000, 50_000, 0]);
+        assert_eq!(extension(2_000, true), 2_000);
     }
 
     #[test]

@@ -30,9 +30,6 @@ const SPREAD_LEASES_MIN: usize = 1_000;
 /// When deadlines are spread over time, at most this many leases expire in any one second.
 const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
 
-/// Maximum time by which one stall extends leases.
-const STALL_MS_MAX: u64 = 60_000;
-
 #[derive(Debug)]
 pub struct Expirer {
     is_leader: bool,
@@ -221,7 +218,7 @@ impl Expirer {
     pub fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
         for timer in self.timers.values_mut().filter(|timer| matches!(timer.state, TimerState::Queued(_))) {
             let deadline = timer.deadline();
-            let extended = deadline + stalled_ms.min(STALL_MS_MAX);
+            let extended = deadline + stalled_ms;
             timer.deadline = extended.min(now + secs_to_ms(timer.ttl)).max(deadline);
             if let Some(shared_deadline) = &timer.shared_deadline {
                 shared_deadline.enable_renewals(timer.deadline);

@@ -61,7 +61,7 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
 }
 
 /// Counts the keys that [`range`] visits.
-pub(super) fn count_visited_keys(view: &View, req: &RangeRequest) -> u64 {
+pub fn count_visited_keys(view: &View, req: &RangeRequest) -> u64 {
     let range = KeyRange::new(&req.key, &req.range_end);
     if range.is_single() || req.count_only && req.revision <= 0 {
         return 1;

@@ -60,7 +60,11 @@ impl Replica {
     ) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
         let view = self.checked_view(caller, false, may_read).await?;
-        let mut changes = newest_changes(&view.kv.index, KeyRange::new(key, range_end), view.kv.revision, limit);
+        let (kv, key, range_end) = (view.kv.clone(), key.to_vec(), range_end.to_vec());
+        // With many keys, the search would delay other requests on this thread.
+        let search = move || newest_changes(&kv.index, KeyRange::new(&key, &range_end), kv.revision, limit);
+        let found = self.limits.authors.run_blocking_from(caller.source(), search).await;
+        let mut changes = found.map_err(|e| Error::Storage(e.to_string()))?;
         let revisions: BTreeSet<i64> = changes.iter().map(|change| change.revision).collect();
         let members = view.members.iter().map(|member| self.ask_for_authors(caller, member, &revisions));
         let (mut authors, mut missing_members) = (BTreeMap::new(), Vec::new());

@@ -3,12 +3,13 @@
 use std::{
     borrow::Cow,
     net::SocketAddr,
+    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use opentelemetry::KeyValue;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Sleep};
 
 use super::span_attributes;
 use crate::{
@@ -74,12 +75,13 @@ impl Caller {
     }
 
     /// Returns a caller with the permissions of a member, for requests that need no permission check. The
-    /// result keeps the runtime, owner, connection and tracing span of `self`, but has no deadline.
+    /// result keeps the runtime, owner, connection, address and tracing span of `self`, but has no deadline.
     pub fn as_member(&self) -> Self {
         Self {
             runtime_number: self.runtime_number,
             owner: self.owner.clone(),
             connection: self.connection,
+            address: self.address,
             span: self.span.clone(),
             ..Self::MEMBER
         }
@@ -126,21 +128,30 @@ impl Caller {
         self.runtime_number
     }
 
-    /// Waits while the owner of the call exceeds its budget. Fails if this would take too long. `bytes` is the size of the
-    /// request.
-    pub async fn wait_for_budget(&self, bytes: usize) -> Result<(), Error> {
-        let Some(owner) = self.owner.as_ref().filter(|_| !self.is_ahead) else { return Ok(()) };
-        let wait = owner.take(bytes, Instant::now())?;
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-        }
-        Ok(())
+    /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.
+    pub(super) fn limited_owner(&self) -> Option<&Owner> {
+        self.owner.as_ref().filter(|_| !self.is_ahead)
     }
 
-    /// Counts rows that were read for this caller.
+    /// Counts a request of `bytes` bytes towards the budget of its owner. If the owner exceeds its budget, returns a timer
+    /// for which the request must wait, or an error if this would take too long.
+    pub fn take_budget(&self, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
+        let Some(owner) = self.limited_owner().filter(|owner| owner.has_budget()) else { return Ok(None) };
+        let wait = owner.take(bytes, Instant::now())?;
+        Ok((!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait))))
+    }
+
+    /// Counts rows that were visited for this caller.
     pub fn count_rows(&self, rows: usize) {
         if let Some(owner) = &self.owner {
             owner.usage.rows_read.fetch_add(rows as u64, Relaxed);
+        }
+    }
+
+    /// Notes that this caller reads many rows of this range, so that operators learn which keys it lists.
+    pub fn note_list(&self, key: &[u8], range_end: &[u8]) {
+        if let Some(owner) = &self.owner {
+            owner.usage.listed_prefix.add(key, range_end);
         }
     }
 
@@ -148,7 +159,7 @@ impl Caller {
     pub fn source(&self) -> Source {
         match &self.owner {
             None => Source::MEMBER,
-            Some(_) if self.is_ahead => Source::ahead_of_clients(self.connection),
+            Some(owner) if self.is_ahead => owner.source(self.connection).ahead_of_clients(),
             Some(owner) => owner.source(self.connection),
         }
     }

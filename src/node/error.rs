@@ -18,6 +18,9 @@ pub enum Error {
         "the comparisons and operations of the transaction visit more than {limit} keys; use smaller ranges, or raise --max-txn-keys"
     )]
     TooManyKeys { limit: u64 },
+    /// This prefix has reached its budget. Clients get etcd's error for a full store.
+    #[error("{}", request::Error::NoSpace)]
+    PrefixFull { prefix: String },
     #[error("request timed out, waiting for the applied index took too long")]
     TimeoutAppliedIndex,
     #[error("request timed out, possibly due to previous leader failure")]

@@ -24,9 +24,9 @@ pub struct Keys {
 
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
+        self.replica.check_put_budgets(caller, &request)?;
         self.replica.check_quota(txn::put_cost(&request))?;
         validate::put(&request)?;
-        self.replica.check_prefix_budgets(&request.key, txn::put_cost(&request))?;
         self.replica.propose(caller, request).await
     }
 
@@ -40,10 +40,11 @@ impl Keys {
     }
 
     /// Checks a transaction, which may be read-only.
-    pub fn check_txn(&self, request: &TxnRequest) -> Result<(), Error> {
+    pub fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
+        self.replica.check_txn_budgets(caller, request)?;
         self.replica.check_quota(txn::txn_cost(request))?;
         validate::txn(request, self.replica.settings.max_txn_ops)?;
-        self.replica.check_txn_budgets(request)
+        Ok(())
     }
 
     /// Executes a transaction that writes. The caller must have checked it with [`Self::check_txn`].
@@ -61,7 +62,7 @@ impl Keys {
 
     /// Checks and executes a transaction that writes.
     pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.check_txn(&request)?;
+        self.check_txn(caller, &request)?;
         self.write_txn(caller, request).await
     }
 

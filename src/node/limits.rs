@@ -2,6 +2,7 @@
 
 use std::thread;
 
+use super::proposal_window::ProposalWindow;
 use crate::actor::{Gate, Registry};
 
 /// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
@@ -20,11 +21,6 @@ const ANSWER_PIECES_BYTES_MAX: usize = 64 << 20;
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// Number of long lists that are read and sent at the same time, for each core. The others wait for their turn.
 const LISTS_PER_CORE: usize = 2;
-/// At least this number of proposals is admitted at the same time.
-const PROPOSAL_WINDOW_MIN: usize = 256;
-/// Size of the admitted proposals, for each of them. With the smallest window, proposals have 2 MiB together. So while one
-/// of the largest proposals is on its way, there is room for small ones, but not for another large one.
-const PROPOSAL_WINDOW_BYTES: usize = 8 << 10;
 /// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
 /// other members, so that neither must wait for the other.
 const HASH_THREADS_MAX: usize = 2;
@@ -34,21 +30,10 @@ fn password_threads() -> usize {
     thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
 }
 
-/// Returns how many proposals may be in progress from now on. `is_full` tells whether others wait for admission.
-/// `is_saturated` tells whether raft, the log writer or the applier has no time left. Then more proposals would only wait
-/// longer, and in arrival order.
-fn next_proposal_window(window: usize, is_full: bool, is_saturated: bool) -> usize {
-    match (is_saturated, is_full) {
-        (true, _) => (window / 4 * 3).max(PROPOSAL_WINDOW_MIN),
-        // The proposals wait for other members, for example far away.
-        (false, true) => (window + window / 4).min(PROPOSALS_MAX),
-        (false, false) => window,
-    }
-}
-
 pub struct Limits {
     /// Limits unfinished proposals.
     pub proposals: Gate,
+    pub(super) proposal_window: ProposalWindow,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
     /// Limits the memory for responses that are sent in pieces.
@@ -85,8 +70,8 @@ impl Limits {
         };
         let lists = LISTS_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
         let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
-        proposals.set_window(PROPOSAL_WINDOW_MIN, PROPOSAL_WINDOW_MIN * PROPOSAL_WINDOW_BYTES);
         Self {
+            proposal_window: ProposalWindow::new(proposals.clone()),
             proposals,
             reads: gate("reads", READS_MAX, READS_MAX),
             // Only the memory is limited. The limit on the number of responses is too high to have an effect.
@@ -100,29 +85,5 @@ impl Limits {
             slow_hashes: gate("slow_hashes", 1, 1),
             passwords: gate("passwords", password_threads(), password_threads()),
         }
-    }
-
-    /// Adapts the number of proposals in progress to the load. Must run about ten times a second.
-    pub fn adapt_proposal_window(&self, is_saturated: bool) {
-        let window = self.proposals.window().0;
-        let next = next_proposal_window(window, self.proposals.waiting() > 0, is_saturated);
-        if next != window {
-            self.proposals.set_window(next, next * PROPOSAL_WINDOW_BYTES);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_proposal_window_grows_only_while_this_member_has_time_left() {
-        let after = |turns: usize, start, is_full, is_saturated| {
-            (0..turns).fold(start, |window, _| next_proposal_window(window, is_full, is_saturated))
-        };
-        assert_eq!(after(100, PROPOSAL_WINDOW_MIN, true, false), PROPOSALS_MAX);
-        assert_eq!(after(100, PROPOSAL_WINDOW_MIN, false, false), PROPOSAL_WINDOW_MIN);
-        assert_eq!(after(100, 5_000, true, true), PROPOSAL_WINDOW_MIN);
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use super::{Replica, Watches};
 use crate::{
     actor::{
-        Registry, Stats,
+        Registry,
         placement::{self, InboxLimit},
         stats::Snapshot,
     },
@@ -35,10 +35,6 @@ const SAMPLE_WEIGHT: f64 = 0.03;
 /// An actor counts as the bottleneck only if at least this many requests, entries or messages wait for it on average.
 /// Smaller numbers are normal on every member.
 pub const BOTTLENECK_WAITING_MIN: f64 = 0.5;
-/// The actors that handle every write.
-const WRITE_PATH: [&str; 3] = ["raft", "wal", "apply"];
-/// An actor that works for more than this part of the time counts as saturated.
-const SATURATED_SHARE: f64 = 0.7;
 /// Timeout of the request for raft's state. If raft is overloaded, it does not respond in time.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -83,8 +79,6 @@ struct State {
     /// Since this time, at least one watcher has always been behind the newest revision. `None` if no watcher is
     /// behind.
     lagging_since: Option<Instant>,
-    /// When the last sample was taken, and how long each actor on the way of writes had worked until then.
-    busy_times: (Option<Instant>, [Duration; WRITE_PATH.len()]),
     /// The state of raft at the last sample. `None` if raft did not respond in time.
     inspection: Option<Inspection>,
 }
@@ -126,19 +120,6 @@ impl Work {
 }
 
 impl State {
-    /// Returns which part of the time since the last call the busiest actor on the way of writes has worked.
-    fn update_busy_share(&mut self, actors: &[Arc<Stats>], now: Instant) -> f64 {
-        let busy_time = |name| {
-            let actor = actors.iter().find(|actor| actor.name == name);
-            actor.map_or(Duration::ZERO, |actor| actor.busy_time(now))
-        };
-        let new = WRITE_PATH.map(busy_time);
-        let (last_time, old) = std::mem::replace(&mut self.busy_times, (Some(now), new));
-        let elapsed = last_time.map_or(Duration::MAX, |last_time| now.saturating_duration_since(last_time));
-        let longest = new.iter().zip(old).map(|(new, old)| new.saturating_sub(old)).max().unwrap_or_default();
-        longest.as_secs_f64() / elapsed.as_secs_f64().max(0.001)
-    }
-
     fn add_sample(&mut self, sample: &BTreeMap<&'static str, u64>) {
         for (part, waiting) in sample {
             self.waiting.entry(part).or_default();
@@ -328,8 +309,7 @@ impl Load {
         let state = &mut *state;
         state.add_sample(&sample);
         state.add_last_sample(sample, self.replica.view.load().applied_index);
-        let busy_share = state.update_busy_share(&actors, now);
-        self.replica.limits.adapt_proposal_window(busy_share > SATURATED_SHARE);
+        self.replica.limits.proposal_window.adapt();
         state.lagging_since = if lag == 0 { None } else { state.lagging_since.or(Some(now)) };
         state.inspection = inspection;
         if state.earlier_copies[1].as_ref().is_none_or(|earlier| now - earlier.copied_at >= COUNTERS_COPY_INTERVAL) {

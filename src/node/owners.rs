@@ -18,6 +18,11 @@ use crate::{actor::Owner, config::OwnerBudget, web::clients::source_address};
 const LOCAL: &str = "local";
 /// If there are more owners, those without connections are forgotten.
 const OWNERS_MAX: usize = 10_000;
+/// From these values on, the load of one owner counts as heavy: rows read in a second, watchers, and the part of the
+/// applier's time.
+const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
+const HEAVY_WATCHERS: f64 = 10_000.0;
+const HEAVY_APPLY_SHARE: f64 = 0.2;
 
 #[derive(Default)]
 pub struct Owners {
@@ -93,6 +98,9 @@ pub struct Report {
     pub name: String,
     pub totals: Totals,
     pub per_second: Totals,
+    /// The prefix of most of the owner's recent lists, and of most of its recent watchers.
+    pub listed_prefix: Option<String>,
+    pub watched_prefix: Option<String>,
 }
 
 impl Owners {
@@ -160,7 +168,13 @@ impl Owners {
             let totals = Totals::of(owner);
             let before = earlier.and_then(|(_, totals)| totals.get(name)).copied().unwrap_or_default();
             let period = earlier.map_or(Duration::MAX, |(time, _)| now.saturating_duration_since(*time));
-            Report { name: name.clone(), totals, per_second: totals.per_second_since(&before, period) }
+            Report {
+                name: name.clone(),
+                totals,
+                per_second: totals.per_second_since(&before, period),
+                listed_prefix: owner.usage.listed_prefix.get(),
+                watched_prefix: owner.usage.watched_prefix.get(),
+            }
         };
         known.by_name.iter().map(report).collect()
     }
@@ -173,26 +187,36 @@ pub fn highest(reports: &[Report], rank: impl Fn(&Report) -> f64, count: usize) 
     ranked.into_iter().take(count).map(|(_, report)| report)
 }
 
-/// Names the owners that cause an unusual load, and how. Returns nothing if the load is small, or if nobody causes most of
-/// it.
-pub fn unusual_loads(reports: &[Report]) -> Vec<String> {
-    type Kind = (f64, fn(&Totals) -> f64, fn(&str, f64) -> String);
-    const KINDS: [Kind; 3] = [
-        (
-            0.2,
-            |load| load.apply_seconds,
-            |name, share| format!("the writes of {name} take {:.0} % of a core", 100.0 * share),
-        ),
-        (2e7, |load| load.sent_bytes, |name, bytes| format!("{name} reads {:.0} MB a second", bytes / 1e6)),
-        (1e4, |load| load.watchers, |name, count| format!("{name} has {count:.0} watchers")),
-    ];
-    let find = |(min, value, describe): &Kind| {
-        let total: f64 = reports.iter().map(|report| value(&report.per_second)).sum();
-        let owner = highest(reports, |report| value(&report.per_second), 1).next()?;
-        let load = value(&owner.per_second);
-        (load >= *min && load > total / 2.0).then(|| describe(&owner.name, load))
+/// Returns the owner that has at least `min`, and more than all others together.
+fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> Option<&Report> {
+    let total: f64 = reports.iter().map(&value).sum();
+    reports.iter().find(|report| value(report) >= min && value(report) > total / 2.0)
+}
+
+/// Returns the owner that writes most of the data now. If there is none, returns the one that has written most so far.
+pub fn main_writer(reports: &[Report]) -> Option<String> {
+    let now = main_cause(reports, |report| report.per_second.written_bytes, 0.0);
+    now.or_else(|| main_cause(reports, |report| report.totals.written_bytes, 0.0)).map(|owner| owner.name.clone())
+}
+
+/// Names the owner whose writes keep the applier busy.
+pub fn heavy_writes(reports: &[Report]) -> Option<String> {
+    let owner = main_cause(reports, |report| report.per_second.apply_seconds, HEAVY_APPLY_SHARE)?;
+    Some(format!("the writes of {} take {:.0} % of a core", owner.name, 100.0 * owner.per_second.apply_seconds))
+}
+
+/// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
+pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<String> {
+    let below = |prefix: &Option<String>| {
+        prefix.as_ref().filter(|_| shows_keys).map_or_else(String::new, |prefix| format!(", mostly below {prefix}"))
     };
-    KINDS.iter().filter_map(find).collect()
+    let lists = main_cause(reports, |report| report.per_second.rows_read, HEAVY_ROWS_PER_SECOND).map(|owner| {
+        format!("{} lists {:.0} keys a second{}", owner.name, owner.per_second.rows_read, below(&owner.listed_prefix))
+    });
+    let watchers = main_cause(reports, |report| report.totals.watchers, HEAVY_WATCHERS).map(|owner| {
+        format!("{} has {:.0} watchers{}", owner.name, owner.totals.watchers, below(&owner.watched_prefix))
+    });
+    lists.into_iter().chain(watchers).collect()
 }
 
 /// Finds the owners of the requests on one connection.
@@ -286,11 +310,19 @@ mod tests {
         assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
         assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
         assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
-        assert_eq!(unusual_loads(&reports), [""; 0]);
+        assert_eq!((heavy_reads(&reports, true).len(), heavy_writes(&reports), main_writer(&reports)), (0, None, None));
+        a.usage.rows_read.store(5_000_000, Relaxed);
+        (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
         b.usage.add_write(100, Duration::from_secs(5));
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
-        assert_eq!(unusual_loads(&reports_under_load), ["the writes of b take 50 % of a core", "b has 30000 watchers"]);
+        assert_eq!(heavy_writes(&reports_under_load).unwrap(), "the writes of b take 50 % of a core");
+        let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
+        assert_eq!(heavy_reads(&reports_under_load, true), expected);
+        assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");
+        owners.sample(start);
+        owners.sample(start);
+        assert_eq!(main_writer(&owners.reports(start)), Some("b".to_owned()), "a full store takes no more writes");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
     }

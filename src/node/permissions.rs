@@ -122,7 +122,10 @@ impl Replica {
         if !serializable {
             self.reject_invalid_token(caller)?;
         }
-        caller.wait_for_budget(0).await?;
+        self.limits.proposal_window.note_request(caller);
+        if let Some(delay) = caller.take_budget(0)? {
+            delay.await;
+        }
         let view = self.view_for(caller, serializable).await?;
         if !view.auth.is_enabled() {
             return Ok(view);

@@ -26,13 +26,17 @@ use crate::{
     actor::Registry,
     cluster::ids::hex,
     config::ActorState,
+    mvcc::prefix_sizes,
     pb::etcdserverpb::AlarmType,
     peer::MemberReport,
     raft,
     snapshot::Snapshotter,
     telemetry::{
         logs::timestamp,
-        problems::{DISK_HANGS, DISK_SLOW, Problem, ProblemKind, SLOW_REQUESTS, Severity, WRITES_PAUSED},
+        problems::{
+            DISK_HANGS, DISK_SLOW, Problem, ProblemKind, SLOW_REQUESTS, STORE_FILLS, STORE_FULL, Severity,
+            WRITES_PAUSED,
+        },
         refusals,
     },
     tls::certificate_ends,
@@ -174,9 +178,7 @@ impl Problems {
         let is_half_full = quota_bytes.is_some_and(|quota| store_bytes > quota / 2);
         let [largest_prefix, growing_prefix] = if is_half_full { key_sizes.public_prefixes() } else { [None, None] };
         let owners = replica.owners.reports(now);
-        let written = |owner: &owners::Report| owner.per_second.written_bytes;
-        let main_writer = owners::highest(&owners, written, 1).next();
-        let main_writer = main_writer.filter(|owner| written(owner) > owners.iter().map(written).sum::<f64>() / 2.0);
+        let shows_keys = !view.auth.is_enabled();
         Observation {
             uptime: now - self.started_at,
             unix_time: unix_time(),
@@ -193,8 +195,10 @@ impl Problems {
             quota_bytes,
             largest_prefix,
             growing_prefix,
-            main_writer: main_writer.map(|owner| owner.name.clone()),
-            unusual_loads: owners::unusual_loads(&owners),
+            main_writer: owners::main_writer(&owners),
+            heavy_writes: owners::heavy_writes(&owners),
+            heavy_reads: owners::heavy_reads(&owners, shows_keys),
+            full_prefixes: self.full_prefixes(now, shows_keys),
             disks: files.disks,
             is_disk_full: replica.is_disk_full.load(Relaxed),
             log_syncs: (syncs.counts().total(), syncs.sum()),
@@ -212,6 +216,29 @@ impl Problems {
             refusals: refusals::counts(),
             certificates: files.certificates,
         }
+    }
+
+    /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
+    fn full_prefixes(&self, now: Instant, shows_keys: bool) -> Vec<String> {
+        let describe = |(prefix, owner): (String, String)| match shows_keys {
+            true => format!("writes of {owner} below {prefix} are refused"),
+            false => format!("writes of {owner} are refused"),
+        };
+        self.replica.budgets.full_prefixes(now).into_iter().map(describe).collect()
+    }
+
+    /// Names the keys behind the current problems. While authentication is enabled, the texts of problems do not contain
+    /// them, because everyone can read these texts.
+    pub fn keys_behind_problems(&self) -> Vec<String> {
+        let now = Instant::now();
+        let mut found = owners::heavy_reads(&self.replica.owners.reports(now), true);
+        found.extend(self.full_prefixes(now, true));
+        if self.current().iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
+            && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
+        {
+            found.push(format!("most of the data is below {}", String::from_utf8_lossy(&prefix)));
+        }
+        found
     }
 
     /// Reads the free disk space and the certificates on a thread that may block.

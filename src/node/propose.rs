@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Caller, Error, Replica, audit, authors};
+use super::{Caller, Error, Replica, audit, pending_write::PendingWrite};
 use crate::{
     apply,
     auth::{ROOT, User},
@@ -72,9 +72,10 @@ impl Replica {
     pub(super) async fn change_members(&self, caller: &Caller, change: Change) -> Result<Members, Error> {
         let id = self.request_ids.next_id();
         let data = Bytes::from(change.encode(id).encode_to_vec());
-        let changed = self.propose_entry(caller, id, data, None, None).await.map(Change::response);
-        self.audit(caller, || Some(audit::describe_change(&change)), &changed);
-        changed
+        let mut write = PendingWrite::with_event(self, caller, || Some(audit::describe_change(&change)));
+        let mut outcome = self.propose_entry(caller, &mut write, id, data, None, None).await;
+        write.finish(&mut outcome);
+        outcome.map(Change::response)
     }
 
     async fn propose_request(
@@ -90,32 +91,24 @@ impl Replica {
         // Requests that this member creates as the leader have all permissions, for example to revoke an expired lease.
         let user = if required_leader_term.is_some() { root_user() } else { self.user(caller).await? };
         let (kind, began) = (request.kind(), Instant::now());
-        // The response does not tell whether the lease had keys.
-        let revokes_keys = matches!(&request, Request::LeaseRevoke(revoke) if self.view.load().leases.keys(revoke.id).next().is_some());
-        let audited = self.audit_log.as_ref().and_then(|_| audit::describe(&request));
+        let mut write = PendingWrite::new(self, caller, &request);
         let logged = self.logged_request(&user, request);
         let (id, data) = (logged.header.id, Bytes::from(logged.encode(oldest_release)));
-        let outcome = if data.len() > self.settings.max_request_bytes {
+        let mut outcome = if data.len() > self.settings.max_request_bytes {
             Err(Error::RequestTooLarge)
         } else {
             caller.span.event("Send raft proposal");
-            self.propose_entry(caller, id, data, Some(Box::new(logged)), required_leader_term).await
+            self.propose_entry(caller, &mut write, id, data, Some(Box::new(logged)), required_leader_term).await
         };
         match &outcome {
             Ok(_) => caller.span.event("Receive raft result"),
             Err(e) => caller.span.error(e),
         }
         self.metrics.record_request(kind, outcome.is_ok(), began.elapsed());
-        if let Some(event) = audited {
-            self.audit(caller, || Some(event), &outcome);
-        }
+        write.finish(&mut outcome);
         let mut response = outcome?;
-        let has_changed_keys = revokes_keys || authors::has_changed_keys(&response);
         if let Some(header) = response.header_mut() {
             self.complete_header(header);
-            if has_changed_keys && let Some(header) = header {
-                self.authors.add(header.revision, caller.owner.clone(), caller.address);
-            }
         }
         Ok(response)
     }
@@ -134,6 +127,7 @@ impl Replica {
     async fn propose_entry(
         &self,
         caller: &Caller,
+        write: &mut PendingWrite<'_>,
         id: u64,
         data: Bytes,
         request: Option<Box<LoggedRequest>>,
@@ -150,7 +144,10 @@ impl Replica {
             true => &caller.ahead_of_clients(),
             false => caller,
         };
-        caller.wait_for_budget(data.len()).await?;
+        self.limits.proposal_window.note_request(caller);
+        if let Some(delay) = caller.take_budget(data.len())? {
+            delay.await;
+        }
         let gate = &self.limits.proposals;
         let permit = match gate.try_enter(data.len()) {
             Some(permit) => permit,
@@ -160,7 +157,8 @@ impl Replica {
                 .map_err(|_| request::Error::DeadlineExceeded)?
                 .map_err(request::Error::from)?,
         };
-        timer.stages.end(Stage::Gate, Instant::now());
+        let admitted_at = Instant::now();
+        timer.stages.end(Stage::Gate, admitted_at);
         let (mut reply, answer) = caller.reply_channel();
         reply.stages = Some(timer.stages.clone());
         let ticket = Ticket { request, reply, deadline, permit };
@@ -168,7 +166,10 @@ impl Replica {
         if self.raft.send_unlimited(Input::Propose(proposal)).is_err() {
             return Err(request::Error::Stopped.into());
         }
-        let outcome = answer.await.unwrap_or(Err(request::Error::Stopped));
+        let outcome = write.wait(answer).await;
+        if outcome.is_ok() {
+            self.limits.proposal_window.note_answer(admitted_at.elapsed());
+        }
         drop(timer);
         match outcome {
             Err(request::Error::Timeout) => Err(self.explain_timeout(began)),
@@ -200,7 +201,8 @@ impl Replica {
     }
 
     /// Rejects a request if the store would reach its quota with `cost` more bytes (M-16, G-15), or if there is too
-    /// little disk space. A request that needs no space always passes. This check comes before all other checks of a request.
+    /// little disk space. A request that needs no space always passes. Only the budgets of prefixes are checked before
+    /// this, so that a write to a full prefix cannot raise the alarm for all clients.
     pub(super) fn check_quota(&self, cost: u64) -> Result<(), Error> {
         if cost > 0 && (self.is_disk_full.load(Relaxed) || self.lacks_space_quorum.load(Relaxed)) {
             return Err(request::Error::NoSpace.into());

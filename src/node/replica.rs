@@ -69,9 +69,9 @@ pub struct Replica {
     pub limits: Limits,
     pub owners: Owners,
     pub budgets: Arc<BudgetStore>,
-    pub authors: Authors,
+    pub authors: Arc<Authors>,
     /// `None` if there is no audit log.
-    pub audit_log: Option<AuditLog>,
+    pub audit_log: Option<Arc<AuditLog>>,
     /// The connections to other members.
     pub member_connections: Arc<dyn MemberConnections>,
     /// Sends requests to other members.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Limits, Node, Owners, Replica, Settings, WatchedFiles, Wiring, authors::Authors};
+use super::{Limits, Node, Owners, Replica, Settings, WatchedFiles, Wiring};
 use crate::{
     actor::{Inbox, Registry},
     apply::{self, Core, ViewCell},
@@ -73,7 +73,7 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         limits: Limits::new(&registry, usize::MAX),
         owners: Owners::default(),
         budgets: Arc::default(),
-        authors: Authors::default(),
+        authors: Arc::default(),
         audit_log: None,
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),

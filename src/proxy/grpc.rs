@@ -24,6 +24,7 @@ use super::{
     watch::WatchGroups,
 };
 use crate::{
+    api::headers::FORWARDED_FOR,
     client::{Client, Error, Options},
     config::Url,
     ctl::{
@@ -122,7 +123,8 @@ impl Proxy {
         let found: Option<&AsciiMetadataValue> =
             ["token", "authorization"].into_iter().find_map(|name| request.metadata().get(name));
         let token = found.map(|token| token.as_bytes().to_vec()).unwrap_or_default();
-        (self.client.with_token(found.cloned()), token)
+        let address = request.metadata().get(FORWARDED_FOR.as_str()).cloned();
+        (self.client.with_token(found.cloned()).with_forwarded_for(address), token)
     }
 
     /// Responds to a request. Counts the memory of the request, except if the client can send several messages in it.
@@ -430,9 +432,15 @@ async fn accept<F>(
         .await;
         let Some(open) = clients.open(from.map(|from| from.ip()), true).await else { continue };
         let (acceptor, handle, limits) = (acceptor.clone(), handle.clone(), limits.clone());
-        let handle = move |client, request: http::Request<Incoming>| match web::reject_web_page(request.headers()) {
-            Some(rejection) => Either::Left(ready(rejection.map(Body::new))),
-            None => Either::Right(handle(client, request)),
+        let address = from.and_then(|from| http::HeaderValue::try_from(from.ip().to_canonical().to_string()).ok());
+        let handle = move |client, mut request: http::Request<Incoming>| {
+            // Members that trust this proxy believe this header, so a client must not choose it.
+            request.headers_mut().remove(FORWARDED_FOR);
+            request.headers_mut().extend(address.clone().map(|address| (FORWARDED_FOR, address)));
+            match web::reject_web_page(request.headers()) {
+                Some(rejection) => Either::Left(ready(rejection.map(Body::new))),
+                None => Either::Right(handle(client, request)),
+            }
         };
         let client = open.client.clone();
         let task = tokio::spawn(async move {

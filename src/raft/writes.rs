@@ -150,9 +150,9 @@ impl LogWrites {
         }
     }
 
-    /// Returns the last index of the oldest write in flight, if it contains entries.
+    /// Returns the last index of the oldest write in flight that contains entries.
     pub fn oldest_index_in_flight(&self) -> Option<u64> {
-        self.in_flight.front().and_then(|write| write.last_index)
+        self.in_flight.iter().find_map(|write| write.last_index)
     }
 
     /// Whether the oldest write in flight has taken at least `timeout_ticks`.

@@ -1,6 +1,7 @@
 //! Background tasks of a member that are too small to be actors.
 
 use std::{
+    collections::HashMap,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -147,33 +148,37 @@ async fn shorten_first_election(node: Arc<Node>, election_ticks: usize) {
     }
 }
 
-/// Copies the budgets of other members when they are newer.
+/// Takes over the changes of budgets that other members know.
 async fn follow_budgets(node: Arc<Node>) {
     let mut ticks = ticks(BUDGETS_INTERVAL);
     let replica = &node.replica;
+    // For each member, the version of its budgets that was merged last.
+    let mut merged = HashMap::new();
     loop {
         ticks.tick().await;
-        let view = replica.view.load_full();
-        let version = |id| replica.member_connections.report(id).budgets_version;
-        let Some(newest) = view.members.iter().max_by_key(|member| version(member.id)) else { continue };
-        if version(newest.id) <= replica.budgets.current().version {
-            continue;
-        }
-        for url in &newest.peer_urls {
-            let adopted = match replica.peer_client.budgets(url, BUDGETS_INTERVAL).await {
-                Ok(budgets) => {
-                    let replica = replica.clone();
-                    let adopt = tokio::task::spawn_blocking(move || replica.adopt_budgets(budgets)).await;
-                    adopt.unwrap_or_else(|e| Err(e.to_string()))
+        let members = replica.view.load().members.clone();
+        for member in members.iter() {
+            let version = replica.member_connections.report(member.id).budgets_version;
+            if [0, replica.budgets.current().version].contains(&version) || merged.get(&member.id) == Some(&version) {
+                continue;
+            }
+            for url in &member.peer_urls {
+                match merge_budgets_of(&node, url).await {
+                    Ok(()) => {
+                        merged.insert(member.id, version);
+                        break;
+                    }
+                    Err(e) => tracing::warn!("cannot copy the budgets of another member yet: {e}"),
                 }
-                Err(e) => Err(e.to_string()),
-            };
-            match adopted {
-                Ok(()) => break,
-                Err(e) => tracing::warn!("cannot copy the budgets of another member yet: {e}"),
             }
         }
     }
+}
+
+async fn merge_budgets_of(node: &Node, url: &str) -> Result<(), String> {
+    let budgets = node.replica.peer_client.budgets(url, BUDGETS_INTERVAL).await.map_err(|e| e.to_string())?;
+    let replica = node.replica.clone();
+    tokio::task::spawn_blocking(move || replica.merge_budgets(budgets)).await.map_err(|e| e.to_string())?
 }
 
 /// Writes to disk who has changed keys.

@@ -4,24 +4,33 @@
 //! A separate thread writes the file. If the disk is too slow, events are dropped and counted, so no request waits.
 
 use std::{
+    borrow::Cow,
     collections::BTreeSet,
     io,
+    net::SocketAddr,
     path::Path,
-    sync::mpsc::{Receiver, SyncSender, sync_channel},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+        mpsc::{Receiver, Sender, channel},
+    },
     thread,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use aws_lc_rs::digest;
+use bytes::Bytes;
 use metrics::Counter;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::logs::{RotatingFile, Rotation, timestamp};
 
-/// Number of events that can wait for the disk.
-const QUEUED_EVENTS_MAX: usize = 10_000;
+/// Size of the lines that can wait for the disk: about 50,000 usual ones.
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of keys of one transaction in the log.
 const KEYS_MAX: usize = 100;
+/// Longer keys and names are truncated. Even a client without a login can send a name of any length.
+const TEXT_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -47,89 +56,89 @@ pub struct Filter {
 /// A written key, or a range of deleted keys. In the log, a range consists of its first key, `..` and its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    pub first: String,
-    /// `None` for a single key. The text `\0` means that the range has no end.
-    pub end: Option<String>,
+    pub first: Bytes,
+    /// Empty for a single key. A single zero byte means that the range has no end.
+    pub end: Bytes,
 }
 
 impl Keys {
-    fn have_prefix(&self, prefix: &str) -> bool {
-        let is_below_end = |end: &String| end == "\0" || prefix < end.as_str();
-        self.first.starts_with(prefix) || self.first.as_str() <= prefix && self.end.as_ref().is_some_and(is_below_end)
+    fn have_prefix(&self, prefix: &[u8]) -> bool {
+        let is_below_end = self.end == "\0" || prefix < &self.end[..];
+        self.first.starts_with(prefix) || &self.first[..] <= prefix && is_below_end
+    }
+
+    fn text(&self, is_hashed: bool) -> String {
+        let text = |key| if is_hashed { hash(key) } else { truncated(key).into_owned() };
+        if self.end.is_empty() { text(&self.first) } else { format!("{}..{}", text(&self.first), text(&self.end)) }
     }
 }
 
-impl Serialize for Keys {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match &self.end {
-            None => serializer.serialize_str(&self.first),
-            Some(end) => serializer.collect_str(&format_args!("{}..{end}", self.first)),
-        }
-    }
-}
-
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct Event {
     pub event: Kind,
     /// The type of the request, such as `Put`, or the gRPC method.
     pub request: String,
     /// The user, or else the name in the client's certificate, or else its address.
     pub user: String,
-    pub from: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub from: Option<SocketAddr>,
+    /// The user or role that the request changes. Empty for other requests.
+    pub target: String,
     pub keys: Vec<Keys>,
-    /// `None` if the request has succeeded.
-    pub error: Option<String>,
 }
 
 impl Event {
     /// Creates an event without keys.
     pub fn new(event: Kind, request: String) -> Self {
-        Self { event, request, user: String::new(), from: None, keys: Vec::new(), error: None }
+        Self { event, request, user: String::new(), from: None, target: String::new(), keys: Vec::new() }
     }
 }
 
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
-    #[serde(flatten)]
-    event: &'a Event,
+    event: Kind,
+    request: Cow<'a, str>,
+    user: Cow<'a, str>,
+    from: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    target: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<String>,
+    error: Option<String>,
 }
 
 pub struct AuditLog {
     filter: Filter,
-    events: SyncSender<(Duration, Event)>,
+    /// `queued_bytes` limits this queue.
+    lines: Sender<(Duration, Vec<u8>)>,
+    queued_bytes: Arc<AtomicUsize>,
     dropped: Counter,
 }
 
 impl Filter {
-    /// Returns the event as it is logged, or `None` if it is not logged.
-    fn apply(&self, mut event: Event) -> Option<Event> {
+    /// Returns the keys of the event as they are logged, or `None` if the event is not logged.
+    fn logged_keys(&self, event: &Event) -> Option<Vec<String>> {
         if !self.users.is_empty() && !self.users.contains(&event.user) {
             return None;
         }
-        // The revocation of a lease does not name the keys that it deletes, so it is always logged.
-        if event.event == Kind::Write && !self.prefixes.is_empty() && !event.keys.is_empty() {
-            event.keys.retain(|keys| self.prefixes.iter().any(|prefix| keys.have_prefix(prefix)));
-            if event.keys.is_empty() {
-                return None;
-            }
-        }
-        event.keys.truncate(KEYS_MAX);
-        if self.hashes_keys {
-            for Keys { first, end } in &mut event.keys {
-                *first = hash(first);
-                *end = end.as_deref().map(hash);
-            }
-        }
-        Some(event)
+        let is_selected = |keys: &&Keys| {
+            self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| keys.have_prefix(prefix.as_bytes()))
+        };
+        let selected = event.keys.iter().filter(is_selected).take(KEYS_MAX);
+        let keys: Vec<_> = selected.map(|keys| keys.text(self.hashes_keys)).collect();
+        // Events without keys are always logged. For example, the revocation of a lease does not name its keys.
+        (event.keys.is_empty() || !keys.is_empty()).then_some(keys)
     }
 }
 
 /// Returns the first 16 bytes of the SHA-256 hash of a key.
-fn hash(key: &str) -> String {
-    let digest = digest::digest(&digest::SHA256, key.as_bytes());
+fn hash(key: &[u8]) -> String {
+    let digest = digest::digest(&digest::SHA256, key);
     digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn truncated(text: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&text[..text.len().min(TEXT_BYTES_MAX)])
 }
 
 impl AuditLog {
@@ -137,34 +146,48 @@ impl AuditLog {
     /// disk is too slow.
     pub fn open(path: &Path, rotation: Rotation, filter: Filter, dropped: Counter) -> io::Result<Self> {
         let file = RotatingFile::open(path, rotation)?;
-        let (events, queue) = sync_channel(QUEUED_EVENTS_MAX);
-        let lost = dropped.clone();
-        thread::Builder::new().name("audit-log".to_owned()).spawn(move || write_events(file, &queue, &lost))?;
-        Ok(Self { filter, events, dropped })
+        let ((lines, queue), queued_bytes) = (channel(), Arc::<AtomicUsize>::default());
+        let log = Self { filter, lines, queued_bytes: queued_bytes.clone(), dropped: dropped.clone() };
+        let write = move || write_lines(file, &queue, &queued_bytes, &dropped);
+        thread::Builder::new().name("audit-log".to_owned()).spawn(write)?;
+        Ok(log)
     }
 
-    pub fn record(&self, event: Event) {
-        let Some(event) = self.filter.apply(event) else { return };
+    /// Adds an event. `error` is `None` if its request has succeeded.
+    pub fn record(&self, event: &Event, error: Option<String>) {
+        let Some(keys) = self.filter.logged_keys(event) else { return };
+        if self.queued_bytes.load(Relaxed) >= QUEUED_BYTES_MAX {
+            return self.dropped.increment(1);
+        }
         #[allow(clippy::disallowed_methods)] // the time in the log
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        if self.events.try_send((now, event)).is_err() {
+        let (user, target) = (truncated(event.user.as_bytes()), truncated(event.target.as_bytes()));
+        let (time, request, from) = (timestamp(now), truncated(event.request.as_bytes()), event.from);
+        let line = Line { time, event: event.event, request, user, from, target, keys, error };
+        let mut line = serde_json::to_vec(&line).expect("texts and numbers always encode");
+        line.push(b'\n');
+        self.queued_bytes.fetch_add(line.len(), Relaxed);
+        if self.lines.send((now, line)).is_err() {
             self.dropped.increment(1);
         }
     }
 }
 
-fn write_events(mut file: RotatingFile, queue: &Receiver<(Duration, Event)>, lost: &Counter) {
+fn write_lines(
+    mut file: RotatingFile,
+    queue: &Receiver<(Duration, Vec<u8>)>,
+    queued_bytes: &AtomicUsize,
+    dropped: &Counter,
+) {
     let mut has_failed = false;
-    for (time, event) in queue {
-        let line = Line { time: timestamp(time), event: &event };
-        let mut line = serde_json::to_vec(&line).expect("texts and numbers always encode");
-        line.push(b'\n');
+    for (time, line) in queue {
         if let Err(e) = file.write(&line, time) {
-            lost.increment(1);
+            dropped.increment(1);
             if !std::mem::replace(&mut has_failed, true) {
                 tracing::error!("cannot write the audit log, so events are missing: {e}");
             }
         }
+        queued_bytes.fetch_sub(line.len(), Relaxed);
     }
 }
 
@@ -172,61 +195,41 @@ fn write_events(mut file: RotatingFile, queue: &Receiver<(Duration, Event)>, los
 mod tests {
     use super::*;
 
-    fn write(user: &str, keys: &[&str]) -> Event {
-        Event {
-            event: Kind::Write,
-            request: "Put".to_owned(),
-            user: user.to_owned(),
-            from: None,
-            keys: keys.iter().map(|key| Keys { first: (*key).to_owned(), end: None }).collect(),
-            error: None,
-        }
+    fn write(user: &str, keys: &[&'static [u8]]) -> Event {
+        let keys = keys.iter().map(|key| Keys { first: Bytes::from_static(key), end: Bytes::new() }).collect();
+        Event { user: user.to_owned(), keys, ..Event::new(Kind::Write, "Put".to_owned()) }
     }
 
     #[test]
     fn users_and_prefixes_select_events() {
         let filter =
             Filter { users: ["alice".to_owned()].into(), prefixes: vec!["/a/".to_owned()], hashes_keys: false };
-        let firsts = |event: Event| event.keys.into_iter().map(|keys| keys.first).collect::<Vec<_>>();
-        let keys = |user, keys: &[&str]| filter.apply(write(user, keys)).map(firsts);
-        assert_eq!(keys("alice", &["/a/1", "/b/1"]), Some(vec!["/a/1".to_owned()]));
+        let keys = |user, keys: &[&'static [u8]]| filter.logged_keys(&write(user, keys));
+        assert_eq!(keys("alice", &[b"/a/1", b"/b/1"]), Some(vec!["/a/1".to_owned()]));
         for (first, end, is_logged) in [("/", "/z", true), ("/b", "/z", false), ("/", "\0", true), ("/", "/a", false)] {
-            let range = Keys { first: first.to_owned(), end: Some(end.to_owned()) };
-            let delete = Event { keys: vec![range], ..write("alice", &[]) };
-            assert_eq!(filter.apply(delete).is_some(), is_logged, "{first}..{end}");
+            let delete = Event { keys: vec![Keys { first: first.into(), end: end.into() }], ..write("alice", &[]) };
+            assert_eq!(filter.logged_keys(&delete).is_some(), is_logged, "{first}..{end}");
         }
-        assert_eq!(keys("alice", &["/b/1"]), None);
-        assert_eq!(keys("bob", &["/a/1"]), None);
-        let login = Event { event: Kind::Login, ..write("alice", &[]) };
-        assert!(filter.apply(login).is_some(), "prefixes select only writes");
-        let hashed = Filter { hashes_keys: true, ..Filter::default() }.apply(write("bob", &["a"])).unwrap();
-        assert_eq!(hashed.keys[0].first, "ca978112ca1bbdcafac231b39a23dc4d");
+        assert_eq!(keys("alice", &[b"/b/1"]), None);
+        assert_eq!(keys("bob", &[b"/a/1"]), None);
+        assert_eq!(keys("alice", &[]), Some(Vec::new()), "prefixes select only events with keys");
     }
 
     #[test]
-    fn a_slow_disk_drops_events_and_delays_nobody() {
-        let (events, queue) = sync_channel(1);
-        let log = AuditLog { filter: Filter::default(), events, dropped: Counter::noop() };
-        (0..100).for_each(|_| log.record(write("alice", &["a"])));
-        assert_eq!(queue.try_iter().count(), 1);
+    fn keys_that_are_not_text_have_different_hashes() {
+        let filter = Filter { hashes_keys: true, ..Filter::default() };
+        let hashes = filter.logged_keys(&write("bob", &[b"a", b"\xfe", b"\xff"])).unwrap();
+        assert_eq!(hashes[0], "ca978112ca1bbdcafac231b39a23dc4d");
+        assert_ne!(hashes[1], hashes[2]);
     }
 
     #[test]
-    fn events_are_json_lines() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("audit.log");
-        let log = AuditLog::open(&path, Rotation::parse("{}").unwrap(), Filter::default(), Counter::noop()).unwrap();
-        log.record(write("alice", &["a"]));
-        let deadline = std::time::Instant::now() + Duration::from_secs(30);
-        let text = loop {
-            let text = std::fs::read_to_string(&path).unwrap();
-            if text.ends_with('\n') {
-                break text;
-            }
-            assert!(std::time::Instant::now() < deadline);
-            thread::yield_now();
-        };
-        let line: serde_json::Value = serde_json::from_str(&text).unwrap();
-        assert_eq!((&line["event"], &line["user"], &line["keys"][0]), (&"write".into(), &"alice".into(), &"a".into()));
+    fn long_names_and_a_slow_disk_need_little_memory() {
+        let (lines, queue) = channel();
+        let log = AuditLog { filter: Filter::default(), lines, queued_bytes: Arc::default(), dropped: Counter::noop() };
+        let event = write(&"x".repeat(1 << 20), &[]);
+        (0..10_000).for_each(|_| log.record(&event, None));
+        let sizes: Vec<usize> = queue.try_iter().map(|(_, line)| line.len()).collect();
+        assert!(sizes[0] < 2 * TEXT_BYTES_MAX && sizes.iter().sum::<usize>() < QUEUED_BYTES_MAX + sizes[0]);
     }
 }

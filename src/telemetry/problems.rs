@@ -153,6 +153,10 @@ problems! {
         "Requests of clients are refused",
         "These clients get errors.",
         "The log and the error of the client have the reason.";
+    PREFIX_FULL, Warning, "prefix_full", "actdPrefixFull",
+        "A prefix has reached its budget",
+        "Puts below this prefix fail. All other keys work.",
+        "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
         "At each change, writes wait for a second or two.",
@@ -173,6 +177,10 @@ problems! {
         "The leader has changed in the last hour",
         "At the change, writes waited for a second or two.",
         "Nothing, if this was a single event.";
+    HEAVY_READS, Note, "heavy_reads", "",
+        "One owner has very many lists or watchers",
+        "Other clients still get their share, but may be slower.",
+        "Nothing, if this is intended. Otherwise change the client, or give it a budget with `actdctl limit owner`.";
 }
 
 #[cfg(test)]

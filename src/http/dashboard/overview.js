@@ -190,11 +190,65 @@ function showStages(stages) {
     el("i", { style: `background:${COLORS[stage]}` }), `${stage} `, el("span", { class: "soft" }, total ? seconds(time) : "–"))));
 }
 
+/** For each kind of budget: its name, its explanation, and its settings with their labels. */
+const BUDGETS = {
+  owners: ["Owner", "An owner is a user, the name in a certificate, or an address. Its rates apply on each member.",
+    { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" }],
+  prefixes: ["Prefix", "The size includes old revisions until they are compacted.", { keys: "Keys", bytes: "Size" }],
+};
+/** Returns the name under which `parseLimit` and `shownLimit` know a setting of a budget. */
+const limitType = setting => setting.startsWith("bytes") ? "bytes" : "count";
+
+/** Opens the dialog with the budget of an owner or a prefix. Without `name`, the dialog asks for it. */
+function changeBudget(kind, name) {
+  const [title, text, labels] = BUDGETS[kind];
+  const found = Object.hasOwn(latest.budgets[kind], name ?? "") ? latest.budgets[kind][name] : null;
+  const budget = found?.budget ?? found ?? {};
+  const send = (name, budget) => api("/budgets", { method: "PATCH", body: JSON.stringify({ [kind]: { [name]: budget } }) });
+  const fields = Object.entries(labels).map(([setting, label]) => ({
+    name: setting, label, value: budget[setting] == null ? "" : shownLimit(limitType(setting), budget[setting]),
+    hint: setting === "weight" ? "empty: 100" : `${limitType(setting) === "bytes" ? "such as 64 MiB; " : ""}empty: no limit`,
+  }));
+  const submit = values => {
+    if (!(name ?? values.name)) throw new Error(`${title}: enter a name`);
+    const limits = Object.entries(labels).filter(([setting]) => values[setting].trim())
+      .map(([setting, label]) => [setting, parseLimit(limitType(setting), label, values[setting])]);
+    return send(name ?? values.name, limits.length ? Object.fromEntries(limits) : null);
+  };
+  ask(name == null ? "New budget" : `Budget of ${name}`, [text, "All members follow within seconds, and keep the budget."],
+    name == null ? [{ name: "name", label: title, value: "" }, ...fields] : fields, "Apply", submit,
+    found ? [["Remove", () => send(name, null)]] : []);
+}
+$("limit-owner").onclick = () => changeBudget("owners");
+$("limit-prefix").onclick = () => changeBudget("prefixes");
+
+function showBudgets({ budgets, may_change }) {
+  $("budgets").hidden = !budgets;
+  if (!budgets) return;
+  $("new-budget").hidden = !may_change;
+  const row = (kind, name, budget, used) => [el("b", {}, name), BUDGETS[kind][0].toLowerCase(),
+    Object.entries(BUDGETS[kind][2]).filter(([setting]) => budget[setting] != null).map(([setting, label]) => {
+      const show = limitType(setting) === "bytes" ? bytes : number;
+      return el("div", {}, `${label}: `, used && `${show(used[setting])} of `, show(budget[setting]));
+    }),
+    may_change && el("button",
+      { class: "button", "aria-label": `Change the budget of ${name}`, onclick: () => changeBudget(kind, name) }, "Change")];
+  const rows = [...Object.entries(budgets.owners).map(([name, budget]) => row("owners", name, budget)),
+    ...Object.entries(budgets.prefixes).map(([name, { budget, used }]) => row("prefixes", name, budget, used))];
+  $("budget-table").hidden = !rows.length;
+  setTable($("budget-table"), [["Name"], ["Kind", "soft wide"], ["Limits"], ["", "right"]], rows);
+  const others = budgets.members_without_budgets.join(", ");
+  $("budget-note").textContent = !rows.length ? "There are no budgets."
+    : others && `Requests to these members are not limited, because they run etcd or are away: ${others}`;
+}
+
 function showTables({ actors, gates, owners, may_change, may_resume }) {
   setTable($("owner-table"), [["User, certificate or address"], ["Requests/s", NUMBER], ["Refused/s", `${NUMBER} wide`],
-    ["Time in the applier"], ["Rows read/s", `${NUMBER} wide`], ["Sent/s", NUMBER], ["Watchers", NUMBER]],
+    ["Time in the applier"], ["Rows read/s", `${NUMBER} wide`], ["Sent/s", NUMBER], ["Watchers", NUMBER], ["", "right"]],
   owners.map(owner => [el("b", {}, owner.name), number(owner.requests_per_second), number(owner.refused_per_second),
-    bar(owner.apply), number(owner.rows_per_second), bytes(owner.bytes_per_second), number(owner.watchers)]));
+    bar(owner.apply), number(owner.rows_per_second), bytes(owner.bytes_per_second), number(owner.watchers),
+    may_change && el("button",
+      { class: "button", "aria-label": `Limit ${owner.name}`, onclick: () => changeBudget("owners", owner.name) }, "Limit")]));
   const button = (path, item) => {
     const state = item.settings.state ?? "running";
     if (may_change && (item.settings.bytes ?? item.settings.batch) != null) {
@@ -292,5 +346,6 @@ function show(all) {
   showFlow(all);
   showStages(all.stages);
   showTables(all);
+  showBudgets(all);
   if (!hasCluster) showKnownMembers(members);
 }

@@ -65,10 +65,12 @@ pub struct Observation {
     pub largest_prefix: Option<String>,
     /// The prefix below which the data grows most.
     pub growing_prefix: Option<String>,
-    /// Who has written most of the data in the last seconds.
+    /// The owner that has written most of the data.
     pub main_writer: Option<String>,
-    /// Who causes an unusual load, and how.
-    pub unusual_loads: Vec<String>,
+    /// Texts that name the owners behind many writes, behind many lists or watchers, and behind full prefixes.
+    pub heavy_writes: Option<String>,
+    pub heavy_reads: Vec<String>,
+    pub full_prefixes: Vec<String>,
     pub disks: Vec<DiskObservation>,
     /// Whether this member accepts no writes, because one of the disks is almost full.
     pub is_disk_full: bool,
@@ -273,13 +275,13 @@ impl Detector {
                 if let Some(prefix) = &now.growing_prefix {
                     details += &format!(" (mostly below {prefix})");
                 }
-                if let Some(writer) = &now.main_writer {
-                    details += &format!(", mostly written by {writer}");
-                }
                 let minutes_left = quota.saturating_sub(now.store_bytes) / bytes_per_minute;
                 if (1..600).contains(&minutes_left) {
                     details += &format!(" and is full in {minutes_left} minutes");
                 }
+            }
+            if let Some(writer) = &now.main_writer {
+                details += &format!(", mostly written by {writer}");
             }
             if let Some(prefix) = &now.largest_prefix {
                 details += &format!(", most of it below {prefix}");
@@ -402,7 +404,7 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     }
 }
 
-/// Finds paused actors, slow requests and certificates that expire soon.
+/// Finds paused actors, slow requests, greedy owners and certificates that expire soon.
 fn find_other_problems(now: &Observation, found: &mut Findings) {
     let is_needed = |actor: &&String| ["raft", "wal", "apply"].contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
@@ -418,8 +420,13 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
             Some(time) if *time < Duration::from_secs(1) => format!("{} ms", time.as_millis()),
             _ => "more than a second".to_owned(),
         };
-        let loads: String = now.unusual_loads.iter().map(|load| format!("; {load}")).collect();
+        let loads: String = now.heavy_writes.iter().chain(&now.heavy_reads).map(|load| format!("; {load}")).collect();
         found.push((&kinds::SLOW_REQUESTS, format!("they wait {time} for {actor}, because {reason}{loads}")));
+    }
+    for (kind, texts) in [(&kinds::PREFIX_FULL, &now.full_prefixes), (&kinds::HEAVY_READS, &now.heavy_reads)] {
+        if !texts.is_empty() {
+            found.push((kind, texts.join("; ")));
+        }
     }
     let with_day = |(file, end): &(String, Duration)| format!("{file} on {}", &format_time(*end)[..10]);
     let (expired, valid): (Vec<_>, Vec<_>) = now.certificates.iter().partition(|(_, end)| *end <= now.unix_time);

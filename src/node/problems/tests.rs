@@ -240,9 +240,12 @@ fn other_problems() {
         })
     };
     let text = check(&["slow_requests"], |now| {
-        (now.bottleneck, now.unusual_loads) = (wait(300), vec!["alice reads 90 MB a second".to_owned()]);
+        (now.bottleneck, now.heavy_writes) = (wait(300), Some("alice writes much".to_owned()));
     });
-    assert!(text.ends_with("because committed requests wait to be executed; alice reads 90 MB a second"), "{text}");
+    assert!(text.ends_with("because committed requests wait to be executed; alice writes much"), "{text}");
+    let text = check(&["heavy_reads"], |now| now.heavy_reads = vec!["bob has 10000 watchers".to_owned()]);
+    assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
+    check(&["prefix_full"], |now| now.full_prefixes = vec!["writes of bob are refused".to_owned()]);
     let mut now = healthy();
     now.bottleneck = wait(50);
     assert_eq!(ids(&Run::default().observe(5, &now)), [""; 0]);

@@ -1,0 +1,95 @@
+//! Notes who has made a write, for `actdctl blame` and the audit log.
+//!
+//! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in place
+//! of the caller. Otherwise a client could hide its writes by canceling them.
+
+use tokio::{runtime::Handle, sync::oneshot};
+
+use super::{
+    Caller, Error, Replica, audit,
+    authors::{self, Authors},
+};
+use crate::{
+    request::{self, Outcome, Request, Response},
+    telemetry::audit::{AuditLog, Event},
+};
+
+/// A request on its way into the log.
+pub(super) struct PendingWrite<'a> {
+    replica: &'a Replica,
+    caller: &'a Caller,
+    notes: Notes,
+    /// Set while the request is proposed and not answered.
+    answer: Option<oneshot::Receiver<Outcome>>,
+}
+
+/// What must be known about a request when it is answered.
+#[derive(Default)]
+struct Notes {
+    /// `None` if the request is not audited.
+    event: Option<Box<Event>>,
+    /// Whether the request revokes a lease with keys. Its response does not tell this.
+    revokes_keys: bool,
+}
+
+impl<'a> PendingWrite<'a> {
+    pub fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
+        let mut write = Self::with_event(replica, caller, || audit::describe(request));
+        if let Request::LeaseRevoke(revoke) = request {
+            write.notes.revokes_keys = replica.view.load().leases.keys(revoke.id).next().is_some();
+        }
+        write
+    }
+
+    /// `event` is called only if there is an audit log.
+    pub fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
+        let event = replica.audit_log.as_ref().and_then(|_| event());
+        let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
+        Self { replica, caller, notes: Notes { event, revokes_keys: false }, answer: None }
+    }
+
+    /// Waits for the answer to the request, which was proposed.
+    pub async fn wait(&mut self, answer: oneshot::Receiver<Outcome>) -> Outcome {
+        let outcome = self.answer.insert(answer).await;
+        self.answer = None;
+        outcome.unwrap_or(Err(request::Error::Stopped))
+    }
+
+    pub fn finish(self, outcome: &mut Result<Response, Error>) {
+        self.notes.record(&self.replica.authors, self.replica.audit_log.as_deref(), self.caller, outcome);
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        let Some(answer) = self.answer.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        let (authors, audit_log) = (self.replica.authors.clone(), self.replica.audit_log.clone());
+        let (notes, caller) = (std::mem::take(&mut self.notes), self.caller.as_member());
+        // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
+        runtime.spawn(async move {
+            let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
+            notes.record(&authors, audit_log.as_deref(), &caller, &mut outcome);
+        });
+    }
+}
+
+impl Notes {
+    fn record(
+        &self,
+        authors: &Authors,
+        log: Option<&AuditLog>,
+        caller: &Caller,
+        outcome: &mut Result<Response, Error>,
+    ) {
+        if let (Some(log), Some(event)) = (log, &self.event) {
+            log.record(event, outcome.as_ref().err().map(ToString::to_string));
+        }
+        if let Ok(response) = outcome
+            && (self.revokes_keys || authors::has_changed_keys(response))
+            && let Some(Some(header)) = response.header_mut()
+        {
+            authors.add(header.revision, caller.owner.clone(), caller.address);
+        }
+    }
+}
