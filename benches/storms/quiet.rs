@@ -21,7 +21,7 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(50);
 /// Without a response for this time, a client tries another member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Without a successful attempt for this time, a client counts an error.
+/// Without a successful attempt for this time, a client gives up.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time to live of each client's lease, in seconds.
 const TTL: i64 = 5;
@@ -42,13 +42,16 @@ pub struct Clients(Vec<QuietClient>);
 pub struct Report {
     /// Latencies of all requests.
     latencies: Vec<Duration>,
-    pub errors: Vec<String>,
+    /// Number of attempts that got an error, and of those that got no response in time.
+    pub errors: usize,
+    pub timeouts: usize,
+    pub first_error: Option<String>,
     pub lost_leases: usize,
 }
 
 impl Report {
-    pub fn p99_ms(&self) -> f64 {
-        self.latencies.get(self.latencies.len() * 99 / 100).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
+    pub fn percentile_ms(&self, percent: usize) -> f64 {
+        self.latencies.get(self.latencies.len() * percent / 100).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
     }
 
     pub fn longest(&self) -> Duration {
@@ -65,16 +68,20 @@ impl QuietClient {
         let start = Instant::now();
         loop {
             let client = self.members[self.current % self.members.len()].clone();
-            let error = match tokio::time::timeout(ATTEMPT_TIMEOUT, request(client)).await {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT, request(client)).await {
                 Ok(Ok(response)) => {
                     report.latencies.push(start.elapsed());
                     return Some(response);
                 }
-                Ok(Err(e)) => e,
-                Err(_) => "no response".to_owned(),
-            };
+                Ok(Err(e)) => {
+                    report.errors += 1;
+                    report.first_error.get_or_insert(e);
+                    tokio::time::sleep(PAUSE).await;
+                }
+                Err(_) => report.timeouts += 1,
+            }
             if start.elapsed() >= TIMEOUT {
-                report.errors.push(error);
+                report.latencies.push(start.elapsed());
                 return None;
             }
             self.current += 1;
@@ -149,7 +156,9 @@ impl Clients {
         while let Some(report) = tasks.join_next().await {
             let report = report.expect("the client does not panic");
             sum.latencies.extend(report.latencies);
-            sum.errors.extend(report.errors);
+            sum.errors += report.errors;
+            sum.timeouts += report.timeouts;
+            sum.first_error = sum.first_error.or(report.first_error);
             sum.lost_leases += report.lost_leases;
         }
         sum.latencies.sort_unstable();

@@ -11,12 +11,12 @@ use std::{
 use actd::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::task::JoinSet;
-use tonic::{Request, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
+use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 
 use crate::{
     GREEDY_ADDRESS, Sizes,
     common::{
-        Client,
+        Client, EventRecord,
         calls::{WatchStream, get_range, put},
         raw::RawCodec,
     },
@@ -24,8 +24,11 @@ use crate::{
     disk::Disk,
 };
 
-/// How long the disk of the leader stands still.
-const STALL: Duration = Duration::from_secs(10);
+/// The prefix that has a budget.
+pub const FULL_PREFIX: &str = "/full/";
+/// Number of clients that write to this prefix, and their pause after each put.
+const FULL_PREFIX_WRITERS: usize = 12;
+const FULL_PREFIX_PAUSE: Duration = Duration::from_millis(10);
 /// Number of changes that each new watcher must receive.
 const MISSED_CHANGES: usize = 100;
 const WATCHES_PER_CONNECTION: usize = 100;
@@ -42,10 +45,12 @@ pub enum Storm {
     Puts,
     BigValues,
     StalledDisk,
+    FullPrefix,
 }
 
 impl Storm {
-    pub const ALL: [Self; 5] = [Self::Lists, Self::Watches, Self::Puts, Self::BigValues, Self::StalledDisk];
+    pub const ALL: [Self; 6] =
+        [Self::Lists, Self::Watches, Self::Puts, Self::BigValues, Self::StalledDisk, Self::FullPrefix];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -54,12 +59,8 @@ impl Storm {
             Self::Puts => "many puts at once",
             Self::BigValues => "values of 1 MiB",
             Self::StalledDisk => "leader's disk stalls",
+            Self::FullPrefix => "a prefix is full",
         }
-    }
-
-    /// The quiet clients must be measured for at least this time.
-    pub fn min_time(self) -> Duration {
-        if self == Self::StalledDisk { STALL + Duration::from_secs(3) } else { Duration::ZERO }
     }
 }
 
@@ -71,7 +72,10 @@ pub struct Greedy {
     done: Arc<AtomicU64>,
     refused: Arc<Refused>,
     started: Instant,
+    /// Number of events that all watchers together must receive.
     expected: Option<u64>,
+    /// Time from the start until the last watcher had all its events, in milliseconds.
+    caught_up_ms: Arc<AtomicU64>,
 }
 
 /// Requests that the server has refused.
@@ -89,6 +93,7 @@ pub async fn start(storm: Storm, endpoints: Vec<String>, sizes: Sizes, disk: Opt
         refused: Arc::default(),
         started: Instant::now(),
         expected: None,
+        caught_up_ms: Arc::default(),
     };
     match storm {
         Storm::Lists => {
@@ -112,9 +117,15 @@ pub async fn start(storm: Storm, endpoints: Vec<String>, sizes: Sizes, disk: Opt
             let disk = disk.expect("this storm has a disk");
             disk.freeze();
             greedy.tasks.spawn(async move {
-                tokio::time::sleep(STALL).await;
+                tokio::time::sleep(sizes.stall).await;
                 disk.unfreeze();
             });
+        }
+        Storm::FullPrefix => {
+            for (writer, endpoint) in endpoints.iter().cycle().take(FULL_PREFIX_WRITERS).enumerate() {
+                let client = Client::from_channel(connect(endpoint, GREEDY_ADDRESS).await);
+                greedy.repeat(new_keys(client, writer, greedy.refused.clone()));
+            }
         }
     }
     greedy
@@ -152,12 +163,31 @@ fn puts(
         Box::pin(async move {
             let results = join_all((0..count).map(send)).await;
             let succeeded = results.iter().filter(|result| result.is_ok()).count();
-            refused.count.fetch_add((count - succeeded) as u64, Relaxed);
-            if let Some(error) = results.into_iter().find_map(Result::err) {
-                refused.first_error.get_or_init(|| format!("{error:?}"));
-            }
+            results.iter().filter_map(|result| result.as_ref().err()).for_each(|error| refused.add(error));
             succeeded as u64
         })
+    }
+}
+
+/// Puts a new key below [`FULL_PREFIX`]. Returns 1 if this succeeds.
+fn new_keys(client: Client, writer: usize, refused: Arc<Refused>) -> impl FnMut() -> BoxFuture<'static, u64> + Send {
+    let mut count = 0;
+    move || {
+        count += 1;
+        let (mut client, refused) = (client.clone(), refused.clone());
+        let request = put(format!("{FULL_PREFIX}{writer}/{count}"), "v");
+        Box::pin(async move {
+            let result = client.put(request).await.inspect_err(|error| refused.add(error));
+            tokio::time::sleep(FULL_PREFIX_PAUSE).await;
+            u64::from(result.is_ok())
+        })
+    }
+}
+
+impl Refused {
+    fn add(&self, error: &Status) {
+        self.count.fetch_add(1, Relaxed);
+        self.first_error.get_or_init(|| error.message().to_owned());
     }
 }
 
@@ -184,6 +214,7 @@ impl Greedy {
             let client = Client::from_channel(connect(endpoint, GREEDY_ADDRESS).await);
             for _ in 0..WATCHES_PER_CONNECTION.min(sizes.watches - n * WATCHES_PER_CONNECTION) {
                 let (client, done) = (client.clone(), self.done.clone());
+                let (started, caught_up_ms) = (self.started, self.caught_up_ms.clone());
                 self.tasks.spawn(async move {
                     let range = get_range("/watched/", "/watched0");
                     let (key, range_end) = (range.key, range.range_end);
@@ -192,9 +223,14 @@ impl Greedy {
                     let mut received = 0;
                     while received < MISSED_CHANGES {
                         let events = stream.message().await.expect("no error").expect("the stream is open").events;
-                        received += events.len();
+                        for event in &events {
+                            let key = EventRecord::decode_raw(event).kv.expect("an event has a key").key;
+                            assert_eq!(key, format!("/watched/{received}"), "an event is missing or repeated");
+                            received += 1;
+                        }
                         done.fetch_add(events.len() as u64, Relaxed);
                     }
+                    caught_up_ms.fetch_max(started.elapsed().as_millis() as u64, Relaxed);
                 });
             }
         }
@@ -208,7 +244,9 @@ impl Greedy {
         }
         let (done, seconds) = (self.done.load(Relaxed), self.started.elapsed().as_secs_f64());
         match (self.expected, self.refused.count.load(Relaxed)) {
-            (Some(expected), _) => format!("; {done} of {expected} events after {seconds:.1} s"),
+            (Some(expected), _) => {
+                format!("; {done} of {expected} events after {} ms", self.caught_up_ms.load(Relaxed))
+            }
             (None, 0) => format!("; {:.1} requests/s", done as f64 / seconds),
             (None, refused) => {
                 let error = self.refused.first_error.get().map_or("", String::as_str);

@@ -347,7 +347,7 @@ pub async fn send_in_pieces(
     req: RangeRequest,
 ) -> Result<Response<RangeResponse>, Status> {
     // To compute the length, the first step visits all rows of the response.
-    let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys as usize;
+    let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys;
     let rows = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
     let list_permit = enter_lists(replica, caller, rows, PIECE_BYTES).await?;
     let (replica_clone, checked_auth_revision) = (replica.clone(), view.auth.revision_if_enabled());

@@ -236,4 +236,15 @@ mod tests {
         assert!(!writes.is_disk_stuck(134, 20), "the second write started when the first was done");
         assert!(writes.is_disk_stuck(135, 20));
     }
+
+    #[test]
+    fn entries_behind_a_stuck_write_of_the_commit_index_are_found() {
+        let mut writes = LogWrites::new(7);
+        let entry = raftpb::Entry { index: Some(8), ..Default::default() };
+        for (number, entries, expected) in [(1, vec![], None), (2, vec![entry], Some(8))] {
+            let append = Append { number, snapshot: None, entries, hard_state: None, must_sync: false };
+            writes.start(&append, Vec::new(), None, 0);
+            assert_eq!(writes.oldest_index_in_flight(), expected);
+        }
+    }
 }

@@ -15,7 +15,7 @@ use std::{
     fs::File,
     hash::{BuildHasher, RandomState},
     io::{Read, Write},
-    net::{TcpListener, TcpStream},
+    net::{Ipv4Addr, TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
@@ -436,6 +436,12 @@ impl Client {
             .await
             .unwrap_or_else(|error| panic!("no connection: {error:?}\n{}", server.stderr_tail()));
         Self::from_channel(channel)
+    }
+
+    /// Connects from another loopback address, so that the server sees another owner.
+    pub async fn connect_from(server: &Server, address: Ipv4Addr) -> Self {
+        let endpoint = Endpoint::from_shared(server.endpoint()).expect("the address is valid");
+        Self::from_channel(endpoint.local_address(Some(address.into())).connect().await.expect("a connection"))
     }
 
     pub fn from_channel(channel: Channel) -> Self {

@@ -4,11 +4,13 @@
 #![cfg(feature = "server")]
 
 mod advisories;
+mod audit;
 mod auth;
 mod bad_input;
 mod bootstrap;
 #[path = "../common/browser.rs"]
 mod browser;
+mod budgets;
 mod client;
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,22 +1,33 @@
-//! Tests who gets which part of the server, and who has done what: the owners of requests, their budgets, `actdctl blame` and
-//! the audit log.
+//! Tests who gets which part of the server, and who has done what: the owners of requests, their ranks, `actdctl blame` and
+//! `actdctl doctor`.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    net::Ipv4Addr,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
 
+use actd::pb::etcdserverpb::{AlarmRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
+use tokio::task::JoinSet;
+use tonic::Code;
 
 use super::du::{run, run_successfully};
 use crate::common::{
-    self, Server,
-    calls::{block_on, put},
+    self, Client, Server,
+    calls::{Op, TIMEOUT, WatchStream, block_on, etcd_error, get_range, put, refusal, unconditional_txn},
+    tls::Authority,
 };
 
-fn start(flags: &[&str]) -> Server {
+pub const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+pub fn start(flags: &[&str]) -> Server {
     Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
 }
 
 /// Adds the users `root` and `alice`, who may use all keys, and enables authentication.
-fn enable_auth(server: &Server) {
+pub fn enable_auth(server: &Server) {
     for args in [
         "user add root:pw",
         "user grant-role root root",
@@ -31,15 +42,36 @@ fn enable_auth(server: &Server) {
 }
 
 /// Repeats `find` until it returns a value.
-fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = std::time::Instant::now() + Duration::from_secs(30);
+pub fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = find() {
             return found;
         }
-        assert!(std::time::Instant::now() < deadline, "timeout: {what}");
+        assert!(Instant::now() < deadline, "timeout: {what}");
         common::pause();
     }
+}
+
+/// Returns the JSON of an endpoint.
+pub fn get_json(server: &Server, path: &str) -> Value {
+    serde_json::from_str(&common::http_get(server.client_port, path).expect("the endpoint exists")).expect("JSON")
+}
+
+/// Waits until a number in the state of the gate `proposals` is at least `min`. Other tasks run in the meantime.
+pub async fn wait_for_proposals(server: &Server, field: &str, min: u64) {
+    let deadline = Instant::now() + TIMEOUT;
+    while get_json(server, "/gates/proposals")[field].as_u64() < Some(min) {
+        assert!(Instant::now() < deadline, "{field} stays below {min}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Returns the names of the authors of the changes below a prefix, the newest first.
+pub fn authors(server: &Server, prefix: &str) -> Vec<String> {
+    let blame = get_json(server, &format!("/blame?key={prefix}&prefix=true"));
+    let changes = blame["changes"].as_array().expect("a list");
+    changes.iter().map(|change| change["by"].as_str().unwrap_or("?").to_owned()).collect()
 }
 
 #[test]
@@ -87,74 +119,150 @@ fn owners_are_ranked_by_user_and_address() {
 }
 
 #[test]
-fn a_full_prefix_refuses_only_its_own_writes() {
-    let mut server = start(&[]);
-    assert_eq!(run_successfully(&server, "limit"), "There are no limits.\n");
-    run_successfully(&server, "limit prefix /full/ keys=2");
-    run_successfully(&server, "limit prefix /large/ bytes=1000");
-    let puts = |server: &Server| {
-        ["/full/1", "/full/2", "/full/3", "/full/1", "/other"]
-            .map(|key| run(server, &format!("put {key} v")).status.success())
+fn blame_and_the_ranks_use_the_names_in_certificates() {
+    let authority = Authority::new();
+    ["server", "web"].into_iter().for_each(|name| authority.sign(name));
+    let flags = [&authority.server_flags("server")[..], &[authority.trust_flag(), "--client-cert-auth".to_owned()]];
+    let server = Server::start_with_tls(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &flags.concat());
+    let run_as_web = |args: &str| {
+        let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        tool.args(["--endpoints", &server.tls_endpoint()]).arg("--cacert").arg(authority.file("ca", "crt"));
+        tool.arg("--cert").arg(authority.file("web", "crt")).arg("--key").arg(authority.file("web", "key"));
+        let output = tool.args(args.split(' ')).output().expect("run the tool");
+        assert!(output.status.success(), "{args}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    assert_eq!(puts(&server), [true, true, false, true, true]);
-    let refused = run(&server, "put /full/3 v");
-    let error = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(error.contains("mvcc: database space exceeded"), "{error}");
-    assert!(!run(&server, &format!("put /large/1 {}", "v".repeat(1_000))).status.success());
-    assert!(run_successfully(&server, "put /large/1 v").contains("OK"));
-    server.kill();
-    server.restart();
-    assert_eq!(puts(&server), [true, true, false, true, true], "a restart keeps the limits");
-    let table = run_successfully(&server, "limit");
-    assert!(table.contains("/full/") && table.contains("/large/"), "{table}");
-    run_successfully(&server, "limit prefix /full/ none");
-    assert!(run(&server, "put /full/3 v").status.success());
-    assert!(!run(&server, "limit owner alice weight=x").status.success());
-}
-
-#[test]
-fn an_owner_above_its_budget_is_delayed_and_refused() {
-    let server = start(&[]);
-    run_successfully(&server, "limit owner 127.0.0.1 requests_per_second=10");
-    let (succeeded, errors) = block_on(async {
-        let client = common::Client::connect(&server).await;
-        let send = |n: usize| {
-            let mut client = client.clone();
-            async move { client.put(put(format!("/{n}"), "v")).await }
-        };
-        let results = futures_util::future::join_all((0..100).map(send)).await;
-        let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).cloned().collect();
-        (results.len() - errors.len(), errors)
-    });
-    // A second's worth at once, and another one after a second.
-    assert!((15..30).contains(&succeeded), "{succeeded} of 100 requests succeeded at once");
-    assert!(errors.iter().all(|error| error.message() == "etcdserver: too many requests"), "{errors:?}");
-}
-
-#[test]
-fn the_audit_log_contains_logins_refusals_and_writes_but_no_values() {
-    let dir = tempfile::tempdir().expect("create a directory");
-    let path = dir.path().join("audit.log");
-    let server = start(&[&format!("--audit-log={}", path.display()), "--audit-log-prefixes=/a"]);
+    run_as_web("put /a without-authentication");
     enable_auth(&server);
-    run_successfully(&server, "--user=alice:pw put /a secret-value");
-    run_successfully(&server, "--user=alice:pw put /b secret-value");
-    assert!(!run(&server, "--user=alice:wrong get /a").status.success());
-    assert!(!run(&server, "--user=alice:pw user add bob:secret-value").status.success());
-    let events = wait_for("the last event", || {
-        let text = fs::read_to_string(&path).ok()?;
-        assert!(!text.contains("secret-value"), "{text}");
-        let events: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        events.iter().any(|event| event["event"] == "denied").then_some(events)
+    run_successfully(&server, "--user=root:pw user add web:pw");
+    run_successfully(&server, "--user=root:pw user grant-role web all");
+    run_as_web("put /a as-the-user-web");
+    run_as_web("--user=alice:pw put /a a-login-comes-first");
+    let blame: Value = serde_json::from_str(&run_as_web("blame /a -w json")).expect("JSON");
+    assert_eq!([0, 1, 2].map(|n| &blame["changes"][n]["by"]), ["alice", "web", "web"], "{blame}");
+    assert!(server.metric(r#"actd_owner_requests_total{owner="web"}"#) >= Some(2.0));
+    wait_for("web in the ranks", || {
+        run_as_web("get /a");
+        get_json(&server, "/actors")["owners"].as_array()?.iter().any(|owner| owner["name"] == "web").then_some(())
     });
-    let has = |event: &str, request: &str, user: &str, is_ok: bool| {
-        events.iter().any(|found| {
-            (&found["event"], &found["request"], &found["user"]) == (&event.into(), &request.into(), &user.into())
-                && found["error"].is_null() == is_ok
-        })
-    };
-    assert!(has("write", "Put", "alice", true) && has("login", "Authenticate", "alice", true), "{events:?}");
-    assert!(has("login", "Authenticate", "alice", false) && has("denied", "UserAdd", "alice", false), "{events:?}");
-    assert!(has("administration", "AuthUserAdd", "127.0.0.1", true), "{events:?}");
-    assert!(!events.iter().any(|event| event["keys"][0] == "/b"), "only the prefix /a is logged");
+}
+
+#[test]
+fn blame_asks_all_members_and_says_what_none_knows() {
+    let mut members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    block_on(async {
+        for (n, member) in (10..).zip(&members) {
+            Client::connect_from(member, Ipv4Addr::new(127, 0, 0, n)).await.set("/a", "").await;
+        }
+        // Keys also disappear with their leases.
+        let mut client = Client::connect_from(&members[0], OTHER_ADDRESS).await;
+        let [revoked, expiring] = [client.grant(600).await, client.grant(5).await];
+        client.put(PutRequest { lease: expiring, ..put("/expiring", "") }).await.expect("a put");
+        client.put(PutRequest { lease: revoked, ..put("/revoked", "") }).await.expect("a put");
+        let mut other = Client::connect(&members[1]).await;
+        other.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.expect("a revocation");
+    });
+    for member in &members {
+        // On a busy machine, a member may not answer in time.
+        wait_for("all authors", || (authors(member, "/a") == ["127.0.0.12", "127.0.0.11", "127.0.0.10"]).then_some(()));
+    }
+    wait_for("the revocation", || (authors(&members[2], "/revoked") == ["127.0.0.1", "127.0.0.2"]).then_some(()));
+    wait_for("the expiry", || (authors(&members[2], "/expiring") == ["(expired lease)", "127.0.0.2"]).then_some(()));
+    members[1].terminate();
+    let table = wait_for("a table", || {
+        let table = String::from_utf8_lossy(&run(&members[0], "blame /a").stdout).into_owned();
+        table.contains("127.0.0.12").then_some(table)
+    });
+    assert!(table.contains("?: no member knows") && table.contains("Cannot ask member n1: "), "{table}");
+}
+
+#[test]
+fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
+    /// More than the gate admits and lets wait.
+    const PUTS: usize = 10_400;
+    // With this timeout, requests wait for 45 s.
+    let server = start(&["--election-timeout=20000"]);
+    block_on(async {
+        let mut quiet = Client::connect_from(&server, OTHER_ADDRESS).await;
+        let mut operator = Client::connect(&server).await;
+        run_successfully(&server, "actors set apply state=paused");
+        let mut puts = JoinSet::new();
+        for _ in 0..PUTS / 100 {
+            let client = Client::connect(&server).await;
+            for mut client in vec![client; 100] {
+                puts.spawn(async move { client.put(put("/greedy", "")).await });
+            }
+        }
+        let first = puts.join_next().await.expect("a put").expect("no panic");
+        assert_eq!(refusal(first), etcd_error(Code::Unknown, "too many requests"));
+        let quiet_put = tokio::spawn(async move { quiet.set("/quiet", "").await });
+        // Administration has a queue of its own, even from the same address.
+        let alarms = tokio::spawn(async move { operator.maintenance.alarm(AlarmRequest::default()).await });
+        wait_for_proposals(&server, "waiting", 10_002).await;
+        run_successfully(&server, "actors set apply state=running");
+        let revision = quiet_put.await.expect("the put is not refused");
+        assert!(revision < 1_000, "the put came after {revision} others");
+        alarms.await.expect("no panic").expect("administration is not refused");
+    });
+    assert!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.1"}"#) >= Some(1.0));
+    assert_eq!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.2"}"#), None);
+}
+
+#[test]
+fn prometheus_gets_the_first_twenty_owners_of_each_rank() {
+    let server = start(&[]);
+    block_on(async {
+        let mut watches = Vec::new();
+        for n in 1..=25 {
+            let mut client = Client::connect_from(&server, Ipv4Addr::new(127, 0, 1, n)).await;
+            client.set(format!("/{n}"), "").await;
+            client.range(get_range("/", "0")).await.expect("a read");
+            let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
+            watches.push(WatchStream::with_watcher(&client, create).await);
+        }
+        for rank in ["requests_total", "apply_seconds_total", "rows_read_total", "sent_bytes_total", "watchers"] {
+            let metrics = common::http_get(server.client_port, "/metrics").expect("the metrics");
+            assert_eq!(metrics.matches(&format!("\nactd_owner_{rank}{{")).count(), 20, "{rank}");
+        }
+    });
+    let rows = |n: u8| server.metric(&format!(r#"actd_owner_rows_read_total{{owner="127.0.1.{n}"}}"#));
+    assert_eq!([5, 6, 25].map(rows), [None, Some(6.0), Some(25.0)]);
+}
+
+/// Runs `actdctl doctor` and returns its output.
+pub fn doctor(server: &Server, flags: &str) -> String {
+    String::from_utf8_lossy(&run(server, &format!("{flags}doctor")).stdout).into_owned()
+}
+
+#[test]
+fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
+    let server = start(&[]);
+    block_on(async {
+        let mut watches = WatchStream::open(&Client::connect(&server).await);
+        for n in 0..10_000 {
+            watches.create(WatchCreateRequest { key: format!("/locks/{n}").into(), ..Default::default() });
+        }
+        for _ in 0..10_000 {
+            assert!(watches.next().await.created);
+        }
+        let mut lister = Client::connect_from(&server, OTHER_ADDRESS).await;
+        for txn in 0..50 {
+            let puts: Vec<_> = (0..100).map(|n| put(format!("/pods/{txn}/{n}"), "").op()).collect();
+            lister.txn(unconditional_txn(puts)).await.expect("the puts succeed");
+        }
+        // This list returns nothing, but visits all keys.
+        let list = RangeRequest { min_mod_revision: 1_000, ..get_range("/pods/", "/pods0") };
+        let deadline = Instant::now() + TIMEOUT;
+        let text = loop {
+            for _ in 0..100 {
+                assert!(lister.range(list.clone()).await.expect("a list").kvs.is_empty());
+            }
+            let text = doctor(&server, "");
+            if text.contains(" lists ") || Instant::now() > deadline {
+                break text;
+            }
+        };
+        assert!(text.contains("127.0.0.2 lists ") && text.contains(" keys a second, mostly below /pods/"), "{text}");
+        assert!(text.contains("127.0.0.1 has 10000 watchers, mostly below /locks/"), "{text}");
+    });
 }

@@ -129,7 +129,7 @@ fn a_store_that_reaches_its_quota() {
         while client.put(put("/jobs/last", value.clone())).await.is_ok() {}
         let text = expect_problem(&server, "store_full");
         assert!(text.starts_with("The store is full (alarm NOSPACE): 4."), "{text}");
-        assert!(text.ends_with("most of it below /jobs/"), "{text}");
+        assert!(text.ends_with("mostly written by 127.0.0.1, most of it below /jobs/"), "{text}");
 
         // An operator follows the advice.
         for n in 0..42 {

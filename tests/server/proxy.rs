@@ -103,6 +103,20 @@ async fn reads_are_cached_until_a_write_through_the_proxy() {
 }
 
 #[tokio::test]
+async fn a_trusted_proxy_names_its_clients_and_they_cannot_choose_the_name() {
+    let server = [Server::start(&server_under_test(ACTD), &["--trusted-proxies=127.0.0.1"])];
+    let proxy = Proxy::start("grpc-proxy", &server, &[]);
+    for port in [proxy.port, server[0].client_port] {
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).expect("the address is valid");
+        let channel = endpoint.local_address(Some(super::owners::OTHER_ADDRESS.into())).connect().await;
+        let mut request = tonic::Request::new(common::calls::put("/a", ""));
+        request.metadata_mut().insert("x-forwarded-for", "10.0.0.1".parse().expect("a text"));
+        KvClient::new(channel.expect("a connection")).put(request).await.expect("a write");
+    }
+    assert_eq!(super::owners::authors(&server[0], "/a"), ["127.0.0.2", "127.0.0.2"]);
+}
+
+#[tokio::test]
 async fn the_proxy_serves_no_web_pages_and_changes_no_limits() {
     let server = [Server::start(&server_under_test(ACTD), &[])];
     let proxy = Proxy::start("grpc-proxy", &server, &[]);

@@ -1,29 +1,84 @@
-//! Tests what clients keep when the process of the server stands still for a while.
+//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while.
 
-use std::{path::Path, time::Duration};
+use std::time::{Duration, Instant};
 
+use actd::pb::etcdserverpb::LeaseKeepAliveRequest;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{self, Client, Server, calls::block_on};
+use super::{
+    du::{run, run_successfully},
+    owners::{get_json, start, wait_for, wait_for_proposals},
+};
+use crate::common::{
+    self, Client, Server,
+    calls::{block_on, put},
+};
 
-/// The shortest time to live of a lease, in seconds.
-const TTL: i64 = 2;
+/// Time to live of the leases, in seconds.
+const TTL: i64 = 4;
 const STALL: Duration = Duration::from_secs(6);
+
+/// Renews a lease. Returns its time to live, which is 0 if it has expired, or `None` after an error.
+async fn renew(client: &mut Client, id: i64) -> Option<i64> {
+    let responses = client.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await;
+    Some(responses.ok()?.into_inner().message().await.ok()??.ttl)
+}
 
 #[test]
 fn a_client_keeps_its_lease_if_the_server_was_suspended() {
-    let server = Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[]);
+    let server = start(&[]);
     let pid = Pid::from_raw(i32::try_from(server.pid()).expect("a process id")).expect("a process id");
     block_on(async {
         let mut client = Client::connect(&server).await;
         let id = client.grant(TTL).await;
         kill_process(pid, Signal::STOP).expect("suspend the server");
-        // The lease would have expired several times.
         tokio::time::sleep(STALL).await;
         kill_process(pid, Signal::CONT).expect("continue the server");
-        let renewal = tokio_stream::iter([actd::pb::etcdserverpb::LeaseKeepAliveRequest { id }]);
-        let mut responses = client.lease.lease_keep_alive(renewal).await.expect("the stream opens").into_inner();
-        let response = responses.message().await.expect("no error").expect("a response");
-        assert_eq!(response.ttl, TTL);
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
     });
+}
+
+#[test]
+fn a_client_keeps_its_lease_while_the_applier_stands_still() {
+    // Renewals then fail while committed entries wait for the applier.
+    let server = start(&["--feature-gates=FastLeaseKeepAlive=false"]);
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(TTL).await;
+        run_successfully(&server, "actors set apply state=paused");
+        let mut writer = client.clone();
+        tokio::spawn(async move { writer.put(put("a", "")).await });
+        wait_for_proposals(&server, "slots_used", 1).await;
+        tokio::time::sleep(STALL).await;
+        assert_eq!(renew(&mut client, id).await, None);
+        run_successfully(&server, "actors set apply state=running");
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
+    });
+}
+
+#[test]
+fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
+    let members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    let leads = |member: &Server| {
+        let state = get_json(member, "/actors");
+        state["member"]["id"] == state["member"]["leader"]
+    };
+    let stalled = wait_for("a leader", || members.iter().position(leads));
+    let other = &members[(stalled + 1) % 3];
+    block_on(async {
+        let mut client = Client::connect(other).await;
+        let id = client.grant(TTL).await;
+        for actor in ["wal", "apply"] {
+            run_successfully(&members[stalled], &format!("actors set {actor} state=paused"));
+        }
+        let (mut writer, began) = (client.clone(), Instant::now());
+        tokio::spawn(async move { writer.put(put("a", "")).await });
+        while began.elapsed() < STALL {
+            assert_ne!(renew(&mut client, id).await, Some(0), "the lease was lost");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
+    });
+    wait_for("a write", || run(other, "put a 1").status.success().then_some(()));
+    assert!(!leads(&members[stalled]));
 }

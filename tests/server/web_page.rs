@@ -63,6 +63,42 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     assert_eq!(browser.errors(), [] as [Value; 0]);
 }
 
+#[test]
+fn owners_are_ranked_and_budgets_can_be_changed() {
+    let Some(browser) = Browser::start(1280) else { return };
+    let server = start(&[]);
+    let budgets = || super::owners::get_json(&server, "/budgets");
+    let submit = |values: &[(&str, &str)]| {
+        for (name, value) in values {
+            browser.run(&format!("document.querySelector('dialog [name={name}]').value = '{value}'"));
+        }
+        browser.click("dialog .main");
+        browser.wait_for("!document.querySelector('dialog').open");
+    };
+    browser.open(&format!("{}/dashboard", server.endpoint()));
+    browser.wait_for("document.querySelector('#budget-note').innerText === 'There are no budgets.'");
+    browser.click("#limit-prefix");
+    submit(&[("name", "/a/"), ("keys", "5"), ("bytes", "2 MiB")]);
+    assert_eq!(budgets()["prefixes"]["/a/"]["budget"], json!({ "keys": 5, "bytes": 2 << 20 }));
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        client.set("/a/1", "").await;
+        // An owner with a watcher stays in the table.
+        let create = actd::pb::etcdserverpb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let _watch = common::calls::WatchStream::with_watcher(&client, create).await;
+        browser.wait_for("document.querySelector('#budget-table').innerText.includes('Keys: 1 of 5')");
+        browser.click("#owner-table [aria-label='Limit 127.0.0.1']");
+        submit(&[("requests_per_second", "100")]);
+    });
+    assert_eq!(budgets()["owners"], json!({ "127.0.0.1": { "requests_per_second": 100 } }));
+    browser.click("#budget-table [aria-label='Change the budget of /a/']");
+    browser.wait_for("document.querySelector('dialog [name=bytes]').value === '2 MiB'");
+    click_in_dialog(&browser, "Remove");
+    browser.wait_for("!document.querySelector('#budget-table').innerText.includes('/a/')");
+    assert_eq!(budgets()["prefixes"], json!({}));
+    assert_eq!(browser.errors(), [] as [Value; 0]);
+}
+
 /// Clicks the button with this text in the open dialog.
 fn click_in_dialog(browser: &Browser, text: &str) {
     let button =
