@@ -57,12 +57,13 @@ impl Handler {
 
     /// Returns the owner of a call with these headers.
     fn owner_of(&self, headers: &HeaderMap) -> Owner {
-        let token = headers.get(headers::TOKEN).or_else(|| headers.get(http::header::AUTHORIZATION));
-        // Each proxy may add a line of its own. Those before the last one can be forged.
-        let forwarded_for = headers.get_all(headers::FORWARDED_FOR).iter().next_back();
+        let replica = &self.node.replica;
         // A token that is not readable text is invalid, so it names no user.
-        let (token, forwarded_for) = [token, forwarded_for].map(|value| value?.to_str().ok()).into();
-        self.node.replica.owner(&self.owner, token, forwarded_for)
+        let token = || headers.get(headers::TOKEN).or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok();
+        let token = replica.view.load().auth.is_enabled().then(token).flatten();
+        // Each proxy may add a line of its own. Those before the last one can be forged.
+        let forwarded_for = || headers.get_all(headers::FORWARDED_FOR).iter().next_back()?.to_str().ok();
+        replica.owner(&self.owner, token, self.owner.is_trusted_proxy.then(forwarded_for).flatten())
     }
 
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.

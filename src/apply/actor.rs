@@ -338,8 +338,13 @@ impl Actor for ApplyActor {
         self.is_busy = true;
         for mut entry in committed.entries {
             let (index, bytes) = (entry.index, entry.data.len());
-            let owner = entry.ticket.as_mut().and_then(|ticket| ticket.reply.owner.take());
+            let reply = entry.ticket.as_mut().map(|ticket| &mut ticket.reply);
+            let (owner, has_changed_keys) = reply.map_or((None, None), |r| (r.owner.take(), r.has_changed_keys.take()));
+            let revision = self.core.revision();
             let applied = self.core.apply(entry);
+            if let Some(has_changed_keys) = has_changed_keys {
+                has_changed_keys.store(self.core.revision() > revision, Ordering::Relaxed);
+            }
             let took = self.entry_timer.end_entry(Instant::now());
             if let Some(owner) = owner {
                 owner.usage.add_write(bytes, took);

@@ -153,6 +153,11 @@ impl Core {
         self.applied_index
     }
 
+    /// The revision after the entries that were applied so far, even if they are not committed to the store yet.
+    pub(super) fn revision(&self) -> i64 {
+        self.store.revision()
+    }
+
     pub fn members(&self) -> &Members {
         &self.members
     }

@@ -15,6 +15,8 @@
 //! `time`, `by` and `from` are null if no member knows them. While authentication is enabled, the caller must have the
 //! permission to read the keys.
 
+use std::time::Duration;
+
 use http::{Request, StatusCode, header};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -23,8 +25,10 @@ use super::{du::requested_bytes, gateway, query_values};
 use crate::{
     api::Handler,
     client::prefix_end,
-    node::blame::{Blame, Change, ChangeKind},
-    telemetry::logs::timestamp,
+    node::{
+        blame::{Blame, Change, ChangeKind},
+        problems::format_time,
+    },
     web::{self, Response},
 };
 
@@ -66,7 +70,7 @@ fn to_json(blame: &Blame) -> Value {
             "revision": revision,
             "key": String::from_utf8_lossy(key),
             "change": kind,
-            "time": author.as_ref().map(|author| timestamp(std::time::Duration::from_secs(author.unix_secs))),
+            "time": author.as_ref().map(|author| format_time(Duration::from_secs(author.unix_secs))),
             "by": author.as_ref().map(|author| &author.name),
             "from": author.as_ref().map(|author| &author.address),
         })

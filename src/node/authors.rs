@@ -92,19 +92,20 @@ impl Record {
 
 /// Groups changes by time and client.
 fn to_records(changes: &[Change]) -> Vec<Record> {
-    let mut groups: BTreeMap<(u64, &str, Option<SocketAddr>), Vec<i64>> = BTreeMap::new();
+    let mut groups: BTreeMap<_, (&Change, Vec<i64>)> = BTreeMap::new();
     for change in changes {
-        let name = change.owner.as_ref().map_or(MEMBER, |owner| &owner.name);
-        groups.entry((change.unix_secs, name, change.address)).or_default().push(change.revision);
+        let group = (change.unix_secs, change.owner.as_ref().map(Owner::id), change.address);
+        groups.entry(group).or_insert((change, Vec::new())).1.push(change.revision);
     }
-    let record = |((unix_secs, name, address), mut revisions): ((u64, &str, Option<SocketAddr>), Vec<i64>)| {
+    let record = |(Change { unix_secs, owner, address, .. }, mut revisions): (&Change, Vec<i64>)| {
+        let name = owner.as_ref().map_or(MEMBER, |owner| &owner.name);
         revisions.sort_unstable();
         let previous = [0].into_iter().chain(revisions.iter().copied());
         let differences = revisions.iter().zip(previous).map(|(revision, previous)| (revision - previous) as u64);
         let address = address.map_or_else(String::new, |address| address.to_string());
-        Record { unix_secs, name: name.to_owned(), address, revisions: differences.collect() }
+        Record { unix_secs: *unix_secs, name: name.to_owned(), address, revisions: differences.collect() }
     };
-    groups.into_iter().map(record).collect()
+    groups.into_values().map(record).collect()
 }
 
 /// Passes the records in a file to `visit`, up to the first incomplete one. Returns the size of the complete ones. In

@@ -223,7 +223,7 @@ pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<String> {
 pub struct ConnectionOwner {
     /// The owner of requests without a token.
     owner: Owner,
-    is_trusted_proxy: bool,
+    pub is_trusted_proxy: bool,
     /// The last owner that a token or a proxy has named, with the text that named it. So only the first of many equal
     /// requests must search for its owner.
     last_named: ArcSwapOption<(String, Owner)>,

@@ -3,6 +3,11 @@
 //! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in place
 //! of the caller. Otherwise a client could hide its writes by canceling them.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
 use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{
@@ -10,7 +15,7 @@ use super::{
     authors::{self, Authors},
 };
 use crate::{
-    request::{self, Outcome, Request, Response},
+    request::{self, Outcome, ReplySender, Request, Response},
     telemetry::audit::{AuditLog, Event},
 };
 
@@ -28,16 +33,14 @@ pub(super) struct PendingWrite<'a> {
 struct Notes {
     /// `None` if the request is not audited.
     event: Option<Box<Event>>,
-    /// Whether the request revokes a lease with keys. Its response does not tell this.
-    revokes_keys: bool,
+    /// For the revocation of a lease: whether it has deleted keys. Only the applier knows this.
+    revokes_keys: Option<Arc<AtomicBool>>,
 }
 
 impl<'a> PendingWrite<'a> {
     pub fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
         let mut write = Self::with_event(replica, caller, || audit::describe(request));
-        if let Request::LeaseRevoke(revoke) = request {
-            write.notes.revokes_keys = replica.view.load().leases.keys(revoke.id).next().is_some();
-        }
+        write.notes.revokes_keys = matches!(request, Request::LeaseRevoke(_)).then(Arc::default);
         write
     }
 
@@ -45,7 +48,14 @@ impl<'a> PendingWrite<'a> {
     pub fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
         let event = replica.audit_log.as_ref().and_then(|_| event());
         let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
-        Self { replica, caller, notes: Notes { event, revokes_keys: false }, answer: None }
+        Self { replica, caller, notes: Notes { event, revokes_keys: None }, answer: None }
+    }
+
+    /// Creates the channel for the answer to the request.
+    pub fn reply_channel(&self) -> (ReplySender, oneshot::Receiver<Outcome>) {
+        let (mut reply, answer) = self.caller.reply_channel();
+        reply.has_changed_keys.clone_from(&self.notes.revokes_keys);
+        (reply, answer)
     }
 
     /// Waits for the answer to the request, which was proposed.
@@ -86,7 +96,8 @@ impl Notes {
             log.record(event, outcome.as_ref().err().map(ToString::to_string));
         }
         if let Ok(response) = outcome
-            && (self.revokes_keys || authors::has_changed_keys(response))
+            && (self.revokes_keys.as_ref().is_some_and(|flag| flag.load(Relaxed))
+                || authors::has_changed_keys(response))
             && let Some(Some(header)) = response.header_mut()
         {
             authors.add(header.revision, caller.owner.clone(), caller.address);

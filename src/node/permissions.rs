@@ -48,9 +48,9 @@ impl Replica {
         }
     }
 
-    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call.
+    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call. `token` must be `None`
+    /// while authentication is disabled.
     pub fn owner(&self, connection: &ConnectionOwner, token: Option<&str>, forwarded_for: Option<&str>) -> Owner {
-        let token = token.filter(|_| self.view.load().auth.is_enabled());
         connection.of_request(&self.owners, token, forwarded_for, |token| match self.token_user(token) {
             Ok(Some(User::Named { name, .. })) => Some(name),
             _ => None,

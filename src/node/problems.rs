@@ -330,7 +330,7 @@ fn unix_time() -> Duration {
 }
 
 /// Formats a time since 1970, in whole seconds: `2026-12-23T12:03:07Z`.
-fn format_time(unix_time: Duration) -> String {
+pub fn format_time(unix_time: Duration) -> String {
     format!("{}Z", timestamp(unix_time).get(..19).unwrap_or_default())
 }
 

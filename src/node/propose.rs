@@ -159,7 +159,7 @@ impl Replica {
         };
         let admitted_at = Instant::now();
         timer.stages.end(Stage::Gate, admitted_at);
-        let (mut reply, answer) = caller.reply_channel();
+        let (mut reply, answer) = write.reply_channel();
         reply.stages = Some(timer.stages.clone());
         let ticket = Ticket { request, reply, deadline, permit };
         let proposal = Proposal { data, is_conf_change, id, required_leader_term, ticket };

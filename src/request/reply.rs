@@ -3,7 +3,10 @@
 //! Callers wait in RPC runtimes. All answers of a batch for the same runtime are sent in one message. So a batch wakes
 //! each runtime only once, and not once per request.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
 
 use tokio::sync::oneshot;
 
@@ -27,6 +30,8 @@ pub struct ReplySender<T = Response> {
     pub stages: Option<Arc<Stages>>,
     /// Whose request it is. `None` if it comes from the member itself.
     pub owner: Option<Owner>,
+    /// The applier sets this flag if the request changes keys. Only for requests whose response does not tell this.
+    pub has_changed_keys: Option<Arc<AtomicBool>>,
 }
 
 /// A request on its way through raft and the applier.
@@ -157,7 +162,7 @@ fn send_to_callers(answers: Vec<Delivery>) {
 impl<T> ReplySender<T> {
     pub fn new(runtime: usize) -> (Self, oneshot::Receiver<Result<T, Error>>) {
         let (answer_channel, receiver) = oneshot::channel();
-        (Self { runtime, answer_channel, stages: None, owner: None }, receiver)
+        (Self { runtime, answer_channel, stages: None, owner: None, has_changed_keys: None }, receiver)
     }
 
     /// Records when the request has finished `stage`.

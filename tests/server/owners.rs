@@ -90,7 +90,10 @@ fn blame_names_who_has_changed_a_key() {
     for (n, parts) in [(1, ["deleted", "root"]), (2, ["changed", "alice"]), (3, ["created", "127.0.0.1"])] {
         assert!(parts.iter().all(|part| line(n).contains(part)), "{table}");
     }
-    assert!(table.contains("Z ") && table.contains("127.0.0.1:"), "the time and the address are missing:\n{table}");
+    assert!(
+        !line(1).contains(".000") && table.contains("Z ") && table.contains("127.0.0.1:"),
+        "the time and the address are missing:\n{table}"
+    );
     assert!(blame("/a --prefix").contains("/ab"));
     assert!(blame("/none").starts_with("No changes"));
     let refused = run(&server, "blame /a");
@@ -161,6 +164,14 @@ fn blame_asks_all_members_and_says_what_none_knows() {
         client.put(PutRequest { lease: revoked, ..put("/revoked", "") }).await.expect("a put");
         let mut other = Client::connect(&members[1]).await;
         other.lease.lease_revoke(LeaseRevokeRequest { id: revoked }).await.expect("a revocation");
+        // This revocation gets the same revision, but deletes nothing.
+        let id = client.grant(600).await;
+        Client::connect_from(&members[2], OTHER_ADDRESS)
+            .await
+            .lease
+            .lease_revoke(LeaseRevokeRequest { id })
+            .await
+            .expect("a revocation");
     });
     for member in &members {
         // On a busy machine, a member may not answer in time.
