@@ -425,7 +425,7 @@ mod tests {
         actor.on_control(Control::BecameLeader { term: 2 }, &turn(1));
         let mut remaining = |ms, timer_runs_first| {
             if timer_runs_first {
-                assert_eq!(timer.on_check(ms, false), ms > 101);
+                assert_eq!(timer.on_check(ms, false), ![101, 20_201].contains(&ms), "the actor needs a tick");
             }
             actor.on_control(Control::Tick, &turn(ms));
             actor.on_turn_end(&turn(ms));

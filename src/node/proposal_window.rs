@@ -117,8 +117,7 @@ impl Window {
         let slots_min = if self.shared_samples > 0 { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
         if let Some(time) = sample.average_time {
             // The usual time rises only with the smallest window. Otherwise it would follow the queue that it must limit.
-            let rise = if self.slots <= slots_min { self.usual_time / 4 } else { Duration::ZERO };
-            self.usual_time = self.usual_time.saturating_add(rise).min(time);
+            self.usual_time = if self.slots <= slots_min { time } else { self.usual_time.min(time) };
             if sample.is_full {
                 let is_slow = time > self.usual_time * 3 / 2;
                 self.slots = if is_slow { self.slots * 2 / 3 } else { self.slots * 5 / 4 };
