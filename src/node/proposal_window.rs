@@ -26,6 +26,10 @@ const ALONE_BYTES_PER_SLOT: usize = 8 << 10;
 const SHARED_BYTES: usize = 2 << 20;
 /// The member counts as shared for this number of samples after it has seen several owners.
 const SHARED_SAMPLES: u32 = 50;
+/// After this number of samples without an answer, the proposals on their way may be lost, for example with their leader.
+/// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
+const STALLED_SAMPLES: u32 = 3;
+const OVERDUE_SAMPLES: u32 = 100;
 
 pub struct ProposalWindow {
     gate: Gate,
@@ -41,7 +45,7 @@ pub struct ProposalWindow {
 impl ProposalWindow {
     pub fn new(gate: Gate) -> Self {
         let window = Window::default();
-        gate.set_window(window.slots, window.bytes());
+        window.apply_to(&gate);
         let [last_owner, owner_changes, answered, answered_nanos] = Default::default();
         Self { gate, last_owner, owner_changes, answered, answered_nanos, window: window.into() }
     }
@@ -69,11 +73,12 @@ impl ProposalWindow {
             is_full: self.gate.waiting() > 0,
             // After a single change, the previous owner may be gone.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
+            used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),
         };
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         window.update(sample);
-        self.gate.set_window(window.slots, window.bytes());
+        window.apply_to(&self.gate);
     }
 }
 
@@ -83,6 +88,8 @@ struct Sample {
     /// Whether proposals wait for admission.
     is_full: bool,
     has_several_owners: bool,
+    /// Number and size of the proposals on their way.
+    used: (usize, usize),
     /// The average time from admission to answer. `None` if no proposal was answered.
     average_time: Option<Duration>,
 }
@@ -93,11 +100,23 @@ struct Window {
     usual_time: Duration,
     /// Number of further samples for which the member counts as shared.
     shared_samples: u32,
+    /// Number of samples in a row in which the gate was full and no proposal was answered.
+    stalled_samples: u32,
+    /// Number and size of the proposals that may be lost, and for how many further samples they get room.
+    overdue: (usize, usize),
+    overdue_samples: u32,
 }
 
 impl Default for Window {
     fn default() -> Self {
-        Self { slots: ALONE_SLOTS_MIN, usual_time: Duration::MAX, shared_samples: 0 }
+        Self {
+            slots: ALONE_SLOTS_MIN,
+            usual_time: Duration::MAX,
+            shared_samples: 0,
+            stalled_samples: 0,
+            overdue: (0, 0),
+            overdue_samples: 0,
+        }
     }
 }
 
@@ -106,7 +125,23 @@ impl Window {
         if self.shared_samples > 0 { SHARED_BYTES } else { self.slots * ALONE_BYTES_PER_SLOT }
     }
 
+    fn apply_to(&self, gate: &Gate) {
+        gate.set_window(self.slots + self.overdue.0, self.bytes() + self.overdue.1);
+    }
+
+    fn update_overdue(&mut self, sample: Sample) {
+        self.stalled_samples =
+            if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
+        self.overdue_samples = self.overdue_samples.saturating_sub(1);
+        if self.stalled_samples == STALLED_SAMPLES {
+            (self.overdue, self.overdue_samples, self.stalled_samples) = (sample.used, OVERDUE_SAMPLES, 0);
+        } else if self.overdue_samples == 0 {
+            self.overdue = (0, 0);
+        }
+    }
+
     fn update(&mut self, sample: Sample) {
+        self.update_overdue(sample);
         let was_shared = self.shared_samples > 0;
         self.shared_samples =
             if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
@@ -129,6 +164,8 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     /// Keeps the gate full for a minute. Each proposal takes `fixed_micros`, and `micros_each` for each one on its way.
@@ -136,7 +173,7 @@ mod tests {
     fn storm(window: &mut Window, has_several_owners: bool, fixed_micros: usize, micros_each: usize) -> (usize, usize) {
         let sample = |_| {
             let time = Duration::from_micros((fixed_micros + micros_each * window.slots) as u64);
-            window.update(Sample { is_full: true, has_several_owners, average_time: Some(time) });
+            window.update(Sample { is_full: true, has_several_owners, used: (0, 0), average_time: Some(time) });
             window.slots
         };
         let slots: Vec<usize> = (0..600).map(sample).skip(300).collect();
@@ -162,10 +199,20 @@ mod tests {
         assert!(min > 1_000 && max < 4_000, "{min} to {max}");
     }
 
-    #[test]
-    fn the_window_does_not_grow_during_a_stall() {
-        let mut window = Window::default();
-        (0..100).for_each(|_| window.update(Sample { is_full: true, has_several_owners: false, average_time: None }));
-        assert_eq!(window.slots, ALONE_SLOTS_MIN);
+    #[tokio::test]
+    async fn proposals_that_were_lost_with_a_leader_do_not_block_new_ones() {
+        let gate = Gate::new("test", PROPOSALS_MAX, usize::MAX);
+        let window = ProposalWindow::new(gate.clone());
+        let usual = gate.window();
+        let lost: Vec<_> = std::iter::from_fn(|| gate.try_enter(ALONE_BYTES_PER_SLOT)).collect();
+        let mut next = std::pin::pin!(gate.enter(1 << 20));
+        for _ in 0..STALLED_SAMPLES {
+            assert!(next.as_mut().now_or_never().is_none());
+            window.adapt();
+        }
+        assert!(next.now_or_never().is_some());
+        drop(lost);
+        (0..OVERDUE_SAMPLES).for_each(|_| window.adapt());
+        assert_eq!(gate.window(), usual);
     }
 }

@@ -167,7 +167,7 @@ impl Replica {
             return Err(request::Error::Stopped.into());
         }
         let outcome = write.wait(answer).await;
-        if outcome.is_ok() {
+        if !matches!(outcome, Err(request::Error::Timeout)) {
             self.limits.proposal_window.note_answer(admitted_at.elapsed());
         }
         drop(timer);

@@ -196,6 +196,7 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
     block_on(async {
         let mut quiet = Client::connect_from(&server, OTHER_ADDRESS).await;
         let mut operator = Client::connect(&server).await;
+        run_successfully(&server, "gates set proposals slots=256");
         run_successfully(&server, "actors set apply state=paused");
         let mut puts = JoinSet::new();
         for _ in 0..PUTS / 100 {
