@@ -30,6 +30,9 @@ const SHARED_SAMPLES: u32 = 50;
 /// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
 const STALLED_SAMPLES: u32 = 3;
 const OVERDUE_SAMPLES: u32 = 100;
+/// Limit of this room, unless the window itself is larger. If 5,000 entries waited for an applier that stands still, raft
+/// would refuse the proposals of all owners.
+const OVERDUE_SLOTS_MAX: usize = 2_000;
 
 pub struct ProposalWindow {
     gate: Gate,
@@ -134,7 +137,8 @@ impl Window {
             if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
         self.overdue_samples = self.overdue_samples.saturating_sub(1);
         if self.stalled_samples == STALLED_SAMPLES {
-            (self.overdue, self.overdue_samples, self.stalled_samples) = (sample.used, OVERDUE_SAMPLES, 0);
+            self.overdue = (sample.used.0.min(OVERDUE_SLOTS_MAX.max(self.slots)), sample.used.1);
+            (self.overdue_samples, self.stalled_samples) = (OVERDUE_SAMPLES, 0);
         } else if self.overdue_samples == 0 {
             self.overdue = (0, 0);
         }
@@ -214,5 +218,15 @@ mod tests {
         drop(lost);
         (0..OVERDUE_SAMPLES).for_each(|_| window.adapt());
         assert_eq!(gate.window(), usual);
+    }
+
+    #[test]
+    fn a_long_stall_admits_a_limited_number_of_proposals() {
+        let mut window = Window::default();
+        for _ in 0..600 {
+            let used = (window.slots + window.overdue.0, 0);
+            window.update(Sample { is_full: true, has_several_owners: false, used, average_time: None });
+        }
+        assert_eq!((window.slots, window.overdue.0), (ALONE_SLOTS_MIN, OVERDUE_SLOTS_MAX));
     }
 }
