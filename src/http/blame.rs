@@ -15,6 +15,8 @@
 //! `time`, `by` and `from` are null if no member knows them. While authentication is enabled, the caller must have the
 //! permission to read the keys.
 
+use std::time::Duration;
+
 use http::{Request, StatusCode, header};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -23,8 +25,10 @@ use super::{du::requested_bytes, gateway, query_values};
 use crate::{
     api::Handler,
     client::prefix_end,
-    node::blame::{Blame, Change, ChangeKind},
-    telemetry::logs::timestamp,
+    node::{
+        blame::{Blame, Change, ChangeKind},
+        problems::format_time,
+    },
     web::{self, Response},
 };
 
@@ -36,9 +40,7 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let key = requested_bytes(query, "key");
     let is_prefix = query_values(query, "prefix").first().is_some_and(|value| value == "true");
     let limit = query_values(query, "limit").first().and_then(|limit| limit.parse().ok()).unwrap_or(CHANGES_USUAL);
-    let mut caller = handler.caller.clone();
-    let token = request.headers().get(header::AUTHORIZATION);
-    caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+    let caller = handler.http_caller(request.headers());
     let found = if key.is_empty() && !is_prefix {
         Err(Status::invalid_argument("name a key, as in /blame?key=/a"))
     } else {
@@ -68,7 +70,7 @@ fn to_json(blame: &Blame) -> Value {
             "revision": revision,
             "key": String::from_utf8_lossy(key),
             "change": kind,
-            "time": author.as_ref().map(|author| timestamp(std::time::Duration::from_secs(author.unix_secs))),
+            "time": author.as_ref().map(|author| format_time(Duration::from_secs(author.unix_secs))),
             "by": author.as_ref().map(|author| &author.name),
             "from": author.as_ref().map(|author| &author.address),
         })

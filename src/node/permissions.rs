@@ -48,9 +48,9 @@ impl Replica {
         }
     }
 
-    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call.
+    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call. `token` must be `None`
+    /// while authentication is disabled.
     pub fn owner(&self, connection: &ConnectionOwner, token: Option<&str>, forwarded_for: Option<&str>) -> Owner {
-        let token = token.filter(|_| self.view.load().auth.is_enabled());
         connection.of_request(&self.owners, token, forwarded_for, |token| match self.token_user(token) {
             Ok(Some(User::Named { name, .. })) => Some(name),
             _ => None,
@@ -122,7 +122,10 @@ impl Replica {
         if !serializable {
             self.reject_invalid_token(caller)?;
         }
-        caller.wait_for_budget(0).await?;
+        self.limits.proposal_window.note_request(caller);
+        if let Some(delay) = caller.take_budget(0)? {
+            delay.await;
+        }
         let view = self.view_for(caller, serializable).await?;
         if !view.auth.is_enabled() {
             return Ok(view);
