@@ -28,7 +28,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: No quorum: too few members are connected"
-          description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, stop one of the others and start it once with --force-new-cluster, then add new members."
+          description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
       - alert: etcdNoLeader
         expr: etcd_server_has_leader == 0
         for: 1m
@@ -231,6 +231,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: Requests are slow"
           description: "Requests wait longer than usual. The dashboard and `actdctl top` show which part they wait for, and why."
+      - alert: actdVoterMissing
+        expr: actd_problem{problem="voter_missing"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: The cluster has fewer voters than it should have"
+          description: "Clients notice nothing, but the cluster survives fewer failures. Start a new member with --standby. It votes as soon as it has all data."
       - alert: actdMemberBehind
         expr: actd_problem{problem="member_behind"} == 1
         for: 5m

@@ -27,7 +27,7 @@ tests:
           - exp_labels: {severity: critical, job: actd}
             exp_annotations:
               summary: "actd: No quorum: too few members are connected"
-              description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, stop one of the others and start it once with --force-new-cluster, then add new members."
+              description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
       - eval_time: 5m
         alertname: etcdNoLeader
         exp_alerts:

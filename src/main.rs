@@ -1,17 +1,25 @@
 //! The server binary: loads the configuration, starts logging and the member, and stops the member on a signal.
 
-use std::{process::ExitCode, thread, time::Duration};
+use std::{
+    os::unix::process::CommandExt,
+    process::{Command, ExitCode},
+    thread,
+    time::Duration,
+};
 
 use actd::{
     actor::threads,
     config::{self, Config, StartupAction},
-    server,
+    server::{self, End},
     telemetry::{
         Notice,
         logs::{self, Format},
     },
 };
-use rustix::process::Signal;
+use rustix::{
+    fs::Mode,
+    process::{Signal, umask},
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Requests allocate memory on one thread and free it on another. mimalloc needs less CPU time for this than the
@@ -99,14 +107,28 @@ fn main() -> ExitCode {
             .expect("cannot start a runtime")
     });
     start_memory_purge();
+    // The server changes the mask. It can only be read by setting it.
+    let original_umask = umask(Mode::RWXG | Mode::RWXO);
+    umask(original_umask);
+    // After an update of the package, the system no longer knows the path of the running program.
+    let program = std::env::current_exe();
     let end = system.block_on(run(&config, &log));
-    if matches!(end, ProcessEnd::Removed) {
+    if matches!(end, ProcessEnd::Member(End::Removed)) {
         log_removal(&config, &log);
     }
     drop(log);
     match end {
         ProcessEnd::Exit(code) => code,
-        ProcessEnd::Removed => ExitCode::SUCCESS,
+        ProcessEnd::Member(End::Removed) => ExitCode::SUCCESS,
+        ProcessEnd::Member(End::Restart) => {
+            umask(original_umask);
+            let mut args = std::env::args_os();
+            let name = args.next().unwrap_or_default();
+            // The process keeps its id, so that this works with and without a service manager.
+            let error = program.map_or_else(|e| e, |program| Command::new(program).arg0(name).args(args).exec());
+            eprintln!("cannot start the program again: {error}; start it by hand, with the same settings");
+            ExitCode::FAILURE
+        }
         ProcessEnd::Signal(signal) => exit_by_signal(signal),
     }
 }
@@ -135,8 +157,8 @@ fn start_log(config: &Config, terminal_format: Option<Format>) -> anyhow::Result
 /// How this process ends.
 enum ProcessEnd {
     Exit(ExitCode),
-    /// This member was removed from its cluster.
-    Removed,
+    /// The member has ended by itself.
+    Member(End),
     /// The process ends as if this signal had killed it, so that the parent process sees the reason.
     Signal(Signal),
 }
@@ -171,10 +193,10 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
     };
     let member = match started {
         Ok(member) => member,
-        Err(e) if e.is::<server::Removed>() => {
-            return ProcessEnd::Removed;
-        }
         Err(e) => {
+            if let Some(end) = e.downcast_ref() {
+                return ProcessEnd::Member(*end);
+            }
             log.notice(&Notice::fatal("cannot start the server").with("error", format!("{e:#}")));
             return ProcessEnd::Exit(ExitCode::FAILURE);
         }
@@ -195,18 +217,17 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
         () = reload_limits => unreachable!("`reload_limits` never completes"),
         _ = interrupt.recv() => ProcessEnd::Signal(Signal::INT),
         _ = terminate.recv() => ProcessEnd::Signal(Signal::TERM),
-        () = member.removed() => {
-            // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-            ProcessEnd::Removed
-        }
+        end = member.end(config) => end.map(ProcessEnd::Member).unwrap_or_else(|e| {
+            log.notice(&Notice::fatal("this member was removed, and cannot go on").with("error", format!("{e:#}")));
+            ProcessEnd::Exit(ExitCode::FAILURE)
+        }),
     };
     member.stop().await;
     end
 }
 
 fn log_removal(config: &config::Config, log: &logs::ProcessLog) {
-    log.notice(&Notice::warn("server error").with("error", server::Removed.to_string()));
+    log.notice(&Notice::warn("server error").with("error", End::Removed.to_string()));
     if !config.joins_by_itself() {
         log.notice(&Notice::warn("data-dir used by this member must be removed"));
     } else if let Err(e) = server::set_data_aside(config) {

@@ -17,9 +17,11 @@ mod peers;
 mod pipeline;
 mod ports;
 pub mod ready;
+mod recovery;
 mod root_user;
 mod security;
 mod srv;
+mod standby;
 mod tasks;
 mod v2;
 mod versions;
@@ -71,11 +73,16 @@ fn rpc_runtime_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// This member was removed from its cluster: it stops and refuses to start again (C-17). The process exits with
-/// success.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the member has been permanently removed from the cluster")]
-pub struct Removed;
+/// A reason why a member ends by itself, although nothing has failed. [`start`] returns it as an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum End {
+    /// An operator has removed this member: it stops and refuses to start again (C-17). The process exits with success.
+    #[error("the member has been permanently removed from the cluster")]
+    Removed,
+    /// The program must start again with the same settings: as a standby, or for `actdctl recover`.
+    #[error("the member must start again")]
+    Restart,
+}
 
 /// Limit for the memory that is held for clients of the metrics ports. It has room for a few responses at once.
 const METRICS_MEMORY_MAX: usize = 16 << 20;
@@ -176,7 +183,8 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
         } => joined?,
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
-        () = node.removed.wait() => bail!(Removed),
+        () = node.removed.wait() => bail!(after_removal(config, &node).await?),
+        () = recovery::requested(config, &node) => bail!(End::Restart),
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
         corruption::check_at_start(&node).await?;
@@ -203,14 +211,23 @@ async fn open_data(
     client: &Client,
     peer_port: &peer::BoundSockets,
 ) -> anyhow::Result<data::OpenedData> {
+    standby::set_old_data_aside(config)?;
     if config.joins_by_itself() && join::has_log(config)? {
         match data::open(config, store_options, client).await {
-            Err(e) if e.is::<Removed>() => auto_join::set_data_aside(config)?,
+            Err(e) if e.downcast_ref() == Some(&End::Removed) => auto_join::set_data_aside(config)?,
             opened => return opened,
         }
     }
-    let _answers = if config.joins_by_itself() { Some(peer_port.answer_without_data()?) } else { None };
+    let joins = config.joins_by_itself() || standby::is_standby(config) && !join::has_log(config)?;
+    let _answers = if joins { Some(peer_port.answer_without_data()?) } else { None };
     data::open(config, store_options, client).await
+}
+
+/// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
+async fn after_removal(config: &Config, node: &Node) -> anyhow::Result<End> {
+    let (replica, members) = (&node.replica, node.replica.view.load().members.clone());
+    let ids = data::Ids { member: replica.settings.member_id, cluster: replica.settings.cluster_id };
+    standby::after_removal(config, &replica.peer_client, ids, &members).await
 }
 
 fn ticks(period: Duration) -> tokio::time::Interval {
@@ -269,9 +286,15 @@ impl RunningMember {
         }
     }
 
-    /// Waits until this member has been removed from its cluster.
-    pub async fn removed(&self) {
-        self.node.removed.wait().await;
+    /// Waits until this member must end, because it was removed from its cluster or must recover it.
+    pub async fn end(&self, config: &Config) -> anyhow::Result<End> {
+        tokio::select! {
+            _ = self.node.removed.wait() => {}
+            () = recovery::requested(config, &self.node) => return Ok(End::Restart),
+        }
+        // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
+        let (end, ()) = tokio::join!(after_removal(config, &self.node), tokio::time::sleep(Duration::from_secs(1)));
+        end
     }
 
     /// Stops in phases: closes the listeners, transfers leadership, sends the clients to other members, and syncs the

@@ -69,10 +69,14 @@ pub enum Bug {
     FailedReadRefusesWrite,
     /// A member never syncs its log.
     NoSync,
+    /// A leader replaces a voter although no quorum of the remaining voters responds.
+    ReplacementWithoutQuorum,
+    /// A member that was replaced joins like any new member, so it votes again although no voter is missing.
+    ReturnedMemberVotes,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 26] = [
+    pub const ALL: [Bug; 28] = [
         Bug::AppliedIndexBeforeData,
         Bug::AckBeforeSync,
         Bug::SnapshotKeepsOldUsers,
@@ -99,6 +103,8 @@ impl Bug {
         Bug::LockWithoutLease,
         Bug::FailedReadRefusesWrite,
         Bug::NoSync,
+        Bug::ReplacementWithoutQuorum,
+        Bug::ReturnedMemberVotes,
     ];
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Member, json, members::MemberJson};
+use super::{Member, json, members::MemberJson, repair::Replacement};
 use crate::pb::raftpb::{ConfChange, ConfChangeType};
 
 /// A membership change.
@@ -20,6 +20,9 @@ pub enum Change {
         peer_urls: Vec<String>,
     },
     Remove(u64),
+    /// Removes a member, and records that a standby must take its place. For etcd this is an ordinary removal, because etcd
+    /// does not read the context of removals.
+    Replace(Replacement),
 }
 
 /// A committed membership change that this release cannot decode. The process must exit, because it must not skip an
@@ -46,6 +49,7 @@ impl Change {
     pub fn member_id(&self) -> u64 {
         match self {
             Change::Add(member) => member.id,
+            Change::Replace(replacement) => replacement.id,
             Change::Promote(id) | Change::Update { id, .. } | Change::Remove(id) => *id,
         }
     }
@@ -59,16 +63,19 @@ impl Change {
             Change::Update { id, peer_urls } => {
                 Some(Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() })
             }
-            Change::Remove(_) => None,
+            Change::Remove(_) | Change::Replace(_) => None,
         };
         let change_type = match self {
             Change::Add(member) if member.is_learner => ConfChangeType::ConfChangeAddLearnerNode,
             Change::Add(_) | Change::Promote(_) => ConfChangeType::ConfChangeAddNode,
             Change::Update { .. } => ConfChangeType::ConfChangeUpdateNode,
-            Change::Remove(_) => ConfChangeType::ConfChangeRemoveNode,
+            Change::Remove(_) | Change::Replace(_) => ConfChangeType::ConfChangeRemoveNode,
         };
         let is_promote = matches!(self, Change::Promote(_));
-        let context = member.map(|member| json::to_vec(&ChangeContext { member: member.into(), is_promote }));
+        let context = match self {
+            Change::Replace(replacement) => Some(json::to_vec(replacement)),
+            _ => member.map(|member| json::to_vec(&ChangeContext { member: member.into(), is_promote })),
+        };
         ConfChange {
             id: (request_id != 0).then_some(request_id),
             r#type: Some(change_type.into()),
@@ -82,7 +89,9 @@ impl Change {
         let change_type = ConfChangeType::try_from(change.r#type.unwrap_or(0))
             .map_err(|_| DecodeError::UnknownType(change.r#type.unwrap_or(0)))?;
         if change_type == ConfChangeType::ConfChangeRemoveNode {
-            return Ok(Change::Remove(node_id));
+            let replacement = serde_json::from_slice::<Replacement>(change.context()).ok();
+            let replacement = replacement.filter(|replacement| replacement.id == node_id);
+            return Ok(replacement.map_or(Change::Remove(node_id), Change::Replace));
         }
         let invalid_context = |reason: String| DecodeError::InvalidContext { node_id, reason };
         let context: ChangeContext = serde_json::from_slice(change.context.as_deref().unwrap_or_default())

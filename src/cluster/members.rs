@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Version, ids, json};
+use super::{Change, Version, ids, json, repair::Replacement};
 use crate::{
     pb::{etcdserverpb, membershippb, raftpb},
     storage::{self, Bucket, RowVisitor, Snapshot, Storage, WriteBatch},
@@ -89,6 +89,8 @@ struct MembersState {
     members: BTreeMap<u64, Member>,
     /// Ids of removed members. No new member can get one of these ids.
     removed: BTreeSet<u64>,
+    /// The records of those removed members that were replaced, by id.
+    replacements: BTreeMap<u64, Replacement>,
     cluster_version: Option<Version>,
     downgrade: Downgrade,
 }
@@ -119,8 +121,13 @@ impl Members {
             state.members.insert(member.id, member);
             Ok(())
         })?;
-        decode_rows(scan_bucket, Bucket::MembersRemoved, |key, _| {
-            state.removed.insert(parse_id(key)?);
+        decode_rows(scan_bucket, Bucket::MembersRemoved, |key, value| {
+            let id = parse_id(key)?;
+            state.removed.insert(id);
+            // etcd reads only the key of such a row.
+            if let Ok(replacement) = serde_json::from_slice(value) {
+                state.replacements.insert(id, replacement);
+            }
             Ok(())
         })?;
         decode_rows(scan_bucket, Bucket::Cluster, |key, value| {
@@ -169,6 +176,26 @@ impl Members {
         self.0.removed.contains(&id)
     }
 
+    /// Iterates over the records of all members that were replaced.
+    pub fn replacements(&self) -> impl Iterator<Item = &Replacement> {
+        self.0.replacements.values()
+    }
+
+    /// Returns how many voters were removed for a replacement that is not complete yet.
+    pub fn missing_voters(&self) -> usize {
+        let wanted = self.replacements().map(|replacement| replacement.voters_wanted).max();
+        wanted.unwrap_or(0).saturating_sub(self.voter_count())
+    }
+
+    pub fn voter_count(&self) -> usize {
+        self.len() - self.learner_count()
+    }
+
+    /// Returns the member that has one of these peer URLs.
+    pub fn with_any_url(&self, peer_urls: &[String]) -> Option<&Member> {
+        self.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)))
+    }
+
     /// Returns the members in the format of the response to `MemberList`.
     pub fn list(&self) -> Vec<etcdserverpb::Member> {
         self.iter().map(etcdserverpb::Member::from).collect()
@@ -214,14 +241,18 @@ impl Members {
                 Some(member) if !member.is_learner => Err(Refusal::NotLearner),
                 Some(_) => Ok(()),
             },
-            Change::Update { .. } | Change::Remove(_) if self.get(id).is_none() => Err(Refusal::NotFound),
+            Change::Update { .. } | Change::Remove(_) | Change::Replace(_) if self.get(id).is_none() => {
+                Err(Refusal::NotFound)
+            }
             Change::Update { peer_urls, .. } if self.is_any_url_used(peer_urls, Some(id)) => {
                 Err(Refusal::PeerUrlExists)
             }
-            Change::Remove(_) if self.iter().filter(|member| !member.is_learner).map(|m| m.id).eq([id]) => {
+            Change::Remove(_) | Change::Replace(_)
+                if self.iter().filter(|member| !member.is_learner).map(|m| m.id).eq([id]) =>
+            {
                 Err(Refusal::OnlyVoter)
             }
-            Change::Update { .. } | Change::Remove(_) => Ok(()),
+            Change::Update { .. } | Change::Remove(_) | Change::Replace(_) => Ok(()),
         }
     }
 
@@ -236,14 +267,24 @@ impl Members {
             Change::Promote(_) => state.member_mut(id).is_learner = false,
             Change::Update { peer_urls, .. } => state.member_mut(id).peer_urls = peer_urls,
             Change::Remove(_) => {
-                state.members.remove(&id);
-                state.removed.insert(id);
-                batch.delete(Bucket::Members, ids::hex(id));
+                let removed = state.remove(id, batch);
                 batch.put(Bucket::MembersRemoved, ids::hex(id), REMOVED_VALUE);
+                state.update_replacements(Some(&removed), batch);
+                return Ok(());
+            }
+            Change::Replace(mut replacement) => {
+                state.remove(id, batch);
+                // The removal of a standby leaves no voter missing.
+                if replacement.voters_wanted <= state.voters().count() {
+                    replacement.voters_wanted = 0;
+                }
+                batch.put(Bucket::MembersRemoved, ids::hex(id), json::to_vec(&replacement));
+                state.replacements.insert(id, replacement);
                 return Ok(());
             }
         }
         put_member_row(&state.members[&id], batch);
+        state.update_replacements(None, batch);
         Ok(())
     }
 
@@ -294,7 +335,7 @@ impl Members {
         Arc::make_mut(&mut self.0).downgrade = downgrade;
     }
 
-    fn learner_count(&self) -> usize {
+    pub fn learner_count(&self) -> usize {
         self.iter().filter(|member| member.is_learner).count()
     }
 
@@ -314,6 +355,35 @@ fn check_not_too_old(release: Version, cluster: Version) -> Result<(), Error> {
 impl MembersState {
     fn member_mut(&mut self, id: u64) -> &mut Member {
         self.members.get_mut(&id).expect("the change was checked")
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| !member.is_learner)
+    }
+
+    fn remove(&mut self, id: u64, batch: &mut WriteBatch) -> Member {
+        self.removed.insert(id);
+        batch.delete(Bucket::Members, ids::hex(id));
+        self.members.remove(&id).expect("the change was checked")
+    }
+
+    /// Clears the parts of the records that a change has made obsolete. `removed` is the member that an operator has
+    /// removed with this change.
+    fn update_replacements(&mut self, removed: Option<&Member>, batch: &mut WriteBatch) {
+        let voter_count = self.voters().count();
+        let settled_urls: Vec<String> = self.voters().chain(removed).flat_map(|m| m.peer_urls.clone()).collect();
+        for (id, replacement) in &mut self.replacements {
+            let before = replacement.clone();
+            if voter_count >= replacement.voters_wanted || removed.is_some_and(|member| !member.is_learner) {
+                replacement.voters_wanted = 0;
+            }
+            if replacement.peer_urls.iter().any(|url| settled_urls.contains(url)) {
+                replacement.peer_urls.clear();
+            }
+            if *replacement != before {
+                batch.put(Bucket::MembersRemoved, ids::hex(*id), json::to_vec(replacement));
+            }
+        }
     }
 }
 

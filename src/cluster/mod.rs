@@ -5,6 +5,7 @@
 //! * [`bootstrap`] checks `--initial-cluster` and builds the first log entries of a new cluster.
 //! * [`discovery`] and [`srv`] find the initial members in the key space of another cluster, or in DNS.
 //! * [`reconfig`] contains the rules of `--strict-reconfig-check`.
+//! * [`repair`] decides when a standby replaces a voter.
 //! * [`upgrade`] computes the cluster version. [`consistency`] finds members with corrupt data.
 //! * [`ids`] computes member, cluster and request ids.
 //!
@@ -18,6 +19,7 @@ pub mod ids;
 pub mod json;
 mod members;
 pub mod reconfig;
+pub mod repair;
 pub mod srv;
 #[cfg(test)]
 mod tests;

@@ -374,6 +374,12 @@ pub static TABLE: &[Group] = &[
                 "suffix of the service name in the DNS SRV records, appended with a hyphen"),
             flag("discovery-fallback", choice(&["exit", "proxy"], |c| &mut c.discovery_fallback), "exit",
                 "what to do if discovery fails; only exit is supported").key(""),
+            flag("standby", Bool(|c| &mut c.standby), "false",
+                "join the running cluster as a learner that takes the place of a lost voter; --initial-cluster must \
+                 contain at least one of its members"),
+            flag("replace-after", Duration(|c| &mut c.replace_after), "10m0s",
+                "time after which this member, as the leader, replaces a voter that does not respond by a standby; 0 means \
+                 never"),
             flag("strict-reconfig-check", Bool(|c| &mut c.strict_reconfig_check), "true",
                 "reject membership changes that would leave the cluster without a quorum"),
             flag("pre-vote", Bool(|c| &mut c.pre_vote), "true",
@@ -555,7 +561,7 @@ pub static TABLE: &[Group] = &[
             flag("bootstrap-defrag-threshold-megabytes", Uint(|c| &mut c.bootstrap_defrag_threshold_megabytes), "0",
                 "defragment at startup if that frees at least this many megabytes; 0 disables it"),
             flag("max-learners", Int(|c| &mut c.max_learners), "1",
-                "maximum number of learners in the cluster; use the same on all members"),
+                "maximum number of learners in the cluster, including standbys; use the same on all members"),
         ],
     },
     Group {

@@ -129,6 +129,8 @@ with_empty! {
         pub discovery_srv: String,
         pub discovery_srv_name: String,
         pub discovery_fallback: String,
+        pub standby: bool,
+        pub replace_after: GoDuration,
         pub strict_reconfig_check: bool,
         pub pre_vote: bool,
         /// The value of the flag before parsing. [`Config::retention`] parses it.
@@ -284,7 +286,12 @@ impl Config {
 
     /// Whether this member finds out itself whether to join a cluster or to create one.
     pub fn joins_by_itself(&self) -> bool {
-        self.initial_cluster_state == "auto"
+        self.initial_cluster_state == "auto" || self.standby
+    }
+
+    /// Maximum number of learners in the cluster, including standbys.
+    pub fn learners_max(&self) -> usize {
+        usize::try_from(self.max_learners).unwrap_or(0)
     }
 
     pub fn member_path(&self) -> PathBuf {

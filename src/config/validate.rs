@@ -245,6 +245,12 @@ pub(super) fn check_supported(config: &Config) -> Result<(), String> {
     if !config.peer_tls.allowed_cn.is_empty() && !config.peer_tls.allowed_hostname.is_empty() {
         return Err("--peer-cert-allowed-cn and --peer-cert-allowed-hostname cannot be set together".into());
     }
+    if config.standby && config.initial_cluster.is_empty() {
+        return Err("--standby does not work with discovery; name a member of the cluster in --initial-cluster".into());
+    }
+    if config.replace_after < GoDuration::ZERO {
+        return Err("--replace-after must not be negative; 0 means never".into());
+    }
     let provider = config.auth_token.split(',').next().unwrap_or_default();
     if !["", "simple", "jwt"].contains(&provider) {
         return Err(format!("unknown token provider {provider:?} in --auth-token (must be simple or jwt)"));

@@ -235,13 +235,13 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     }
     // Just after a member has failed, the others may not have noticed it yet.
     let is_reported = found.0.iter().any(|known| [MEMBER_AWAY.id, NO_QUORUM.id].contains(&known.problem.id.as_str()));
-    let silent: Vec<_> = members.iter().filter(|member| !member.answers && member.role != "learner").collect();
+    let silent: Vec<_> = members.iter().filter(|member| !member.answers && member.is_voter()).collect();
     if !is_reported && !silent.is_empty() {
-        let voters = members.iter().filter(|member| member.role != "learner").count();
+        let voters = members.iter().filter(|member| member.is_voter()).count();
         let kind = if voters - silent.len() <= voters / 2 { &NO_QUORUM } else { &MEMBER_SILENT };
         found.add_own("all", kind, &silent.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", "));
     }
-    match members.iter().filter(|member| member.role != "learner").count() {
+    match members.iter().filter(|member| member.is_voter()).count() {
         2 => found.add_own("all", &TWO_VOTERS, ""),
         voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
         _ => {}

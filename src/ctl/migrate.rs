@@ -16,6 +16,7 @@ use super::{
     connect::Target,
     http::request,
     output::write,
+    restart_plan::RESTART_PLAN,
 };
 use crate::{
     client::{self, Client},
@@ -29,8 +30,8 @@ use crate::{
 };
 
 pub static CLUSTER: Command =
-    Command::new("cluster", "Replaces the members of a running cluster, for example etcd by actd")
-        .group(&[&MIGRATE, &FINISH]);
+    Command::new("cluster", "Restarts or replaces the members of a running cluster, for example etcd by actd")
+        .group(&[&MIGRATE, &FINISH, &RESTART_PLAN]);
 
 static MIGRATE: Command = Command::new(
     "migrate <name>=<peer URL>... [-- program [args]]",

@@ -30,7 +30,9 @@ mod migrate;
 mod migrate_v2;
 mod mirror;
 pub mod output;
+mod recover;
 mod report;
+mod restart_plan;
 mod restore;
 mod snapshots;
 mod table;
@@ -95,6 +97,7 @@ static ACTDCTL: Command = Command::new(
             &check::CHECK,
             &bench::BENCH,
             &doctor::DOCTOR,
+            &recover::RECOVER,
             &top::TOP,
             &du::DU,
             &blame::BLAME,

@@ -262,6 +262,7 @@ impl StatusReport<'_> {
                 "name": member.name,
                 "role": match member.id {
                     id if id == raft.leader => "leader",
+                    _ if node.replica.is_standby(member) => "standby",
                     _ if member.is_learner => "learner",
                     _ => "follower",
                 },

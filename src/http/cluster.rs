@@ -48,6 +48,14 @@ pub struct MemberStatus {
     pub problems: Vec<Problem>,
     /// The last index of this member's log.
     pub last_index: u64,
+    /// The term of the entry at `last_index`.
+    pub last_term: u64,
+}
+
+impl MemberStatus {
+    pub fn is_voter(&self) -> bool {
+        !["learner", "standby"].contains(&self.role.as_str())
+    }
 }
 
 /// The response of `/cluster`.
@@ -73,6 +81,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
         connections: node.load.connections(),
         problems: node.problems.current().to_vec(),
         last_index: node.replica.raft_status.read().last_index,
+        last_term: node.load.raft_inspection().map_or(0, |raft| raft.last_term),
         ..listed_status(node, own.unwrap_or(&unlisted))
     }
 }
@@ -81,6 +90,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
 fn listed_status(node: &Node, member: &Member) -> MemberStatus {
     let role = match member.id {
         id if id == node.replica.raft_status.read().leader => "leader",
+        _ if node.replica.is_standby(member) => "standby",
         _ if member.is_learner => "learner",
         _ => "follower",
     };
@@ -131,7 +141,8 @@ async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
     for url in &member.peer_urls {
         match node.replica.peer_client.status::<MemberStatus>(url, MEMBER_TIMEOUT).await {
             // The other member may see another leader, for example if it is cut off.
-            Ok(status) => return status,
+            Ok(status) if status.id == listed.id => return status,
+            Ok(_) => error = format!("{url}: another member has this URL"),
             Err(client::Error::Unsupported { .. }) => {
                 return MemberStatus { answers: true, version: "etcd".to_owned(), ..listed };
             }

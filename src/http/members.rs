@@ -23,8 +23,8 @@ use crate::{
     },
     peer::{
         CLUSTER_ID_HEADER,
-        client::{AUTHORS_PATH, BUDGETS_PATH, JOIN_PATH, JoinRequest, STATUS_PATH, V2_KEYS_PATH},
-        errors::{self, ErrorTable, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
+        client::{AUTHORS_PATH, BUDGETS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH, V2_KEYS_PATH},
+        errors::{self, ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
     },
     request,
     web::{self, BodyError, Response, method_not_allowed, not_found, ok, text_error},
@@ -59,7 +59,7 @@ impl MemberEndpoints {
         let path = head.uri.path();
         let method = match path {
             "/members" | "/version" | "/members/hashkv" | "/downgrade/enabled" | V2_KEYS_PATH | STATUS_PATH
-            | BUDGETS_PATH => Method::GET,
+            | BUDGETS_PATH | REPLACEMENTS_PATH => Method::GET,
             "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH => Method::POST,
             path if path.starts_with(PROMOTE_PATH) => Method::POST,
             _ => return not_found(),
@@ -79,6 +79,11 @@ impl MemberEndpoints {
             BUDGETS_PATH => {
                 let budgets = serde_json::to_string(&**self.node.replica.budgets.current());
                 ok("application/json", budgets.expect("texts and numbers always encode"))
+            }
+            REPLACEMENTS_PATH => {
+                let view = self.node.replica.view.load();
+                let replacements = serde_json::to_string(&view.members.replacements().collect::<Vec<_>>());
+                ok("application/json", replacements.expect("texts and numbers always encode"))
             }
             "/members" => self.members(),
             "/downgrade/enabled" => self.downgrade_enabled().await,
@@ -162,15 +167,18 @@ impl MemberEndpoints {
     }
 
     async fn join(&self, body: &[u8]) -> Response {
-        let Ok(JoinRequest { peer_urls, promote }) = serde_json::from_slice(body) else { return invalid_request() };
+        let Ok(JoinRequest { peer_urls, promote, as_standby }) = serde_json::from_slice(body) else {
+            return invalid_request();
+        };
         let joined = match promote {
             Some(id) => self.node.members.promote_caller(id).await,
-            None => self.node.members.admit(peer_urls).await,
+            None => self.node.members.admit(peer_urls, as_standby).await,
         };
         self.with_cluster_id(match joined {
             Ok(members) => ok("application/json", members_json_line(members.iter())),
-            Err(e) => refusal(PROMOTION_ERRORS, &e)
-                .unwrap_or_else(|| text_error(StatusCode::SERVICE_UNAVAILABLE, &e.to_string())),
+            Err(e) => {
+                refusal(JOIN_ERRORS, &e).unwrap_or_else(|| text_error(StatusCode::SERVICE_UNAVAILABLE, &e.to_string()))
+            }
         })
     }
 

@@ -30,6 +30,7 @@ pub(super) fn describe_change(change: &Change) -> Event {
         Change::Promote(id) => format!("MemberPromote {}", hex(*id)),
         Change::Update { id, peer_urls } => format!("MemberUpdate {} {}", hex(*id), peer_urls.join(",")),
         Change::Remove(id) => format!("MemberRemove {}", hex(*id)),
+        Change::Replace(replaced) => format!("MemberRemove {}, which {}", hex(replaced.id), replaced.reason),
     };
     Event::new(Kind::Administration, text)
 }

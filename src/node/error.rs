@@ -70,6 +70,8 @@ pub enum Invalid {
     MemberUrls,
     #[error("a member with this peer URL is running")]
     MemberRuns,
+    #[error("the member with this peer URL was replaced, so it can only join as a standby")]
+    MemberWasReplaced,
     #[error(
         "authentication is enabled, but members need no certificate to connect; set --peer-client-cert-auth, or add the \
          member with `actdctl member add`"

@@ -16,6 +16,7 @@ use crate::{
     cluster::{
         Change, Member, Members, Refusal, ids,
         reconfig::{UnsafeChange, Voters},
+        repair::{self, Admission, Repair},
     },
     config::Url,
     pb::etcdserverpb::{
@@ -138,9 +139,7 @@ impl Membership {
 
     async fn promote_learner_here(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
         self.replica.require_root(caller).await?;
-        let (answer, inspected) = tokio::sync::oneshot::channel();
-        self.replica.raft.control(raft::Control::Inspect(answer));
-        let progress = inspected.await.map_err(|_| request::Error::Stopped)?.progress;
+        let progress = self.inspect_raft().await?.progress;
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
         let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
@@ -151,27 +150,68 @@ impl Membership {
         self.replica.change_members(caller, Change::Promote(id)).await
     }
 
+    async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
+        let (answer, inspected) = tokio::sync::oneshot::channel();
+        self.replica.raft.control(raft::Control::Inspect(answer));
+        Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
+    }
+
     /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was started
     /// before, its data is lost. It is then removed first.
-    pub async fn admit(&self, peer_urls: Vec<String>) -> Result<Members, Error> {
+    pub async fn admit(&self, peer_urls: Vec<String>, as_standby: bool) -> Result<Members, Error> {
         let caller = &Caller::MEMBER;
         self.check_peer_port()?;
-        let view = self.replica.linearizable_view(caller).await?;
-        if let Some(listed) =
-            view.members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)))
-        {
-            if listed.client_urls.is_empty() {
-                // The response to an earlier request was lost, or an operator has added the member.
-                return Ok(view.members.clone());
+        let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
+        let mut members = self.replica.linearizable_view(caller).await?.members.clone();
+        loop {
+            match repair::admit(&members, &peer_urls, as_standby, self.replica.settings.max_learners, unix_secs()) {
+                Admission::Listed => return Ok(members),
+                Admission::Remove(change) => {
+                    let id = change.member_id();
+                    if self.replica.connected_since(id).is_some() {
+                        return Err(Invalid::MemberRuns.into());
+                    }
+                    self.check_reconfig(|voters| voters.may_remove(id))?;
+                    tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it by a new one");
+                    members = self.replica.change_members(caller, change).await?;
+                }
+                Admission::OnlyAsStandby => return Err(Invalid::MemberWasReplaced.into()),
+                Admission::Refuse(refusal) => return Err(refusal.into()),
+                Admission::AddLearner => {
+                    // A standby is needed most while a voter is down. Its promotion has checks of its own.
+                    if !as_standby {
+                        self.check_reconfig(|voters| voters.may_add(true))?;
+                    }
+                    let id = ids::member_id_for_add(&peer_urls, unix_secs());
+                    let member = Member { id, peer_urls, is_learner: true, ..Member::default() };
+                    return self.replica.change_members(caller, Change::Add(member)).await;
+                }
             }
-            if self.replica.connected_since(listed.id).is_some() {
-                return Err(Invalid::MemberRuns.into());
-            }
-            tracing::warn!(id = ids::hex(listed.id), "a member has lost its data; replacing it by a new one");
-            self.member_remove(caller, MemberRemoveRequest { id: listed.id }).await?;
         }
-        self.member_add(caller, MemberAddRequest { peer_urls, is_learner: true }).await?;
-        Ok(self.replica.view.load().members.clone())
+    }
+
+    /// Does the next step of replacing a voter, if this member leads and a step is due. Returns whether it has changed the
+    /// members.
+    pub async fn repair(&self, repair: &mut Repair) -> Result<bool, Error> {
+        let Some(leader) = self.inspect_raft().await?.idle_leader() else { return Ok(false) };
+        let members = self.replica.view.load().members.clone();
+        let is_usable_standby = |id| {
+            let report = self.replica.member_connections.report(id);
+            report.is_standby && !report.is_disk_full
+        };
+        let Some(change) = repair.next_change(&leader, &members, is_usable_standby, unix_secs()) else {
+            return Ok(false);
+        };
+        self.replica.change_members_as_leader(leader.term, change.clone()).await?;
+        let id = ids::hex(change.member_id());
+        let name = members.get(change.member_id()).map_or("", |member| &member.name);
+        if let Change::Replace(replaced) = change {
+            tracing::warn!(id, "removed the voter {name}, which {} (--replace-after)", replaced.reason);
+        } else {
+            self.replica.metrics.promotions.increment(1);
+            tracing::warn!(id, "promoted the standby {name}, because a voter was missing");
+        }
+        Ok(true)
     }
 
     /// Promotes the learner `id`, at its own request. Fails if this member does not lead.
@@ -294,10 +334,7 @@ mod tests {
     async fn run_follower(inbox: &RaftInbox) {
         loop {
             if let Some(Control::Inspect(answer)) = inbox.try_recv_control() {
-                let (role, progress) = ("StateFollower", Vec::new());
-                let (id, term, vote, commit, leader, transferee, log_bytes) = (1, 1, 0, 0, 0, 0, 0);
-                let state = Inspection { id, term, vote, commit, leader, role, transferee, log_bytes, progress };
-                answer.send(state).unwrap();
+                answer.send(Inspection { id: 1, term: 1, role: "StateFollower", ..Inspection::default() }).unwrap();
             }
             if let Some(Input::Read(read)) = inbox.try_recv() {
                 read.reply.answer(Ok(0));

@@ -70,9 +70,24 @@ impl Replica {
     /// Proposes a membership change. Returns the new member list after this member has applied the change (C-28). The
     /// applier checks the change, because only the applier knows the result of all earlier changes.
     pub(super) async fn change_members(&self, caller: &Caller, change: Change) -> Result<Members, Error> {
+        self.propose_change(caller, change, None).await
+    }
+
+    /// Proposes a membership change that this member has decided as the leader of `term`. Raft rejects the proposal if this
+    /// member no longer leads in that term.
+    pub(super) async fn change_members_as_leader(&self, term: u64, change: Change) -> Result<Members, Error> {
+        self.propose_change(&Caller::MEMBER, change, Some(term)).await
+    }
+
+    async fn propose_change(
+        &self,
+        caller: &Caller,
+        change: Change,
+        required_leader_term: Option<u64>,
+    ) -> Result<Members, Error> {
         let id = self.request_ids.next_id();
         let data = Bytes::from(change.encode(id).encode_to_vec());
-        let changed = self.propose_entry(caller, id, data, None, None).await.map(Change::response);
+        let changed = self.propose_entry(caller, id, data, None, required_leader_term).await.map(Change::response);
         self.audit(caller, || Some(audit::describe_change(&change)), &changed);
         changed
     }

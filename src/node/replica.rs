@@ -16,7 +16,7 @@ use super::{Limits, Owners, authors::Authors, budgets::BudgetStore};
 use crate::{
     apply::{View, ViewCell},
     auth::Logins,
-    cluster::{Version, ids::RequestIds, upgrade},
+    cluster::{Member, Version, ids::RequestIds, upgrade},
     pb::etcdserverpb::ResponseHeader,
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
@@ -42,6 +42,9 @@ pub struct Settings {
     /// Minimum time to live of a lease in seconds.
     pub min_lease_ttl: i64,
     pub strict_reconfig_check: bool,
+    pub max_learners: usize,
+    /// Whether this member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    pub is_standby: bool,
     /// Whether other members need a certificate to connect.
     pub verifies_members: bool,
     pub election_timeout: Duration,
@@ -116,6 +119,15 @@ impl Replica {
     /// Returns the time at which the current connection to the member `id` began, or `None` if there is no connection.
     pub fn connected_since(&self, id: u64) -> Option<Instant> {
         self.member_connections.connected_since(id)
+    }
+
+    /// Returns whether `member` is a learner that takes the place of a lost voter, as far as this member knows.
+    pub fn is_standby(&self, member: &Member) -> bool {
+        member.is_learner
+            && match member.id == self.settings.member_id {
+                true => self.settings.is_standby,
+                false => self.member_connections.report(member.id).is_standby,
+            }
     }
 
     /// Returns whether writes of this member's clients are in progress.

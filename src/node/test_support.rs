@@ -58,6 +58,8 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
             request_timeout: Duration::from_secs(5),
             min_lease_ttl: 2,
             strict_reconfig_check: true,
+            max_learners: 1,
+            is_standby: false,
             election_timeout: Duration::from_secs(1),
             slow_request_threshold: Duration::from_secs(1),
             features: Vec::new(),

@@ -3,11 +3,18 @@
 //! The version, the cluster and the sender are checked before a body is read. Large messages and databases are read and
 //! decoded on other threads than raft's.
 
-use std::{io, pin::Pin, sync::Arc, task::Context, task::Poll, time::Duration};
+use std::{
+    io,
+    pin::Pin,
+    sync::{Arc, PoisonError},
+    task::Context,
+    task::Poll,
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{self, Body as _, Frame};
 use tokio::{sync::mpsc, time::timeout};
@@ -151,6 +158,10 @@ impl Transport {
         if is_stream {
             headers.insert(wire::SERVER_VERSION, HeaderValue::from_static(ETCD_VERSION));
         }
+        if is_stream && response.status() == StatusCode::OK {
+            response.headers_mut().insert(wire::PROCESS_ID, self.shared.process_id.clone());
+            response.headers_mut().insert(probe::REPORT_HEADER, self.shared.report_header());
+        }
         Ok(response)
     }
 
@@ -194,7 +205,24 @@ impl Transport {
             }
             return Err(Box::new(error_response(StatusCode::NOT_FOUND, "error sender not found")));
         }
-        Ok(sender)
+        self.refuse_copy(sender, request.headers()).map_or(Ok(sender), |refusal| Err(Box::new(refusal)))
+    }
+
+    /// Returns an error response if a request comes from another process than the one at the URL of the member `sender`.
+    /// Both would vote and acknowledge entries under the same id.
+    fn refuse_copy(&self, sender: u64, headers: &HeaderMap) -> Option<HttpResponse> {
+        let process_id = headers.get(wire::PROCESS_ID)?;
+        let peer = self.peer(sender)?;
+        let original = peer.metrics.process_id.lock().unwrap_or_else(PoisonError::into_inner);
+        original.as_ref().filter(|original| process_id != original.as_str())?;
+        if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
+            tracing::warn!(
+                peer = hex(sender),
+                suppressed,
+                "refused a second process with the id of a connected member; it may run on a copy of the data directory"
+            );
+        }
+        Some(error_response(StatusCode::CONFLICT, "another process with this member id is connected"))
     }
 
     fn accept_stream<B>(self: &Arc<Self>, request: &Request<B>) -> HttpResponse {
@@ -219,6 +247,9 @@ impl Transport {
         };
         if wire::header_text(request.headers(), wire::RECIPIENT_ID) != hex(self.shared.member_id) {
             return error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch");
+        }
+        if let Some(refusal) = self.refuse_copy(sender, request.headers()) {
+            return refusal;
         }
         let actor = peer.actor.clone();
         let (queue, body) = new_stream(kind, peer.metrics.clone(), move || {

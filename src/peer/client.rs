@@ -21,10 +21,10 @@ use tokio::sync::Semaphore;
 use super::{
     CLUSTER_ID_HEADER,
     dial::{self, DialOptions},
-    errors::{self, ErrorTable, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
+    errors::{self, ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
 };
 use crate::{
-    cluster::{Member, ids, members_from_json},
+    cluster::{Member, ids, members_from_json, repair::Replacement},
     config::Url,
     pb::{
         etcdserverpb::{
@@ -84,6 +84,9 @@ pub struct JoinRequest {
     /// `None` for a member without data, which joins as a learner. When it has caught up, it sends its ID to the leader, to
     /// become a voter.
     pub promote: Option<u64>,
+    /// Whether the member stays a learner until a voter is missing.
+    #[serde(default)]
+    pub as_standby: bool,
 }
 
 /// The response of another member to a request for `/members/hashkv`.
@@ -133,6 +136,8 @@ pub const AUTHORS_PATH: &str = "/members/authors";
 pub const BUDGETS_PATH: &str = "/members/budgets";
 /// HTTP path through which a member joins the cluster. It does not exist on members that run etcd.
 pub const JOIN_PATH: &str = "/members/join";
+/// HTTP path with the records of replaced members. It does not exist on members that run etcd.
+pub const REPLACEMENTS_PATH: &str = "/members/replacements";
 /// The response of a member without data to all requests.
 pub const NO_DATA: &str = "this member has no data yet";
 /// HTTP path that exists only on members that support v2 keys.
@@ -199,6 +204,12 @@ impl Client {
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 
+    /// Returns the records of the members that the cluster has replaced. Members that run etcd have none.
+    pub async fn replacements(&self, url: &str, timeout: Duration) -> Result<Vec<Replacement>, Error> {
+        let (_, body) = self.call(url, get(REPLACEMENTS_PATH), timeout).await?;
+        from_json(url, &body)
+    }
+
     /// Returns true if the member can apply requests for v2 keys. Members that run etcd cannot do this.
     pub async fn supports_v2_keys(&self, url: &str, timeout: Duration) -> Result<bool, Error> {
         match self.call(url, get(V2_KEYS_PATH), timeout).await {
@@ -240,7 +251,7 @@ impl Client {
     pub async fn join(&self, url: &str, request: &JoinRequest, timeout: Duration) -> Result<(u64, Vec<Member>), Error> {
         let body = serde_json::to_vec(request).map_err(|e| no_valid_response(url, e))?.into();
         let content_type = Some("application/json");
-        let call = Call { method: Method::POST, content_type, body, errors: PROMOTION_ERRORS, ..get(JOIN_PATH) };
+        let call = Call { method: Method::POST, content_type, body, errors: JOIN_ERRORS, ..get(JOIN_PATH) };
         cluster_from_response(url, &self.call(url, call, timeout).await?)
     }
 

@@ -27,6 +27,10 @@ pub const PROMOTION_ERRORS: ErrorTable = &[
     ),
 ];
 
+/// Only actd has this endpoint.
+pub const JOIN_ERRORS: ErrorTable =
+    &[(Error::Member(Refusal::TooManyLearners), StatusCode::PRECONDITION_FAILED, "too many learners")];
+
 pub const RENEWAL_ERRORS: ErrorTable = &[(Error::LeaseNotFound, StatusCode::NOT_FOUND, "lease not found")];
 
 pub const TIME_TO_LIVE_ERRORS: ErrorTable = &[

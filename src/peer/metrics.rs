@@ -8,7 +8,7 @@ use std::{
 
 use metrics::{Counter, Gauge, Histogram};
 
-use super::{MemberReport, status::ConnectionStatus};
+use super::{MemberReport, probe::REPORT_HEADER, status::ConnectionStatus};
 use crate::{
     cluster::ids::hex,
     telemetry::{InProgress, Metrics},
@@ -58,11 +58,19 @@ pub struct PeerMetrics {
     pub latency: Mutex<Latency>,
     /// The last report of the member about itself.
     pub report: Mutex<MemberReport>,
+    /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
+    pub process_id: Mutex<Option<String>>,
     pub snapshots_sent: SnapshotMetrics,
     pub snapshots_received: SnapshotMetrics,
 }
 
 impl PeerMetrics {
+    /// Stores the report in a response of the member.
+    pub(super) fn update_report(&self, headers: &http::HeaderMap) {
+        let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+        *self.report.lock().unwrap_or_else(PoisonError::into_inner) = report.unwrap_or_default();
+    }
+
     fn new(metrics: &Metrics, local: &str, remote: &str) -> Self {
         let (labels, to_label, from_label) =
             ([("Local", local), ("Remote", remote)], [("To", remote)], [("From", remote)]);
@@ -75,6 +83,7 @@ impl PeerMetrics {
             round_trip: metrics.peer_round_trips.with(&to_label),
             latency: Mutex::default(),
             report: Mutex::default(),
+            process_id: Mutex::default(),
             snapshots_sent: SnapshotMetrics {
                 in_progress: metrics.snapshots_sending.with(&to_label),
                 succeeded: metrics.snapshots_sent.with(&to_label),

@@ -30,6 +30,7 @@
 //! 2. A message with entries never delays a heartbeat.
 //! 3. A message that may have arrived is not sent again: a forwarded proposal must not take effect twice.
 //! 4. Received messages that wait for raft are limited in number and size. Further messages are dropped.
+//! 5. While a stream from a member is open, no other actd process can send or receive messages with this member's id.
 
 mod accept;
 mod actor;
@@ -79,6 +80,8 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn is_removed(&self, id: u64) -> bool;
     /// Another member reports that this member was removed from the cluster.
     fn on_own_removal(&self);
+    /// The member `reporter` is connected to another process that has this member's id.
+    fn on_own_copy(&self, reporter: u64);
 }
 
 /// The report that each member sends to the others every few seconds. Members that run etcd do not send it.
@@ -87,6 +90,8 @@ pub trait PeerEvents: Send + Sync + 'static {
 pub struct MemberReport {
     /// The member's release of actd.
     pub release: Option<String>,
+    /// Whether the member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    pub is_standby: bool,
     /// Whether the member accepts no writes, because its disk is almost full.
     pub is_disk_full: bool,
     /// The member's problems that clients of other members may notice, as ids of `telemetry::problems`.
@@ -98,7 +103,7 @@ pub struct MemberReport {
 impl MemberReport {
     /// Creates the report of this member.
     pub fn new(is_disk_full: bool, problems: Vec<String>, budgets_version: u64) -> Self {
-        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version }
+        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version, ..Self::default() }
     }
 }
 

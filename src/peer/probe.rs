@@ -30,8 +30,8 @@ pub const PATH: &str = "/raft/probing";
 /// do not send it.
 pub const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-settings");
 
-/// Header of the response to a probe. It contains a [`super::MemberReport`] as JSON. Members that run etcd do not send
-/// it.
+/// Header of the response to a probe, and of the response that opens a stream. It contains a [`super::MemberReport`] as
+/// JSON. Members that run etcd do not send it.
 pub const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
 /// Body of this member's response to a probe.
@@ -115,9 +115,7 @@ impl Prober {
         if response.status() != StatusCode::OK {
             return Err(response.status().to_string());
         }
-        let report =
-            response.headers().get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
-        *self.metrics.report.lock().unwrap_or_else(PoisonError::into_inner) = report.unwrap_or_default();
+        self.metrics.update_report(response.headers());
         let settings = response.headers().get(SETTINGS_HEADER).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
         let probe_response: ProbeResponse = serde_json::from_slice(&body.to_bytes()).map_err(|e| e.to_string())?;

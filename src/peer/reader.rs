@@ -1,9 +1,12 @@
 //! Opens one of the two streams to another member, reads messages until the stream breaks, and opens it again.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -19,6 +22,9 @@ use crate::{cluster::ids::hex, config::Url};
 
 /// Shortest time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// This process runs on a copy if it is refused as one so many times in a row. A restarted member can also be refused, but
+/// only until the stream of its old process times out, which takes half as long.
+const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 /// Limit on the error text that is read from a response.
 const REFUSAL_TEXT_BYTES_MAX: usize = 4096;
 
@@ -33,6 +39,8 @@ pub struct StreamReader {
 enum StreamFailure {
     /// The other member reports that this member was removed from the cluster.
     OwnRemoval,
+    /// The other member is connected to another process that has this member's id.
+    OwnCopy,
     Other(String),
 }
 
@@ -41,21 +49,32 @@ impl StreamReader {
     pub async fn run(self) {
         let mut log_filter = StreamLogFilter::default();
         let (peer, stream) = (hex(self.id), self.kind.path());
+        let mut refusals_as_copy = 0;
         loop {
             let attempt_time = Instant::now();
             if let Some(url) = self.urls.current() {
                 let failure = match self.dial(&url).await {
-                    Ok(body) => {
+                    Ok(response) => {
+                        self.metrics.update_report(response.headers());
+                        self.set_process_id(Some(wire::header_text(response.headers(), wire::PROCESS_ID)));
                         self.metrics.status.mark_connected();
                         if log_filter.should_log_connected() {
                             tracing::info!(peer, stream, url = url.as_str(), "stream to a peer connected");
                         }
-                        self.read(body).await
+                        let failure = self.read(response.into_body()).await;
+                        self.set_process_id(None);
+                        failure
                     }
                     Err(failure) => failure,
                 };
                 self.metrics.status.mark_disconnected();
+                refusals_as_copy = if matches!(failure, StreamFailure::OwnCopy) { refusals_as_copy + 1 } else { 0 };
                 match failure {
+                    StreamFailure::OwnCopy => {
+                        if refusals_as_copy == REFUSALS_AS_COPY_MAX && self.kind == StreamKind::Message {
+                            self.shared.events.on_own_copy(self.id);
+                        }
+                    }
                     StreamFailure::OwnRemoval => {
                         tracing::warn!(peer, stream, "a peer says that this member has been removed from the cluster");
                         return self.shared.on_own_removal(self.id);
@@ -72,7 +91,14 @@ impl StreamReader {
         }
     }
 
-    async fn dial(&self, url: &Url) -> Result<body::Incoming, StreamFailure> {
+    /// Records which process sends on this stream. One of the two streams is enough for this.
+    fn set_process_id(&self, id: Option<&str>) {
+        if self.kind == StreamKind::Message {
+            *self.metrics.process_id.lock().unwrap_or_else(PoisonError::into_inner) = id.map(str::to_owned);
+        }
+    }
+
+    async fn dial(&self, url: &Url) -> Result<Response<body::Incoming>, StreamFailure> {
         let failure = |e: &dyn std::error::Error| StreamFailure::Other(dial::error_chain(e));
         let mut connection = dial::connect(url, self.shared.stream_options()).await.map_err(|e| failure(&e))?;
         let path = format!("/raft/stream/{}/{}", self.kind.path(), hex(self.shared.member_id));
@@ -84,9 +110,10 @@ impl StreamReader {
             .map_err(|e| failure(&e))?;
         let response = connection.send_request(request).await.map_err(|e| failure(&e))?;
         match response.status() {
-            StatusCode::OK if wire::supports_streams(response.headers()) => Ok(response.into_body()),
+            StatusCode::OK if wire::supports_streams(response.headers()) => Ok(response),
             StatusCode::OK => Err(StreamFailure::Other("the peer's version does not support streams".to_owned())),
             StatusCode::GONE => Err(StreamFailure::OwnRemoval),
+            StatusCode::CONFLICT => Err(StreamFailure::OwnCopy),
             status => Err(StreamFailure::Other(format!("{status}: {}", read_refusal_text(response.into_body()).await))),
         }
     }

@@ -2,6 +2,7 @@
 //! transport share.
 
 use std::{
+    hash::{BuildHasher, RandomState},
     net::IpAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -28,6 +29,9 @@ pub const MIN_CLUSTER_VERSION: &str = "x-min-cluster-version";
 pub use super::CLUSTER_ID_HEADER;
 pub const PEER_URLS: &str = "x-peerurls";
 pub const RECIPIENT_ID: &str = "x-raft-to";
+/// A random id of the sender's process, in requests and in the responses that open streams. Members that run etcd do not
+/// send it.
+pub const PROCESS_ID: &str = "x-actd-process";
 
 /// The oldest release with which this member communicates.
 const OLDEST_SUPPORTED: Version = Version::new(3, 0, 0);
@@ -44,6 +48,8 @@ const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TransportState {
     pub cluster_id: u64,
     pub member_id: u64,
+    /// The value of the header [`PROCESS_ID`].
+    pub process_id: HeaderValue,
     /// This member's peer URLs, as the value of a header: at first the configured URLs, later this member's URLs in the
     /// member list.
     own_urls: ArcSwap<HeaderValue>,
@@ -61,7 +67,7 @@ pub struct TransportState {
     pub background_runtime: Handle,
     /// Limits how often refusals are logged, separately for each [`RefusalReason`]. Otherwise the log would grow fast,
     /// because a refused member retries ten times a second.
-    refusal_log_limits: [Mutex<LogRateLimiter>; 4],
+    refusal_log_limits: [Mutex<LogRateLimiter>; 5],
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,6 +76,7 @@ pub enum RefusalReason {
     OtherCluster,
     RemovedMember,
     UnknownSender,
+    CopiedMember,
 }
 
 impl TransportState {
@@ -78,6 +85,7 @@ impl TransportState {
         Self {
             cluster_id: wiring.cluster_id,
             member_id: wiring.member_id,
+            process_id: RandomState::new().hash_one(wiring.member_id).into(),
             own_urls: ArcSwap::from_pointee(url_header(&own_urls)),
             dial_timeout,
             common_settings: HeaderValue::try_from(wiring.common_settings).expect("the text is ASCII"),
@@ -115,6 +123,7 @@ impl TransportState {
             .uri(path)
             .header(http::header::HOST, dial::host_header(url))
             .header(SENDER_ID, hex(self.member_id))
+            .header(PROCESS_ID, &self.process_id)
             .header(SERVER_VERSION, ETCD_VERSION)
             .header(MIN_CLUSTER_VERSION, OLDEST_SUPPORTED.to_string())
             .header(CLUSTER_ID_HEADER, hex(self.cluster_id))

@@ -17,6 +17,7 @@ use super::{
     message_bytes,
     proposals::{ProposalBatch, Proposals},
     reads::{PendingReads, ReadRequest},
+    silence::Silence,
     snapshots::OutgoingSnapshots,
     writes::LogWrites,
 };
@@ -102,6 +103,7 @@ pub struct Core {
     dispatch: DispatchQueue,
     membership: Membership,
     snapshots: OutgoingSnapshots,
+    silence: Silence,
     /// Answers that the next [`Output`] will contain.
     answers: Vec<Answer>,
     read_answers: Vec<ReadAnswer>,
@@ -179,6 +181,7 @@ impl Core {
             dispatch: DispatchQueue::new(recovered.applied),
             membership: Membership::default(),
             snapshots: OutgoingSnapshots::default(),
+            silence: Silence::default(),
             answers: Vec::new(),
             read_answers: Vec::new(),
             unreachable_leader: None,
@@ -225,6 +228,7 @@ impl Core {
         let message = convert::message_from_pb(message, self.options.id)?;
         self.unreachable_leader = self.unreachable_leader.filter(|leader| *leader != message.from);
         self.note_transfer(&message);
+        self.silence.on_message(&message);
         match message.msg_type {
             // A member with a backlog drops only messages with entries. It must still respond to heartbeats and vote
             // requests.
@@ -353,6 +357,7 @@ impl Core {
     /// Advances the raft clock by one tick, and rejects requests whose deadline has passed.
     pub fn tick(&mut self, now: Instant) {
         self.ticks += 1;
+        self.silence.tick(&self.node.raft);
         let election_ticks = self.options.election_ticks as u64;
         let is_disk_stuck = self.writes.is_disk_stuck(self.ticks, DISK_STUCK_ELECTION_TIMEOUTS * election_ticks);
         if self.is_leader() && self.writes.is_disk_stuck(self.ticks, election_ticks) {
@@ -930,6 +935,8 @@ impl Core {
             transferee: raft.lead_transferee.unwrap_or(0),
             log_bytes: self.log_bytes(),
             progress: self.progress(),
+            last_term: raft.raft_log.last_term(),
+            has_pending_change: raft.has_pending_conf(),
         }
     }
 
@@ -947,6 +954,7 @@ impl Core {
             matched: p.matched,
             next: p.next_idx,
             state: state(p.state),
+            silent_ticks: self.silence.ticks_of(*id, self.node.raft.term),
         };
         self.node.raft.prs().iter().map(progress).collect()
     }

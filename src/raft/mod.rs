@@ -19,6 +19,7 @@
 //! | `write_times` | measures how long entries wait for the disk and for other members |
 //! | `dispatch` | the queue of committed entries for the applier, and the reasons why it is blocked |
 //! | `membership` | proposes and applies membership changes, and makes a removed leader step down |
+//! | `silence` | counts how long the other members have not responded to this leader |
 //! | `snapshots` | snapshots that are being sent to other members |
 //! | `log` | the recent log entries in memory, from which raft-rs reads |
 //! | `logger` | passes raft-rs's log messages to `tracing` |
@@ -61,6 +62,7 @@ mod logger;
 mod membership;
 mod proposals;
 mod reads;
+mod silence;
 mod snapshots;
 mod status;
 #[cfg(test)]
@@ -84,6 +86,7 @@ pub use crate::{
 use crate::{
     actor::{Inbox, Message, Permit, Sender},
     apply,
+    cluster::repair,
     pb::raftpb,
     request::Ticket,
     wal,
@@ -182,7 +185,7 @@ pub enum Control {
 }
 
 /// A copy of raft's state, for the debug endpoint and for membership calls.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     pub id: u64,
     pub term: u64,
@@ -197,6 +200,26 @@ pub struct Inspection {
     pub log_bytes: usize,
     /// The replication progress of all members, including this one. Empty unless this member is the leader.
     pub progress: Vec<Progress>,
+    /// The term of the last entry in the log.
+    pub last_term: u64,
+    /// Whether the log of this leader may contain a membership change that has not taken effect yet.
+    pub has_pending_change: bool,
+}
+
+impl Inspection {
+    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the members
+    /// now.
+    pub fn idle_leader(&self) -> Option<repair::Leader> {
+        let is_idle = self.leader == self.id && self.transferee == 0 && !self.has_pending_change;
+        let others = self.progress.iter().filter(|progress| progress.id != self.id);
+        let followers = others.map(|p| repair::Follower { id: p.id, matched: p.matched, silent_ticks: p.silent_ticks });
+        is_idle.then(|| repair::Leader {
+            id: self.id,
+            term: self.term,
+            commit: self.commit,
+            followers: followers.collect(),
+        })
+    }
 }
 
 /// Shows how far the leader has replicated its log to one member.
@@ -208,6 +231,8 @@ pub struct Progress {
     /// Index of the next entry that the leader sends to the member.
     pub next: u64,
     pub state: &'static str,
+    /// Ticks since the member's last response, or since the leader's election if there was none.
+    pub silent_ticks: u64,
 }
 
 pub type RaftSender = Sender<Input, Control>;

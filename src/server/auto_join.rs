@@ -1,5 +1,5 @@
-//! The first start of a member with `--initial-cluster-state=auto`: finds out whether its cluster runs, and then joins or
-//! creates it. `cluster::bootstrap` decides which.
+//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: finds out whether its cluster runs, and
+//! then joins or creates it. `cluster::bootstrap` decides which.
 //!
 //! A member creates a cluster only when all members in `--initial-cluster` respond and have no data. So members that have
 //! lost their data, or have left their cluster, never create a second one.
@@ -14,40 +14,66 @@ use std::{
 use anyhow::{Context, bail};
 use futures_util::future::join_all;
 
-use super::join::{self, InitialLog};
+use super::{
+    join::{self, InitialLog},
+    standby::StandbyFile,
+};
 use crate::{
-    cluster::bootstrap::{Answer, FirstStart, InitialCluster},
+    cluster::{
+        Member, Refusal,
+        bootstrap::{Answer, FirstStart, InitialCluster},
+        repair::{self, Replacement},
+    },
     config::Config,
     node::Node,
     peer::client::{Client, Error, JoinRequest},
+    request,
 };
 
 /// Time limit per URL for asking another member whether the cluster runs.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit per URL for asking whether a member runs actd.
+const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for joining, which changes the member list up to two times.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The reason is logged after each series of this many failed attempts.
 const ATTEMPTS_PER_LOG: u32 = 20;
 
-/// Joins the cluster of the members in `--initial-cluster`, or creates it with them.
+/// Joins the cluster of the members in `--initial-cluster`, or creates it with them. A standby never creates a cluster.
 pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
-    let others: Vec<_> =
-        initial.names().filter(|name| *name != config.name).map(|name| initial.urls_of(name)).collect();
     let mut failed_attempts = 0;
     loop {
-        let answers = join_all(others.iter().map(|urls| ask(client, urls))).await;
-        let reason = match initial.first_start(&config.name, &config.initial_cluster_token, &answers) {
-            FirstStart::Create => return join::create_cluster(config, client, initial).await,
-            FirstStart::Join { url } => match join(config, client, &url).await {
-                Ok(joined) => return Ok(joined),
-                Err(Error::Unsupported { url }) => bail!(
-                    "{url} runs etcd, which does not add members by itself; run `actdctl member add`, and start this \
-                     member with --initial-cluster-state=existing"
-                ),
-                Err(e) => e.to_string(),
+        let file = StandbyFile::read(config)?;
+        let named = initial.names().filter(|name| *name != config.name).map(|name| initial.urls_of(name));
+        let remembered = file.iter().flat_map(|file| file.peer_urls.chunks(1));
+        let answers = join_all(named.chain(remembered).map(|urls| ask(client, urls))).await;
+        let is_standby = config.standby || file.is_some();
+        if is_standby && answers.is_empty() {
+            bail!(
+                "--standby needs a running cluster; name one of its members, as in --initial-cluster=m1=http://10.0.0.1:2380"
+            );
+        }
+        if !is_standby
+            && initial.first_start(&config.name, &config.initial_cluster_token, &answers) == FirstStart::Create
+        {
+            return join::create_cluster(config, client, initial).await;
+        }
+        let running = answers.into_iter().find_map(|answer| match answer {
+            Answer::Running { url, cluster_id, members }
+                if file.as_ref().is_none_or(|f| f.cluster_id == cluster_id) =>
+            {
+                Some(RunningCluster { url, cluster_id, members })
+            }
+            _ => None,
+        });
+        let reason = match running {
+            Some(cluster) => match join(config, client, cluster, file.is_some()).await? {
+                Attempt::Joined(log) => return Ok(log),
+                Attempt::Failed(reason) => reason,
             },
-            FirstStart::Wait => "no cluster runs, and some members in --initial-cluster do not respond".to_owned(),
+            None if is_standby => "no member of the cluster responds".to_owned(),
+            None => "no cluster runs, and some members in --initial-cluster do not respond".to_owned(),
         };
         failed_attempts += 1;
         if failed_attempts % ATTEMPTS_PER_LOG == 0 {
@@ -55,6 +81,19 @@ pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialC
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
+}
+
+/// A cluster as its member at `url` has described it.
+struct RunningCluster {
+    url: String,
+    cluster_id: u64,
+    members: Vec<Member>,
+}
+
+enum Attempt {
+    Joined(InitialLog),
+    /// A later attempt may succeed.
+    Failed(String),
 }
 
 /// Asks the member with these URLs whether the cluster runs.
@@ -69,17 +108,78 @@ async fn ask(client: &Client, urls: &[String]) -> Answer {
     Answer::None
 }
 
-/// Asks the member at `url` to add this one to the cluster as a learner.
-async fn join(config: &Config, client: &Client, url: &str) -> Result<InitialLog, Error> {
+/// Asks a member of `cluster` to add this one as a learner. `was_replaced` is true if this member knows already that the
+/// cluster has replaced it. Such a member waits for errors to end, because no operator watches its start.
+async fn join(
+    config: &Config,
+    client: &Client,
+    cluster: RunningCluster,
+    mut was_replaced: bool,
+) -> anyhow::Result<Attempt> {
     let peer_urls = join::advertised_peer_urls(config);
-    let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None };
-    let (cluster_id, members) = client.join(url, &request, JOIN_TIMEOUT).await?;
-    let own = members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
-    let refused = |reason: String| Error::NoValidResponse { url: url.to_owned(), reason };
-    let own_id = own.ok_or_else(|| refused("the new member list does not contain this member".to_owned()))?.id;
-    join::check_versions(client, own_id, &members).await.map_err(|e| refused(e.to_string()))?;
-    tracing::info!("joining the running cluster as a new member");
-    Ok(InitialLog::of_new_member(own_id, cluster_id, members))
+    let is_own = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
+    let (own, others): (Vec<&Member>, Vec<&Member>) = cluster.members.iter().partition(is_own);
+    let other_urls: Vec<String> = others.iter().flat_map(|member| member.peer_urls.clone()).collect();
+    let actd = find_actd(client, [&cluster.url].into_iter().chain(&other_urls)).await;
+    if !was_replaced && actd.as_ref().is_some_and(|(_, replacements)| repair::was_replaced(replacements, &peer_urls)) {
+        let file = StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls.clone(), has_old_data: false };
+        file.write(config)?;
+        was_replaced = true;
+    }
+    let as_standby = config.standby || was_replaced;
+    // The applier of this member would refuse its own addition if there were too many learners for its setting.
+    let has_room = !own.is_empty() || others.iter().filter(|member| member.is_learner).count() < config.learners_max();
+    let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None, as_standby };
+    let joined = match &actd {
+        _ if !has_room => Err(Error::Refused(Refusal::TooManyLearners.into())),
+        Some((url, _)) => client.join(url, &request, JOIN_TIMEOUT).await,
+        None => Err(Error::Unsupported { url: cluster.url.clone() }),
+    };
+    let is_added = own.first().is_some_and(|own| own.is_learner && !own.is_started());
+    let (cluster_id, members) = match joined {
+        Ok(joined) => joined,
+        // An operator has added this standby, because the cluster cannot do it.
+        Err(_) if as_standby && is_added => (cluster.cluster_id, cluster.members.clone()),
+        Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
+            let reason =
+                "the cluster has as many learners and standbys as --max-learners allows; raise it on all members";
+            // A member with this URL has just been removed. A standby takes its place, which makes room.
+            if config.standby && !was_replaced && own.is_empty() {
+                bail!(reason);
+            }
+            return Ok(Attempt::Failed(reason.to_owned()));
+        }
+        Err(Error::Unsupported { url }) => {
+            let remedy = match as_standby {
+                true => "run `actdctl member add --learner` for this member first",
+                false => "run `actdctl member add`, and start this member with --initial-cluster-state=existing",
+            };
+            let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
+            if !was_replaced {
+                bail!(reason);
+            }
+            return Ok(Attempt::Failed(reason));
+        }
+        Err(e) => return Ok(Attempt::Failed(e.to_string())),
+    };
+    let Some(own_id) = members.iter().find(is_own).map(|own| own.id) else {
+        return Ok(Attempt::Failed("the new member list does not contain this member".to_owned()));
+    };
+    if let Err(e) = join::check_versions(client, own_id, &members).await {
+        return Ok(Attempt::Failed(e.to_string()));
+    }
+    tracing::info!("joining the running cluster as {}", if as_standby { "a standby" } else { "a new member" });
+    Ok(Attempt::Joined(InitialLog::of_new_member(own_id, cluster_id, members)))
+}
+
+/// Returns the first of these URLs at which actd responds, and its records of replaced members.
+async fn find_actd(client: &Client, urls: impl Iterator<Item = &String>) -> Option<(String, Vec<Replacement>)> {
+    for url in urls {
+        if let Ok(replacements) = client.replacements(url, FIND_TIMEOUT).await {
+            return Some((url.clone(), replacements));
+        }
+    }
+    None
 }
 
 /// Asks the leader to make this member a voter, until it is one. The leader refuses while this member lacks log entries.
@@ -89,7 +189,7 @@ pub async fn become_voter(node: Arc<Node>) {
         let (own_id, view) = (replica.settings.member_id, replica.view.load_full());
         let Some(own) = view.members.get(own_id).filter(|member| member.is_learner) else { return };
         let leader = view.members.get(replica.raft_status.read().leader);
-        let request = JoinRequest { peer_urls: own.peer_urls.clone(), promote: Some(own_id) };
+        let request = JoinRequest { peer_urls: own.peer_urls.clone(), promote: Some(own_id), as_standby: false };
         if let Some(url) = leader.and_then(|leader| leader.peer_urls.first()) {
             match replica.peer_client.join(url, &request, JOIN_TIMEOUT).await {
                 Ok(_) => tracing::info!("this member has caught up and votes from now on"),
@@ -103,6 +203,10 @@ pub async fn become_voter(node: Arc<Node>) {
 /// Moves the data of a removed member aside, so that it can join again as a new one. Nothing is deleted.
 pub fn set_data_aside(config: &Config) -> anyhow::Result<()> {
     let move_away = |from: &Path, to: &str| {
+        // An earlier call may have been interrupted.
+        if !from.exists() {
+            return Ok(());
+        }
         let free_name = (1..).map(|n| PathBuf::from(format!("{to}-{n}"))).find(|path| !path.exists());
         let to = free_name.context("all names are in use")?;
         fs::rename(from, &to).with_context(|| {

@@ -25,7 +25,7 @@ use crate::{
     wal::{self, ReadLog, Wal},
 };
 
-use super::{Removed, etcd_files, join};
+use super::{etcd_files, join, recovery, standby};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Ids {
@@ -104,7 +104,7 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
     }
     import::finish_install(&stores, last_compacted.0)?;
     let storage = Arc::new(CurrentStore::new(stores.open_current(store_options)?));
-    let learners_max = usize::try_from(config.max_learners).unwrap_or(0);
+    let learners_max = config.learners_max();
     let apply_settings = apply::Settings {
         member_id: ids.member,
         release: ETCD_VERSION.parse().context("invalid ETCD_VERSION")?,
@@ -128,18 +128,31 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
     })?;
     let members = apply_core.members();
     if members.is_removed(ids.member) {
-        // A removed member must not start again (C-17).
-        bail!(Removed);
+        // A removed member must not start again with this data (C-17).
+        bail!(standby::after_removal(config, client, ids, members).await?);
     }
     members.check_release(apply_settings.release)?;
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
-    if config.force_new_cluster && log_exists {
+    if let Some(request) = recovery::take_accepted(config, ids.member, log.last_index())? {
+        // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
+        recovered_log.hard_state.commit = Some(log.last_index());
+        let changes = |members: &Members| request.changes(members);
+        force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
+        tracing::warn!("recovered the cluster with this member only");
+    } else if config.force_new_cluster && log_exists {
         let own_member = Member {
             id: ids.member,
             peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
             ..Member::default()
         };
-        force_new_cluster(&mut log, &mut recovered_log, members.clone(), own_member, applied, learners_max)?;
+        let changes = |members: &Members| bootstrap::force_new_cluster_changes(members, own_member);
+        let (dropped_count, members_before) =
+            force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
+        tracing::warn!(
+            uncommitted_entries_dropped = dropped_count,
+            members_before = members_before.join(","),
+            "created a new cluster with this member only (--force-new-cluster); remove the flag before the next start"
+        );
     }
     let recovered = Recovered {
         last_compacted,
@@ -184,16 +197,17 @@ pub fn check_log_matches_store(log: &wal::Recovered, applied: u64) -> Result<(),
     Ok(())
 }
 
-/// Turns this member's data into a cluster of one: drops uncommitted entries, then appends changes that remove all
-/// other members, and marks these changes as committed. The changes are durable when this function returns.
+/// Turns this member's data into a cluster of one: drops uncommitted entries, then appends `changes`, which remove all
+/// other members, and marks them as committed. They are durable when this function returns. Returns the number of dropped
+/// entries, and the ids of the members before the changes.
 fn force_new_cluster(
     log: &mut Wal,
     recovered_log: &mut wal::Recovered,
     mut members: Members,
-    own_member: Member,
+    changes: impl FnOnce(&Members) -> Vec<Change>,
     applied: u64,
     learners_max: usize,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<(usize, Vec<String>)> {
     let commit = recovered_log.hard_state.commit.unwrap_or(0).max(applied);
     let count_before = recovered_log.entries.len();
     recovered_log.entries.retain(|entry| entry.index.unwrap_or(0) <= commit);
@@ -207,7 +221,7 @@ fn force_new_cluster(
             let _ = members.apply(change, learners_max, &mut WriteBatch::default());
         }
     }
-    let changes = bootstrap::force_new_cluster_changes(&members, own_member);
+    let changes = changes(&members);
     let members_before: Vec<String> = members.iter().map(|member| hex(member.id)).collect();
     let term = recovered_log.hard_state.term.unwrap_or(0).max(1);
     let entries: Vec<Entry> = (commit + 1..)
@@ -223,10 +237,5 @@ fn force_new_cluster(
     recovered_log.hard_state.commit = Some(commit + entries.len() as u64);
     log.append(&entries, Some(&recovered_log.hard_state), true)?;
     recovered_log.entries.extend(entries);
-    tracing::warn!(
-        uncommitted_entries_dropped = dropped_count,
-        members_before = members_before.join(","),
-        "created a new cluster with this member only (--force-new-cluster); remove the flag before the next start"
-    );
-    Ok(())
+    Ok((dropped_count, members_before))
 }

@@ -24,7 +24,7 @@ use crate::{
     wal::{self, Wal},
 };
 
-use super::{auto_join, data::Ids, discovery, dns::Resolver, srv};
+use super::{auto_join, data::Ids, discovery, dns::Resolver, srv, standby};
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +57,10 @@ impl InitialLog {
 }
 
 pub async fn bootstrap_member(config: &Config, client: &Client) -> anyhow::Result<InitialLog> {
+    if standby::is_standby(config) {
+        let initial = InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)?;
+        return auto_join::join_or_create(config, client, &initial).await;
+    }
     let cluster_exists = config.initial_cluster_state == "existing";
     if !config.discovery.endpoints.is_empty() {
         return create_discovered_cluster(config, cluster_exists).await;
@@ -182,7 +186,7 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
     }
     check_versions(client, own_id, &members).await?;
     let learners = members.iter().filter(|member| member.is_learner).count();
-    if learners > usize::try_from(config.max_learners).unwrap_or(0) {
+    if learners > config.learners_max() {
         bail!("membership: too many learner members in cluster");
     }
     Ok(InitialLog::of_new_member(own_id, cluster_id, members))

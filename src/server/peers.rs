@@ -95,6 +95,19 @@ impl PeerEvents for RaftForwarder {
     fn on_own_removal(&self) {
         let _ = self.removed.set(());
     }
+
+    fn on_own_copy(&self, reporter: u64) {
+        let view = self.view.load();
+        // As with a removal, only a member in the list can end this process.
+        if let Some(reporter) = view.members.get(reporter) {
+            tracing::error!(
+                reported_by = reporter.name,
+                "cannot continue: this data directory is a copy, and the original member is connected to the cluster; \
+                 to add a member, start it with an empty data directory"
+            );
+            std::process::exit(1);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -7,11 +7,11 @@ use std::{
 
 use anyhow::anyhow;
 
-use super::{auto_join, corruption, history, lease_expiry, ticks, v2, versions};
+use super::{auto_join, corruption, history, lease_expiry, standby, ticks, v2, versions};
 use crate::{
     actor::watchdog,
     auth::TokenProvider,
-    cluster::bootstrap,
+    cluster::{bootstrap, repair::Repair},
     config::{Config, GoDuration},
     mvcc::growth,
     node::{Error, Node, load, raise_space_alarms},
@@ -72,7 +72,10 @@ pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFi
 pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
     tokio::spawn(versions::update_cluster_version(node.clone()));
     tokio::spawn(v2::expire_keys(node.clone()));
-    if config.joins_by_itself() {
+    let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
+    let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
+    tokio::spawn(standby::replace_voters(node.clone(), repair));
+    if config.joins_by_itself() && !node.replica.settings.is_standby {
         tokio::spawn(auto_join::become_voter(node.clone()));
     }
     if config.downgrade_check_time > GoDuration::ZERO {

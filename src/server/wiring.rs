@@ -18,6 +18,7 @@ use super::{
     data::{self, Ids, OpenedData},
     peers,
     security::self_signed_dir,
+    standby,
     v2::MemberAdmission,
 };
 use crate::{
@@ -205,10 +206,12 @@ pub fn transport(
     };
     let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
     let budgets = shared.budgets.clone();
+    let is_standby = standby::is_standby(config);
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let is_disk_full = is_disk_full.load(Ordering::Relaxed);
-            MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version)
+            let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
+            MemberReport { is_standby, ..report }
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,
@@ -318,6 +321,8 @@ pub fn node(
         request_timeout: request_timeout(config),
         min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
         strict_reconfig_check: config.strict_reconfig_check,
+        max_learners: config.learners_max(),
+        is_standby: standby::is_standby(config),
         verifies_members: config.peer_tls.verifies_clients(),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
         slow_request_threshold: config.slow_request_threshold(),

@@ -80,7 +80,7 @@ problems! {
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         "No quorum: too few members are connected",
         "All writes and linearizable reads fail.",
-        "Start the missing members. If they are lost forever, stop one of the others and start it once with --force-new-cluster, then add new members.";
+        "Start the missing members. If they are lost forever, run `actdctl recover`.";
     NO_LEADER, Critical, "no_leader", "etcdNoLeader",
         "There is no leader",
         "All writes and linearizable reads fail.",
@@ -133,6 +133,10 @@ problems! {
         "Not all members are connected",
         "Clients notice nothing while more than half of the members are connected.",
         "Start the missing members, or check the network between the peer ports. If a machine is lost, remove its member and add a new one.";
+    VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
+        "The cluster has fewer voters than it should have",
+        "Clients notice nothing, but the cluster survives fewer failures.",
+        "Start a new member with --standby. It votes as soon as it has all data.";
     MEMBER_BEHIND, Warning, "member_behind", "actdMemberBehind",
         "A member is behind the others",
         "Serializable reads and watches on this member are late. If another member fails, writes may wait for it.",
@@ -169,6 +173,14 @@ problems! {
         "Members run different releases of actd",
         "Clients notice nothing. But do not run a cluster like this for long.",
         "Update the other members, too.";
+    LEADER_RUNS_ETCD, Note, "leader_runs_etcd", "",
+        "No standby replaces a lost voter while the leader runs etcd",
+        "Clients notice nothing.",
+        "Make a member that runs actd the leader, with `actdctl move-leader`.";
+    MEMBER_REPLACED, Note, "member_replaced", "",
+        "A member was replaced in the last day",
+        "Clients notice nothing.",
+        "Repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
     LEADER_CHANGED, Note, "leader_changed", "",
         "The leader has changed in the last hour",
         "At the change, writes waited for a second or two.",

@@ -61,6 +61,8 @@ fn actd_has_the_flags_of_etcd() {
         "enable-v2",
         "max-client-memory-bytes",
         "max-txn-keys",
+        "replace-after",
+        "standby",
         "trusted-proxies",
     ]
     .map(str::to_owned);

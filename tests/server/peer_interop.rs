@@ -75,6 +75,10 @@ impl PeerEvents for Learner {
     }
 
     fn on_own_removal(&self) {}
+
+    fn on_own_copy(&self, reporter: u64) {
+        panic!("{reporter:x} says that this member is a copy");
+    }
 }
 
 struct NoDatabases;

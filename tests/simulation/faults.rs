@@ -91,6 +91,7 @@ impl World {
                 }
                 is_done
             }
+            Fault::LoseDisk { member, downtime } => self.lose_disk(member, downtime),
             Fault::Transfer { to } => {
                 let id = self.members[to].id;
                 let leads = |world: &World, m: usize| {
@@ -236,7 +237,7 @@ impl World {
         (!up.is_empty()).then(|| up[self.rng.random_range(0..up.len())])
     }
 
-    fn request_membership_change(&mut self, change: Change) {
+    pub fn request_membership_change(&mut self, change: Change) {
         if let Some(m) = self.random_running_member() {
             self.start_operation(None, m, Operation::MembershipChange(change));
         }
@@ -318,6 +319,9 @@ impl World {
     /// Replaces a member whose data is lost: removes it, adds a new learner, and promotes the learner. This function is
     /// called repeatedly, because each step may fail.
     pub fn replace_lost_member(&mut self, m: usize) {
+        if self.has_standbys() {
+            return self.continue_joining(m);
+        }
         if self.members[m].lost.as_deref() == Some(REMOVED) {
             return;
         }
@@ -352,10 +356,11 @@ impl World {
 
     /// Returns whether all lost members are replaced, and no restart is pending.
     pub fn has_replaced_lost_members(&self) -> bool {
-        self.members.iter().all(|member| match &member.lost {
+        let is_done = |member: &Member| match &member.lost {
             Some(reason) => reason == REMOVED,
             None => member.restart_at.is_none(),
-        })
+        };
+        self.members.iter().all(is_done) && self.has_repaired_itself()
     }
 }
 

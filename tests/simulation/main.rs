@@ -14,6 +14,7 @@ mod model;
 mod plan;
 mod requests;
 mod run;
+mod standbys;
 mod turns;
 mod users;
 mod watcher;
@@ -51,8 +52,8 @@ fn in_ci() -> bool {
 const FAILURES_MAX: usize = 5;
 
 /// Simulates seeds on all CPU cores, beginning with `first_seed`. Stops after `seconds_max` or, if this is `None`,
-/// after `seed_count` seeds.
-fn run_seeds(first_seed: u64, seed_count: u64, seconds_max: Option<u64>) -> (Report, Duration) {
+/// after `seed_count` seeds. If `focus` is `None`, each seed chooses its own.
+fn run_seeds(focus: Option<Focus>, first_seed: u64, seed_count: u64, seconds_max: Option<u64>) -> (Report, Duration) {
     let began = Instant::now();
     let next = AtomicU64::new(first_seed);
     let failures = Mutex::new(BTreeMap::new());
@@ -72,7 +73,7 @@ fn run_seeds(first_seed: u64, seed_count: u64, seconds_max: Option<u64>) -> (Rep
             if seed > first_seed && (seed - first_seed).is_multiple_of(10_000) {
                 println!("{} seeds in {:?}, {failed} failed", seed - first_seed, began.elapsed());
             }
-            match run(&Plan::new(seed), None) {
+            match run(&Plan::with_focus(seed, focus), None) {
                 Ok(report) => total.add(&report),
                 Err(failure) => {
                     println!("seed {seed}: {failure}");
@@ -89,7 +90,7 @@ fn run_seeds(first_seed: u64, seed_count: u64, seconds_max: Option<u64>) -> (Rep
     let failures = failures.into_inner().expect("no panic while locked");
     if let Some((seed, failure)) = failures.first_key_value() {
         println!("{total}");
-        panic!("seed {seed}: {failure}\n{}", simplify_failing_plan(&Plan::new(*seed), None));
+        panic!("seed {seed}: {failure}\n{}", simplify_failing_plan(&Plan::with_focus(*seed, focus), None));
     }
     (total, began.elapsed())
 }
@@ -106,7 +107,7 @@ fn no_seed_violates_a_guarantee() {
     }
     let first = read_env_number("SIM_FIRST").unwrap_or(0);
     let seeds = read_env_number("SIM_SEEDS").unwrap_or(if in_ci() { SEEDS_IN_CI } else { SEEDS });
-    let (total, took) = run_seeds(first, seeds, read_env_number("SIM_SECONDS"));
+    let (total, took) = run_seeds(None, first, seeds, read_env_number("SIM_SECONDS"));
     let simulated_time = total.simulated_time / SECOND;
     println!("{total}");
     println!(
@@ -223,6 +224,33 @@ const RARE_BRANCHES: [&str; 44] = [
     "a leader proclaims a value",
 ];
 
+/// Default number of seeds with standbys.
+const STANDBY_SEEDS: u64 = 10;
+const STANDBY_SEEDS_IN_CI: u64 = 200;
+
+/// Situations that must occur if the test simulates [`STANDBY_SEEDS_IN_CI`] seeds with standbys.
+const STANDBY_BRANCHES: [&str; 5] = [
+    "a leader removes a voter that is gone",
+    "a leader promotes a standby",
+    "another leader completes a replacement",
+    "a replaced member returns",
+    "a voter loses its disk",
+];
+
+#[test]
+fn standbys_replace_voters_safely() {
+    run::suppress_panic_output();
+    let only_seed = read_env_number("SIM_SEED");
+    let first = only_seed.or(read_env_number("SIM_FIRST")).unwrap_or(0);
+    let default_seeds = if in_ci() { STANDBY_SEEDS_IN_CI } else { STANDBY_SEEDS };
+    let seeds = only_seed.map(|_| 1).or(read_env_number("SIM_SEEDS")).unwrap_or(default_seeds);
+    let (total, took) = run_seeds(Some(Focus::Standbys), first, seeds, read_env_number("SIM_SECONDS"));
+    println!("{total}\nin {:.1} s", took.as_secs_f64());
+    assert!(!total.branch_counts.contains_key(MISSED_REMOVAL), "a replacement has left the cluster without a quorum");
+    let missed: Vec<_> = STANDBY_BRANCHES.iter().filter(|branch| !total.branch_counts.contains_key(*branch)).collect();
+    assert!(total.seeds < STANDBY_SEEDS_IN_CI || missed.is_empty(), "no seed reached these branches: {missed:#?}");
+}
+
 #[test]
 fn a_seed_always_gives_the_same_run() {
     run::suppress_panic_output();
@@ -243,7 +271,7 @@ const SEEDS_PER_BUG_MAX: u64 = 1_500;
 
 /// Known bugs that appear only in rare situations, each with the focus that makes its situation more likely. Builds
 /// without optimisation skip these bugs, because finding them takes too long.
-const RARE_BUGS: [(Bug, Focus); 10] = [
+const RARE_BUGS: [(Bug, Focus); 12] = [
     (Bug::ReusedReadRoundId, Focus::Reads),
     (Bug::EntriesAppliedTwice, Focus::Snapshots),
     (Bug::LogDroppedTooEarly, Focus::Balanced),
@@ -254,6 +282,8 @@ const RARE_BUGS: [(Bug, Focus); 10] = [
     (Bug::RenewalKeepsCheckpoint, Focus::Leases),
     (Bug::LockWithoutLease, Focus::Leases),
     (Bug::SnapshotKeepsOldUsers, Focus::Snapshots),
+    (Bug::ReplacementWithoutQuorum, Focus::Standbys),
+    (Bug::ReturnedMemberVotes, Focus::Standbys),
 ];
 
 /// Returns the symptoms of a bug. A run has found the bug if its failure message contains one of these texts.
@@ -283,6 +313,8 @@ fn failure_texts(bug: Bug) -> &'static [&'static str] {
         Bug::LockWithoutLease => &["but has no key"],
         Bug::FailedReadRefusesWrite => &["differ in", "which differs from", "request ", "a watch of"],
         Bug::NoSync => &["log is damaged", "the log ends at"],
+        Bug::ReplacementWithoutQuorum => &["without a live quorum"],
+        Bug::ReturnedMemberVotes => &["votes although no voter was missing"],
     }
 }
 

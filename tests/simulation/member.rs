@@ -53,6 +53,7 @@ use tokio::sync::oneshot;
 use super::{
     faults::REMOVED,
     plan::{Config, ELECTION_TICKS, ELECTION_TIMEOUT, MS, REQUEST_TIMEOUT, TICK},
+    standbys::StandbyState,
     world::OpId,
 };
 
@@ -197,6 +198,7 @@ pub struct Member {
     pub joins_cluster: bool,
     /// The time of the next start, if one is scheduled.
     pub restart_at: Option<u64>,
+    pub standby: StandbyState,
 }
 
 impl Member {
@@ -226,6 +228,7 @@ impl Member {
             content_before_damage: None,
             joins_cluster,
             restart_at: None,
+            standby: StandbyState::default(),
         }
     }
 

@@ -110,6 +110,12 @@ pub struct Config {
     pub lock_clients: usize,
     /// If true, leaders write checkpoints of the remaining time of leases.
     pub lease_checkpoints: bool,
+    /// Number of standbys, in addition to `members`.
+    pub standbys: usize,
+    /// If true, the cluster also has a learner that is no standby.
+    pub has_other_learner: bool,
+    /// Time after which a standby replaces a voter that does not respond.
+    pub replace_after: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -181,6 +187,11 @@ pub enum Fault {
         sectors: usize,
         downtime: u64,
     },
+    /// Destroys all data of a voter. Its machine then starts again, and joins by itself.
+    LoseDisk {
+        member: usize,
+        downtime: u64,
+    },
     /// Transfers the leadership to this member.
     Transfer {
         to: usize,
@@ -234,6 +245,7 @@ impl Fault {
             | Fault::DiskFull { member, .. }
             | Fault::FlipLogBit { member, .. }
             | Fault::LoseSyncedSectors { member, .. }
+            | Fault::LoseDisk { member, .. }
             | Fault::Transfer { to: member }
             | Fault::Shrink { remaining: member }
             | Fault::Stop { member, .. }
@@ -326,6 +338,9 @@ impl Plan {
             turn_delay: choose_range(rng, &[(0, 2), (5, 50), (10, 3 * MS)]),
             lock_clients: 0,
             lease_checkpoints: rng.random_bool(0.3),
+            standbys: 0,
+            has_other_learner: false,
+            replace_after: 0,
         };
         let faults_end = rng.random_range(14..18) * SECOND;
         let mut plan = Self { seed, config, faults: Vec::new(), faults_end };
@@ -350,7 +365,10 @@ impl Plan {
         if focus == Focus::Leases {
             plan.config.lease_checkpoints = extras_rng.random_bool(0.6);
         }
-        plan.faults = random_faults(rng, plan.config.members, faults_end, focus);
+        if focus == Focus::Standbys {
+            plan.add_standbys(&mut extras_rng);
+        }
+        plan.faults.extend(random_faults(rng, plan.config.members, faults_end, focus));
         // Some reads fail in every run.
         for _ in 0..extras_rng.random_range(1..=4) {
             let member = extras_rng.random_range(0..members + 2);
@@ -359,6 +377,30 @@ impl Plan {
         }
         plan.faults.sort_by_key(|fault| fault.at);
         plan
+    }
+
+    /// Adds standbys, and faults that keep voters away for about as long as the cluster waits for them.
+    fn add_standbys(&mut self, rng: &mut StdRng) {
+        let config = &mut self.config;
+        config.members = if rng.random_bool(0.7) { 3 } else { 5 };
+        config.standbys = rng.random_range(1..=2);
+        config.has_other_learner = config.standbys == 1 && rng.random_bool(0.5);
+        config.replace_after = rng.random_range(1_500..3_000) * MS;
+        for _ in 0..rng.random_range(2..=4) {
+            let member = rng.random_range(0..config.members + 2);
+            let downtime = rng.random_range(config.replace_after..3 * config.replace_after);
+            let others = (0..config.members + 6).filter(|other| *other != member);
+            let fault = match rng.random_range(0..5) {
+                0 => Fault::LoseDisk { member, downtime: downtime / 2 },
+                1 => Fault::Pause { member, duration: downtime },
+                2 => Fault::Partition {
+                    links: others.flat_map(|m| [(m, member), (member, m)]).collect(),
+                    duration: downtime,
+                },
+                _ => Fault::Crash { member, power_loss: rng.random_bool(0.7), downtime },
+            };
+            self.faults.push(TimedFault { at: rng.random_range(2 * SECOND..self.faults_end - 2 * SECOND), fault });
+        }
     }
 }
 
@@ -375,6 +417,8 @@ pub enum Focus {
     Leases,
     /// Compactions that are interrupted by crashes.
     Compaction,
+    /// Standbys that replace voters. No seed chooses this focus by itself.
+    Standbys,
 }
 
 impl Focus {
@@ -401,7 +445,7 @@ impl Focus {
                 config.mix = OperationMix { put: 40, get: 20, delete: 20, txn: 10, compact: 20, lease: 0, users: 0 };
                 (config.compaction_batch, config.apply_time, config.keys) = (1, (MS, 20 * MS), 30);
             }
-            Focus::Balanced => {}
+            Focus::Balanced | Focus::Standbys => {}
         }
     }
 }
@@ -416,12 +460,18 @@ fn random_faults(rng: &mut StdRng, members: usize, faults_end: u64, focus: Focus
         Focus::Snapshots => &[PARTITION, SLOW_APPLY, CRASH],
         Focus::Leases => &[PAUSE, PARTITION, TRANSFER],
         Focus::Compaction => &[CRASH, CRASH_ALL],
+        Focus::Standbys => &[CRASH, PAUSE, PARTITION, SLOW_DISK, TRANSFER, SLOW_APPLY, STOP],
     };
     if focus != Focus::Balanced {
         weights = (0..FAULT_KINDS).map(|kind| u32::from(kinds.contains(&kind))).collect();
     }
     let total_weight: u32 = weights.iter().sum();
-    let count = rng.random_range(8..=if focus == Focus::Balanced { 14 } else { 20 });
+    let count = rng.random_range(match focus {
+        Focus::Balanced => 8..=14,
+        // A replacement needs a leader that stays for a while.
+        Focus::Standbys => 2..=8,
+        _ => 8..=20,
+    });
     let mut times: Vec<u64> = (0..count).map(|_| rng.random_range(SECOND..faults_end)).collect();
     times.sort_unstable();
     let faults = times.into_iter().map(|at| {
@@ -446,6 +496,7 @@ const PARTITION: usize = 3;
 const SLOW_DISK: usize = 5;
 const TRANSFER: usize = 10;
 const SLOW_APPLY: usize = 15;
+const STOP: usize = 16;
 
 fn random_fault(rng: &mut StdRng, kind: usize, members: usize) -> Fault {
     // The fault may be for one of two members that are added later.
@@ -473,7 +524,7 @@ fn random_fault(rng: &mut StdRng, kind: usize, members: usize) -> Fault {
         13 if rng.random_bool(0.7) => Fault::Remove { member },
         13 => Fault::Shrink { remaining: member },
         SLOW_APPLY => Fault::SlowApply { member, extra_delay: rng.random_range(10..600) * MS, duration },
-        16 => Fault::Stop { member },
+        STOP => Fault::Stop { member },
         17 => Fault::StoreError { member, sync: rng.random_bool(0.3) },
         14 => {
             let max = if rng.random_bool(0.5) { 10_000_000 } else { 20_000 };

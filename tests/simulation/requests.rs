@@ -463,6 +463,7 @@ impl World {
         &mut self,
         m: usize,
         change: &Change,
+        required_leader_term: Option<u64>,
     ) -> (Option<oneshot::Receiver<Outcome>>, u64) {
         let deadline = self.instant() + Duration::from_micros(REQUEST_TIMEOUT);
         let process = self.process(m);
@@ -471,7 +472,7 @@ impl World {
         let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
         let (reply, answer) = ReplySender::new(0);
         let ticket = Ticket { request: None, reply, deadline, permit };
-        let proposal = Proposal { data, is_conf_change: true, id, required_leader_term: None, ticket };
+        let proposal = Proposal { data, is_conf_change: true, id, required_leader_term, ticket };
         (process.raft_tx.send_unlimited(Input::Propose(proposal)).is_ok().then_some(answer), id)
     }
 
@@ -525,7 +526,7 @@ impl World {
             }
             Operation::Renew(_) => self.start_renewal(m, op),
             Operation::MembershipChange(change) => {
-                let (answer, id) = self.propose_membership_change(m, &change);
+                let (answer, id) = self.propose_membership_change(m, &change, None);
                 self.ops[op].request_id = Some(id);
                 match answer {
                     Some(answer) => self.process(m).waiters.push(Waiter { answer, op }),
@@ -657,7 +658,7 @@ impl World {
                 is_voter(id) || member.is_learner && is_learner(id) || self.checker.is_removed(id)
             }
             Change::Promote(id) => is_voter(*id) || self.checker.is_removed(*id),
-            Change::Remove(id) => !is_voter(*id) && !is_learner(*id),
+            Change::Remove(_) | Change::Replace(_) => !is_voter(change.member_id()) && !is_learner(change.member_id()),
             Change::Update { .. } => true,
         };
         assert!(is_active, "m{m} confirms {change:?} before it is in force: {active:?}");

@@ -25,6 +25,7 @@ impl World {
         if !process.status.is_tick_queued.swap(true, Ordering::AcqRel) {
             process.raft_tx.control(raft::Control::Tick);
         }
+        self.run_standby_tasks(m);
         // Each member's clock runs at its own speed.
         let tick_percent = self.members[m].tick_percent;
         self.schedule_after(TICK * tick_percent / 100, Event::Tick(m, epoch));

@@ -33,6 +33,7 @@ use super::{
     member::{Installation, LOST_SYNCED_DATA, MIN_TTL, Member, Process, ReceivedSnapshot},
     plan::{Config, LATE_MESSAGE_DELAY, MS, Plan, SECOND, TICK},
     requests::QuietPeriod,
+    standbys::started_member,
     turns::execute_log_jobs,
     users::choose_user,
     watcher::Watcher,
@@ -100,7 +101,7 @@ pub enum Event {
     Removed(usize, u64),
     /// The member has had time to transfer its leadership, and now stops.
     Stopped(usize, u64),
-    /// Does the next step of replacing a member that has lost its data.
+    /// Does the next step of replacing a member that has lost its data, or of joining the cluster.
     Replace(usize),
     /// Removes one voter. This is repeated until the member with this index is the only voter.
     Shrink(usize),
@@ -210,11 +211,12 @@ impl World {
         let mut rng = StdRng::seed_from_u64(plan.seed ^ 0x5eed);
         let config = plan.config.clone();
         let ids: Vec<u64> = (1..=config.members as u64).map(|n| n * 0x0101_0101_0101_0101).collect();
+        let member = |id| if config.standbys > 0 { started_member(id, id, false) } else { cluster_member(id, false) };
         let initial_entries = ids.iter().zip(1..).map(|(id, index)| raftpb::Entry {
             r#type: Some(raftpb::EntryType::EntryConfChange.into()),
             term: Some(1),
             index: Some(index),
-            data: Some(Change::Add(cluster_member(*id, false)).encode(0).encode_to_vec().into()),
+            data: Some(Change::Add(member(*id)).encode(0).encode_to_vec().into()),
         });
         let initial_entries: Vec<_> = initial_entries.collect();
         let clients = (0..config.clients).map(|_| Client::new(rng.random_range(0..config.members))).collect();
@@ -273,6 +275,7 @@ impl World {
             self.members[m].tick_percent = self.rng.random_range(TICK_PERCENT_RANGE);
             self.start_member(m);
         }
+        self.start_standbys();
         for client in 0..self.clients.len() {
             let at = self.rng.random_range(0..2 * SECOND);
             self.schedule_at(at, Event::Client(client));
@@ -439,6 +442,7 @@ impl World {
                 self.count_branch("a removed member exits");
                 self.crash_member(m, false);
                 self.members[m].lost = Some(REMOVED.to_owned());
+                self.replace_lost_member(m);
             }
             Event::Replace(m) => self.replace_lost_member(m),
             Event::Shrink(remaining) => {
@@ -734,9 +738,9 @@ impl World {
             self.count_branch("leadership is transferred");
             self.members[m].transfer_term = Some(message.term());
         }
-        let process = self.process(m);
-        if let Some(permit) = process.message_gate.try_enter(raft::message_bytes(&message)) {
-            let _ = process.raft_tx.send_unlimited(Input::Step(Box::new(message), permit));
+        if let Some(permit) = self.process(m).message_gate.try_enter(raft::message_bytes(&message)) {
+            self.note_response(m, &message);
+            let _ = self.process(m).raft_tx.send_unlimited(Input::Step(Box::new(message), permit));
             return;
         }
         self.proposals_dropped += u64::from(message.r#type() == MessageType::MsgProp);

@@ -8,7 +8,10 @@ use std::{
 };
 
 use super::{IndexHistory, LeaderChanges, format_bytes, format_time};
-use crate::telemetry::problems::{self as kinds, PROBLEM_KINDS, Problem, ProblemKind};
+use crate::{
+    cluster::repair::Replacement,
+    telemetry::problems::{self as kinds, PROBLEM_KINDS, Problem, ProblemKind},
+};
 
 /// Refusals of the last minute count.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
@@ -54,6 +57,9 @@ pub struct Observation {
     /// Whether the current leader was chosen by the previous one, for example because that one stopped.
     pub is_leadership_transferred: bool,
     pub members: Vec<MemberObservation>,
+    /// Number of voters that were removed, and whose place no standby has taken yet.
+    pub missing_voters: usize,
+    pub replacements: Vec<Replacement>,
     pub last_index: u64,
     pub commit: u64,
     pub applied: u64,
@@ -94,6 +100,7 @@ pub struct MemberObservation {
     /// Never empty: a member that has not started yet is described by its address.
     pub name: String,
     pub is_learner: bool,
+    pub is_standby: bool,
     /// Always true for this member.
     pub is_connected: bool,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
@@ -164,6 +171,8 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
         "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
         "no_quorum" | "no_leader" | "slow_requests" => 1_000,
         "member_away" => 2_000,
+        // A replacement takes a moment, and so does the first report of a leader.
+        "voter_missing" | "leader_runs_etcd" => 5_000,
         _ => 0,
     })
 }
@@ -176,6 +185,7 @@ impl Detector {
         self.leader_changes.update(now);
         let mut found = Vec::new();
         find_member_problems(now, &mut found);
+        find_replacement_problems(now, &mut found);
         self.find_lag(now, &mut found);
         self.find_disk_problems(now, &mut found);
         self.find_store_problems(now, &mut found);
@@ -399,6 +409,28 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     if releases.iter().any(|(_, release)| *release != releases[0].1) {
         let texts: Vec<_> = releases.iter().map(|(m, release)| format!("{} {release}", now.name_of(m.id))).collect();
         found.push((&kinds::DIFFERENT_RELEASES, texts.join(", ")));
+    }
+}
+
+/// Finds replacements that are recent, incomplete or impossible.
+fn find_replacement_problems(now: &Observation, found: &mut Findings) {
+    if now.missing_voters > 0 {
+        let voters = now.members.iter().filter(|member| !member.is_learner).count();
+        found.push((&kinds::VOTER_MISSING, format!("{voters} of {} are left", voters + now.missing_voters)));
+    }
+    let is_recent =
+        |replaced: &&Replacement| now.unix_time.as_secs().saturating_sub(replaced.unix_secs) < DAY.as_secs();
+    let mut recent: Vec<_> = now.replacements.iter().filter(is_recent).collect();
+    recent.sort_by_key(|replaced| (replaced.unix_secs, &replaced.name));
+    if !recent.is_empty() {
+        let texts: Vec<_> = recent.iter().map(|replaced| format!("{} {}", replaced.name, replaced.reason)).collect();
+        found.push((&kinds::MEMBER_REPLACED, texts.join(", ")));
+    }
+    let leader = now.members.iter().find(|member| member.id == now.leader && member.is_connected);
+    if let Some(leader) = leader.filter(|leader| leader.release.is_none())
+        && now.members.iter().any(|member| member.is_standby)
+    {
+        found.push((&kinds::LEADER_RUNS_ETCD, leader.name.clone()));
     }
 }
 

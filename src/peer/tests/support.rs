@@ -48,6 +48,8 @@ pub struct RecordedEvents {
     pub listed: Mutex<Vec<Member>>,
     /// How often another member has reported that this node was removed.
     pub own_removals: Mutex<u32>,
+    /// The members that have reported that this node is a copy.
+    pub copy_reporters: Mutex<Vec<u64>>,
     /// Size, checksum and message of each received database.
     pub databases: Mutex<Vec<(u64, u32, Message)>>,
     /// Number and size of the chunks of the database to send. If the number is 0, the database cannot be opened.
@@ -81,6 +83,10 @@ impl PeerEvents for RecordedEvents {
 
     fn on_own_removal(&self) {
         *self.own_removals.lock().unwrap() += 1;
+    }
+
+    fn on_own_copy(&self, reporter: u64) {
+        self.copy_reporters.lock().unwrap().push(reporter);
     }
 }
 

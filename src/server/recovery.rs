@@ -1,0 +1,91 @@
+//! Receives the request of `actdctl recover` to continue the cluster with this member only.
+//!
+//! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
+//! member accepts the request by renaming the file, and starts again. `data` then changes the log.
+
+use std::{fs, io, path::Path, time::Duration};
+
+use anyhow::Context;
+
+use crate::{cluster::repair::Recovery, config::Config, node::Node};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Name of the request's file after this member has accepted it.
+const ACCEPTED_FILE: &str = "recover.accepted.json";
+
+/// Waits until this member has accepted a request. It must then start again.
+pub async fn requested(config: &Config, node: &Node) {
+    let replica = &node.replica;
+    loop {
+        // A learner never forgets its last leader, because it starts no elections.
+        let raft = replica.raft_status.read();
+        let is_cut_off = raft.leader == 0 || raft.is_learner && replica.connected_since(raft.leader).is_none();
+        if is_cut_off {
+            let (dir, member_id) = (config.member_path(), replica.settings.member_id);
+            match tokio::task::spawn_blocking(move || accept(&dir, member_id, raft.last_index)).await {
+                Ok(Ok(true)) => {
+                    return tracing::warn!("starting again as the only member, as `actdctl recover` requested");
+                }
+                Ok(Err(e)) => tracing::warn!("cannot accept the request of `actdctl recover`: {e}"),
+                Ok(Ok(false)) | Err(_) => {}
+            }
+        }
+        if raft.leader != 0 && !raft.is_learner {
+            replica.raft_status.until(|now| now.leader == 0 || now.is_learner).await;
+        } else {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the request in `json` if it was made for this member and this state of its log.
+fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
+    let request = serde_json::from_slice::<Recovery>(json).ok();
+    request.filter(|request| (request.member_id, request.last_index) == (member_id, last_index))
+}
+
+/// Accepts the request in `dir`. Returns false if there is no valid one.
+fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
+    let path = dir.join(Recovery::FILE);
+    match fs::read(&path).ok().and_then(|json| parse(&json, member_id, last_index)) {
+        Some(_) => fs::rename(&path, dir.join(ACCEPTED_FILE)).map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// Returns the accepted request and deletes its file. Ignores a request that was made for another state of the log.
+pub fn take_accepted(config: &Config, member_id: u64, last_index: u64) -> anyhow::Result<Option<Recovery>> {
+    let path = config.member_path().join(ACCEPTED_FILE);
+    let json = match fs::read(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    fs::remove_file(&path).with_context(|| format!("cannot delete {}", path.display()))?;
+    let request = parse(&json, member_id, last_index);
+    if request.is_none() {
+        tracing::warn!("ignored the request of `actdctl recover`, because the log has changed since then");
+    }
+    Ok(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_used_once_and_only_for_its_member_and_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
+        let (member_dir, request) =
+            (config.member_path(), Recovery { member_id: 1, last_index: 9, ..Recovery::default() });
+        fs::create_dir(&member_dir).unwrap();
+        for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
+            fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
+            assert_eq!(take_accepted(&config, 1, 9).unwrap(), None, "the running member has not accepted it");
+            let accepted = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| accept(&member_dir, id, index).unwrap());
+            assert_eq!(accepted, [false, false, true]);
+            assert_eq!(take_accepted(&config, 1, last_index).unwrap(), expected);
+            assert_eq!(take_accepted(&config, 1, 9).unwrap(), None);
+        }
+    }
+}

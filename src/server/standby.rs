@@ -1,0 +1,137 @@
+//! The leader's task that replaces voters by standbys, and the way back of a member that was replaced.
+//! `cluster::repair` makes the decisions.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Context;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::{End, auto_join::set_data_aside, data::Ids};
+use crate::{
+    cluster::{
+        Members,
+        repair::{Repair, Replacement},
+    },
+    config::Config,
+    node::Node,
+    peer::client::{Client, Error},
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time from one step of a replacement to the next. In this time, the others store the first step.
+const STEP_PAUSE: Duration = Duration::from_millis(100);
+/// Time limit and number of attempts for asking the others why this member was removed.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const ASK_ATTEMPTS: u32 = 3;
+
+/// Replaces voters that are gone, while this member leads.
+pub async fn replace_voters(node: Arc<Node>, mut repair: Repair) {
+    let replica = &node.replica;
+    loop {
+        replica.raft_status.until(|now| now.is_leader).await;
+        let has_learners = replica.view.load().members.learner_count() > 0;
+        let has_changed = has_learners
+            && node.members.repair(&mut repair).await.unwrap_or_else(|e| {
+                tracing::warn!("cannot replace a voter yet: {e}; trying again");
+                false
+            });
+        tokio::time::sleep(if has_changed { STEP_PAUSE } else { CHECK_INTERVAL }).await;
+    }
+}
+
+/// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the directory
+/// `member`, so that it stays when the old data is moved aside.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StandbyFile {
+    pub cluster_id: u64,
+    /// Peer URLs of the other members. They may be newer than those in `--initial-cluster`.
+    pub peer_urls: Vec<String>,
+    /// Whether the data of the replaced member is still in place.
+    pub has_old_data: bool,
+}
+
+impl StandbyFile {
+    fn path(config: &Config) -> PathBuf {
+        Path::new(&config.data_dir).join("standby.json")
+    }
+
+    pub fn read(config: &Config) -> anyhow::Result<Option<Self>> {
+        let path = Self::path(config);
+        let read = match fs::read(&path) {
+            // If the data directory cannot be used at all, opening it reports a better error.
+            Err(_) if !path.exists() => return Ok(None),
+            read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)),
+        };
+        read.map(Some).with_context(|| format!("cannot read {}", path.display()))
+    }
+
+    /// Writes the file. It is durable when this function returns, and so are earlier renames in the data directory.
+    pub fn write(&self, config: &Config) -> anyhow::Result<()> {
+        let path = Self::path(config);
+        let write = || {
+            let new = path.with_extension("new");
+            let mut file = File::create(&new)?;
+            file.write_all(&serde_json::to_vec(self)?)?;
+            file.sync_all()?;
+            fs::rename(&new, &path)?;
+            File::open(&config.data_dir)?.sync_all()
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    fn delete(config: &Config) -> anyhow::Result<()> {
+        let path = Self::path(config);
+        match fs::remove_file(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            deleted => deleted.with_context(|| format!("cannot delete {}", path.display())),
+        }
+    }
+}
+
+pub fn is_standby(config: &Config) -> bool {
+    config.standby || StandbyFile::path(config).exists()
+}
+
+/// Moves the data aside if it belongs to a member that was replaced. Must be called before the data is opened.
+pub fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
+    let Some(file) = StandbyFile::read(config)?.filter(|file| file.has_old_data) else { return Ok(()) };
+    set_data_aside(config)?;
+    StandbyFile { has_old_data: false, ..file }.write(config)
+}
+
+/// Decides how a removed member goes on. If an operator has removed it, it stops. If the cluster has replaced it, it starts
+/// again as a standby. `members` is this member's own list, which may be older than the removal.
+pub async fn after_removal(config: &Config, client: &Client, ids: Ids, members: &Members) -> anyhow::Result<End> {
+    let others = members.iter().filter(|member| member.id != ids.member);
+    let peer_urls: Vec<String> = others.flat_map(|member| member.peer_urls.clone()).collect();
+    let replacements = match members.is_removed(ids.member) {
+        true => members.replacements().cloned().collect(),
+        false => fetch_replacements(client, &peer_urls).await,
+    };
+    let Some(replaced) = replacements.iter().find(|replaced| replaced.id == ids.member) else {
+        StandbyFile::delete(config)?;
+        return Ok(End::Removed);
+    };
+    tracing::warn!("this member {}, and the cluster has replaced it; starting again as a standby", replaced.reason);
+    StandbyFile { cluster_id: ids.cluster, peer_urls, has_old_data: true }.write(config)?;
+    Ok(End::Restart)
+}
+
+/// Returns the records of all members that respond. Asks all, because some may run etcd or be behind.
+async fn fetch_replacements(client: &Client, urls: &[String]) -> Vec<Replacement> {
+    for _ in 0..ASK_ATTEMPTS {
+        let responses = join_all(urls.iter().map(|url| client.replacements(url, ASK_TIMEOUT))).await;
+        if responses.iter().any(|response| matches!(response, Ok(_) | Err(Error::Unsupported { .. }))) {
+            return responses.into_iter().flatten().flatten().collect();
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    Vec::new()
+}
