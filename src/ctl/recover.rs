@@ -37,6 +37,8 @@ pub static RECOVER: Command = Command::new(
 
 /// Time limit for the answer of one member. It asks the others for a second.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time in which members without a quorum must have given up their leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which the member must accept the request, and time in which it must have started again.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
@@ -81,20 +83,25 @@ impl Remains {
         self.voters().filter(|member| !member.answers).map(|member| member.name.as_str()).collect()
     }
 
+    fn answering_voters(&self) -> usize {
+        self.voters().filter(|member| member.answers).count()
+    }
+
     fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
 
     /// Fails if the cluster needs no recovery.
     fn check_quorum_is_lost(&self) -> Result<(), Exit> {
-        let voters = self.voters().count();
-        let answering = voters - self.lost_voters().len();
+        let (answering, voters) = (self.answering_voters(), self.voters().count());
         if answering >= self.quorum() {
             let text = format!("{answering} of {voters} voters answer, which is a quorum; see `actdctl doctor`");
             return Err(Exit::failed(format!("there is nothing to recover: {text}")));
         }
         if self.has_leader {
-            return Err(Exit::failed("a member still follows a leader; try again in a few seconds"));
+            return Err(Exit::failed(
+                "there is nothing to recover: a member still follows a leader, which has a quorum",
+            ));
         }
         Ok(())
     }
@@ -209,7 +216,13 @@ impl Survey {
 async fn recover(call: Call) -> Result<(), Exit> {
     let data_dir = call.given.text("data-dir").to_owned();
     let survey = Survey { target: call.target().await?, call };
-    let remains = survey.remains().await?;
+    let mut remains = survey.remains().await?;
+    // Members that have just lost their quorum need an election timeout or two to notice it.
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    while remains.has_leader && remains.answering_voters() < remains.quorum() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        remains = survey.remains().await?;
+    }
     write(remains.list().as_bytes())?;
     remains.check_quorum_is_lost()?;
     let successor = remains.successor().ok_or_else(|| Exit::failed("no member of the newest list answers"))?;

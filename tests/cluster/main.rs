@@ -22,6 +22,7 @@ mod problems;
 mod relay;
 mod snapshots;
 mod sockets;
+mod standbys;
 mod suspended_leader;
 
 use std::time::{Duration, Instant};

@@ -7,6 +7,7 @@ mod chart;
 mod common;
 mod container;
 mod debian;
+mod disasters;
 mod image;
 mod kubernetes;
 mod readme;

@@ -1,7 +1,10 @@
 use std::time::Duration;
 
 use super::detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
-use crate::telemetry::problems::{PROBLEM_KINDS, Problem, Severity};
+use crate::{
+    cluster::repair::Replacement,
+    telemetry::problems::{PROBLEM_KINDS, Problem, Severity},
+};
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
 const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
@@ -267,4 +270,29 @@ fn the_worst_problem_comes_first() {
     let problems = Run::default().observe(7, &now);
     assert_eq!(ids(&problems), ["writes_paused", "member_away"]);
     assert!(PROBLEM_KINDS.iter().any(|kind| kind.id == problems[0].id && problems[0].text.starts_with(kind.title)));
+}
+
+#[test]
+fn replacements_are_reported_for_a_day_and_while_they_are_incomplete() {
+    let replaced = |unix_secs| Replacement {
+        name: "d".to_owned(),
+        reason: "was gone for 600 s".to_owned(),
+        unix_secs,
+        ..Replacement::default()
+    };
+    let text = check(&["member_replaced"], |now| now.replacements = vec![replaced(now.unix_time.as_secs())]);
+    assert_eq!(text, "A member was replaced in the last day: d was gone for 600 s");
+    let incomplete = Observation { missing_voters: 2, replacements: vec![replaced(1)], ..healthy() };
+    let mut run = Run::default();
+    assert_eq!(run.observe(3, &incomplete), []);
+    assert_eq!(ids(&run.observe(3, &incomplete)), ["voter_missing"]);
+}
+
+#[test]
+fn a_leader_that_runs_etcd_is_reported_only_if_there_is_a_standby() {
+    let mut now = Observation { leader: 2, ..healthy() };
+    now.members[1].release = None;
+    assert_eq!(Run::default().observe(10, &now), []);
+    (now.members[2].is_learner, now.members[2].is_standby) = (true, true);
+    assert_eq!(ids(&Run::default().observe(10, &now)), ["leader_runs_etcd"]);
 }

@@ -145,3 +145,27 @@ fn messages_from_another_cluster_are_refused() {
         assert!(b.transport.connected_since(1).is_none());
     });
 }
+
+#[test]
+fn a_copy_of_a_member_is_refused_while_the_original_is_connected() {
+    run_test(async {
+        let (a, original) = connected_pair().await;
+        let copy = TestNode::start(original.id).await;
+        copy.transport.set_members(&[a.member(), original.member()]);
+        let send_vote = || copy.transport.send(vec![message(MessageType::MsgVote, copy.id, a.id)]);
+        let has_vote = || a.events.messages.lock().unwrap().iter().any(|m| m.r#type() == MessageType::MsgVote);
+        send_vote();
+        wait_until("the vote is refused", || !copy.events.unreachable.lock().unwrap().is_empty()).await;
+        assert!(!has_vote());
+        wait_connected(&a, &original).await;
+        assert!(copy.events.messages.lock().unwrap().is_empty(), "the copy has taken over a stream");
+        // Without the original, the other process may be the same member after a restart.
+        drop(original);
+        wait_until("the vote arrives", || {
+            send_vote();
+            has_vote()
+        })
+        .await;
+        assert_eq!(*copy.events.copy_reporters.lock().unwrap(), [0; 0]);
+    });
+}

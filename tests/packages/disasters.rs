@@ -1,0 +1,142 @@
+//! Runs the commands of `config/DISASTERS.md` as they stand there, and compares what they print.
+//!
+//! The first section of the page starts a cluster. Each further section is an entry, which runs after the first section, in a
+//! shell and a directory of its own. To add an entry, append a section to the page.
+//!
+//! * A block that is marked as `sh` must succeed. Its output is ignored.
+//! * In a block that is marked as `console`, a line that begins with `$ ` is a command, and the lines below it are its whole
+//!   output, including errors. A command without such lines must succeed and print nothing.
+//! * In the output, `…` stands for any text within a line. A line with only `…` stands for any number of lines.
+//!
+//! `DISASTER=quorum` runs only the entries that have this word in their title.
+
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    process::{Command, Stdio},
+    sync::Mutex,
+};
+
+use crate::common;
+
+const PAGE: &str = include_str!("../../config/DISASTERS.md");
+/// The entries mostly wait, so several run at the same time.
+const ENTRIES_AT_ONCE: usize = 3;
+
+struct Step<'a> {
+    command: &'a str,
+    /// `None` if the output is ignored.
+    output: Option<Vec<&'a str>>,
+}
+
+fn steps(section: &str) -> Vec<Step<'_>> {
+    let mut steps = Vec::new();
+    for block in section.split("```").skip(1).step_by(2) {
+        match block.split_once('\n').expect("a block has lines") {
+            ("sh", command) => steps.push(Step { command, output: None }),
+            ("console", lines) => {
+                for line in lines.lines() {
+                    match line.strip_prefix("$ ") {
+                        Some(command) => steps.push(Step { command, output: Some(Vec::new()) }),
+                        None => steps.last_mut().and_then(|step| step.output.as_mut()).expect("a command").push(line),
+                    }
+                }
+            }
+            (kind, _) => panic!("a block is marked as {kind:?}, so its commands would not run"),
+        }
+    }
+    steps
+}
+
+fn line_matches(expected: &str, line: &str) -> bool {
+    let Some((start, rest)) = expected.split_once('…') else { return expected == line };
+    let Some(line) = line.strip_prefix(start) else { return false };
+    (0..=line.len()).filter_map(|at| line.get(at..)).any(|end| line_matches(rest, end))
+}
+
+fn output_matches(expected: &[&str], lines: &[&str]) -> bool {
+    match (expected, lines) {
+        (["…", rest @ ..], _) => (0..=lines.len()).any(|skipped| output_matches(rest, &lines[skipped..])),
+        ([first, rest @ ..], [line, others @ ..]) => line_matches(first, line) && output_matches(rest, others),
+        _ => expected.is_empty() && lines.is_empty(),
+    }
+}
+
+/// Returns a command that runs its arguments with a network and process ids of their own, because the page uses fixed ports.
+/// All their processes end with the first one.
+fn isolated() -> Command {
+    let mut command = Command::new("timeout");
+    command.args(["--signal=KILL", "120", "unshare", "--user", "--map-root-user", "--net", "--pid", "--fork"]);
+    command.args(["--kill-child", "--mount-proc"]).stdin(Stdio::null());
+    command
+}
+
+/// Runs the steps in one shell. Describes the first one that differs from the page.
+fn run(steps: &[Step]) -> Result<(), String> {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let (test_dir, work_dir) = (dir.path(), dir.path().join("work"));
+    fs::create_dir(&work_dir).expect("create a directory");
+    symlink(env!("CARGO_BIN_EXE_actd"), test_dir.join("actd")).expect("create a link");
+    symlink(env!("CARGO_BIN_EXE_actdctl"), test_dir.join("actdctl")).expect("create a link");
+    let mut script = format!("ip link set lo up\nTEST={}\nPATH=$TEST:$PATH\n", test_dir.display());
+    for (n, Step { command, output }) in steps.iter().enumerate() {
+        let (begin, end) = if output.is_none() { ("set -e", "set +e") } else { ("", "") };
+        script += &format!("{begin}\n{{ {command}\n}} >$TEST/{n}.out 2>&1\necho $? >$TEST/{n}.status\n{end}\n");
+    }
+    fs::write(test_dir.join("script"), script).expect("write the script");
+    let ended = isolated().args(["bash", "../script"]).current_dir(&work_dir).output().expect("run the script");
+    for (n, step) in steps.iter().enumerate() {
+        let read = |kind: &str| fs::read_to_string(test_dir.join(format!("{n}.{kind}"))).unwrap_or_default();
+        let (printed, status) = (read("out"), read("status"));
+        let lines: Vec<&str> = printed.lines().collect();
+        let is_expected = match &step.output {
+            None => status == "0\n",
+            Some(expected) if expected.is_empty() => status == "0\n" && lines.is_empty(),
+            Some(expected) => !status.is_empty() && output_matches(expected, &lines),
+        };
+        if !is_expected {
+            let logs =
+                Command::new("sh").args(["-c", "tail -n 12 *.log | cut -c -300"]).current_dir(&work_dir).output();
+            let logs = String::from_utf8_lossy(&logs.expect("read the logs").stdout).into_owned();
+            let shell = String::from_utf8_lossy(&ended.stderr);
+            return Err(format!("$ {}\n{printed}--- exit code: {status:?} {shell}\n{logs}", step.command));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn all_commands_for_disasters_print_what_the_page_says() {
+    if !isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
+        return common::skip_test("`unshare` cannot create namespaces");
+    }
+    let mut sections = PAGE.split("\n## ").skip(1);
+    let cluster = sections.next().expect("the page begins with its cluster");
+    let title = |entry: &'static str| entry.lines().next().unwrap_or_default();
+    let word = std::env::var("DISASTER").unwrap_or_default();
+    let entries: Vec<&str> = sections.filter(|entry| title(entry).contains(&word)).collect();
+    assert!(!entries.is_empty() && entries.iter().all(|entry| !steps(entry).is_empty()), "an entry has no commands");
+    let (entries, failures) = (Mutex::new(entries), Mutex::new(Vec::new()));
+    let next = || entries.lock().expect("no panic while locked").pop();
+    std::thread::scope(|scope| {
+        for _ in 0..ENTRIES_AT_ONCE {
+            scope.spawn(|| {
+                while let Some(entry) = next() {
+                    let steps: Vec<Step> = steps(cluster).into_iter().chain(steps(entry)).collect();
+                    let failure = run(&steps).err().map(|failure| format!("## {}\n{failure}", title(entry)));
+                    failures.lock().expect("no panic while locked").extend(failure);
+                }
+            });
+        }
+    });
+    let failures = failures.into_inner().expect("no panic while locked");
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn only_the_marked_parts_of_an_output_may_vary() {
+    assert!(output_matches(&["…", "m… has … keys"], &["a", "b", "m1 has 12 keys"]));
+    assert!(!output_matches(&["m… has … keys"], &["m1 has 12 keys", "b"]));
+    assert!(!output_matches(&["m… has … keys"], &["m1 has 12 leases"]));
+    assert!(!output_matches(&["a"], &[]));
+}
