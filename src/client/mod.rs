@@ -534,6 +534,9 @@ async fn with_time_limit<T>(
     timeout(limit, call).await.unwrap_or_else(|_| Err(Status::unavailable("the member does not answer")))
 }
 
+/// The error of the HTTP library for calls that a stopping server has not accepted, as its GOAWAY frame shows.
+const NOT_ACCEPTED: &str = "connection error received: not a result of an error";
+
 /// Returns whether the call may have been sent, so that a member may have executed it.
 fn may_have_been_sent(status: &Status) -> bool {
     let mut cause = status.source();
@@ -543,6 +546,7 @@ fn may_have_been_sent(status: &Status) -> bool {
         let text = error.to_string();
         if error.is::<ConnectError>()
             || text == "operation was canceled"
+            || text == NOT_ACCEPTED
             || dial::BEFORE_REQUEST.iter().any(|early| text.contains(early))
         {
             return false;

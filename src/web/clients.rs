@@ -43,6 +43,8 @@ const LOCAL_CONNECTIONS: usize = 8;
 
 /// Time in which clients learn that their connection ends.
 const DRAIN_NOTICE: Duration = Duration::from_millis(50);
+/// The same time for clients that write. They cannot repeat a write that was cut off, so a busy one gets longer.
+const DRAIN_NOTICE_FOR_WRITERS: Duration = Duration::from_millis(500);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
@@ -141,10 +143,13 @@ impl Clients {
         self.0.lock_connections().values().filter_map(|state| state.waker.get()).for_each(Waker::wake_by_ref);
         let wait = async {
             // A client may still send requests until it knows that the connection ends.
-            tokio::time::sleep(DRAIN_NOTICE).await;
-            let mut idle_checks = 0;
+            let (began, mut notice, mut idle_checks) = (tokio::time::Instant::now(), DRAIN_NOTICE, 0);
             while idle_checks < 2 && !self.0.lock_connections().is_empty() {
-                idle_checks = if is_writing() { 0 } else { idle_checks + 1 };
+                if is_writing() {
+                    (notice, idle_checks) = (DRAIN_NOTICE_FOR_WRITERS, 0);
+                } else if began.elapsed() >= notice {
+                    idle_checks += 1;
+                }
                 tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
             }
         };

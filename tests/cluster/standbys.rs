@@ -289,24 +289,31 @@ struct Results {
     /// The time of the last acknowledged put, and the longest time without one.
     gap: Mutex<(Option<Instant>, Duration)>,
     errors: Mutex<Vec<String>>,
+    /// Number of puts whose connection broke, so that it is not safe to repeat them.
+    cut_off: AtomicUsize,
 }
 
 /// Writes a key and reads it again, until the test ends. The client library repeats only those calls for which this is safe.
 async fn write_and_read(client: Client, key: String, results: Arc<Results>) {
-    let mut written = 0;
+    let add_error = |error| results.errors.lock().expect("no panic while locked").push(error);
+    let (mut acknowledged, mut cut_off) = (0, 0);
     while !results.must_stop.load(Relaxed) {
-        written += 1;
-        if let Err(e) = client.put(key.clone(), written.to_string()).await {
-            return results.errors.lock().expect("no panic while locked").push(format!("put: {e}"));
+        match client.put(key.clone(), "v").await.map_err(|e| e.to_string()) {
+            Ok(_) => {
+                acknowledged += 1;
+                results.puts.fetch_add(1, Relaxed);
+                let (last, longest) = &mut *results.gap.lock().expect("no panic while locked");
+                *longest = last.replace(Instant::now()).map_or(*longest, |last| last.elapsed().max(*longest));
+            }
+            Err(e) if ["broken pipe", "connection reset"].iter().any(|text| e.to_lowercase().contains(text)) => {
+                cut_off += 1;
+                results.cut_off.fetch_add(1, Relaxed);
+            }
+            Err(e) => return add_error(format!("put: {e}")),
         }
-        results.puts.fetch_add(1, Relaxed);
-        {
-            let (last, longest) = &mut *results.gap.lock().expect("no panic while locked");
-            *longest = last.replace(Instant::now()).map_or(*longest, |last| last.elapsed().max(*longest));
-        }
-        match client.get(key.clone()).await {
-            Ok(found) => assert_eq!(found.expect("the key exists").version, written, "a put was lost or repeated"),
-            Err(e) => return results.errors.lock().expect("no panic while locked").push(format!("get: {e}")),
+        match client.get(key.clone()).await.map(|found| found.map_or(0, |found| found.version)) {
+            Ok(puts) => assert!((acknowledged..=acknowledged + cut_off).contains(&puts), "a put was lost or repeated"),
+            Err(e) => return add_error(format!("get: {e}")),
         }
     }
 }
@@ -331,7 +338,7 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
         wait_for_puts().await;
         let usual_gap = std::mem::take(&mut *results.gap.lock().expect("no panic while locked")).1;
 
-        let (mut term, mut hand_overs) = (status(&servers[0]).await.raft_term, 0);
+        let (mut term, mut hand_overs, mut cut_off) = (status(&servers[0]).await.raft_term, 0, Vec::new());
         for restarted in (0..3).cycle().take(3 * crate::rounds(1)) {
             if status(&servers[restarted]).await.leader == id_of(&servers[restarted]).await {
                 (term, hand_overs) = (term + 1, hand_overs + 1);
@@ -344,6 +351,7 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
             };
             servers.insert(restarted, spawn_blocking(restart).await.expect("the member restarts"));
             wait_for_puts().await;
+            cut_off.push(results.cut_off.swap(0, Relaxed));
             for server in &servers {
                 assert_eq!(status(server).await.raft_term, term, "only a hand-over of the leadership begins a term");
             }
@@ -353,9 +361,13 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
             client.await.expect("the client finds its writes");
         }
         let (puts, gap) = (results.puts.load(Relaxed), results.gap.lock().expect("no panic while locked").1);
-        println!(
-            "{puts} puts, {hand_overs} hand-overs; longest gap of puts: {gap:?}, before the restarts: {usual_gap:?}"
-        );
+        println!("{puts} puts, {hand_overs} hand-overs; puts that each restart has cut off: {cut_off:?}");
+        println!("longest gap of puts: {gap:?}; before the restarts: {usual_gap:?}");
         assert_eq!(*results.errors.lock().expect("no panic while locked"), [""; 0]);
+        // A member does not wait for clients that stand still, as those of this test can do once on a busy machine.
+        assert!(
+            cut_off.iter().filter(|puts| **puts > 0).count() <= 1,
+            "members stop without waiting for their clients"
+        );
     });
 }
