@@ -37,7 +37,9 @@ pub static RECOVER: Command = Command::new(
 
 /// Time limit for the answer of one member. It asks the others for a second.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time in which members without a quorum must have given up their leader.
+/// A member repeats what the others have answered for this time.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
+/// Time in which members without a quorum stop following their leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time in which the member must accept the request, and time in which it must have started again.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -159,6 +161,21 @@ struct Survey {
 }
 
 impl Survey {
+    /// Like [`Self::remains`], but gives members that have just lost their quorum time to notice it.
+    async fn settled_remains(&self) -> Result<Remains, Exit> {
+        let began = Instant::now();
+        loop {
+            let waited = began.elapsed();
+            let remains = self.remains().await?;
+            let has_quorum_answered = remains.voters().filter(|member| member.is_self).count() >= remains.quorum();
+            let limit = if remains.answering_voters() < remains.quorum() { LEADER_TIMEOUT } else { ANSWER_AGE_MAX };
+            if has_quorum_answered || remains.check_quorum_is_lost().is_ok() || waited > limit {
+                return Ok(remains);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Asks the endpoints, and then all other members that these list.
     async fn remains(&self) -> Result<Remains, Exit> {
         let ask_all = async |endpoints: BTreeSet<&String>| -> Vec<Vec<MemberStatus>> {
@@ -216,13 +233,7 @@ impl Survey {
 async fn recover(call: Call) -> Result<(), Exit> {
     let data_dir = call.given.text("data-dir").to_owned();
     let survey = Survey { target: call.target().await?, call };
-    let mut remains = survey.remains().await?;
-    // Members that have just lost their quorum need an election timeout or two to notice it.
-    let deadline = Instant::now() + LEADER_TIMEOUT;
-    while remains.has_leader && remains.answering_voters() < remains.quorum() && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
-        remains = survey.remains().await?;
-    }
+    let remains = survey.settled_remains().await?;
     write(remains.list().as_bytes())?;
     remains.check_quorum_is_lost()?;
     let successor = remains.successor().ok_or_else(|| Exit::failed("no member of the newest list answers"))?;

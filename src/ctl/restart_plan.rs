@@ -20,9 +20,9 @@ use crate::pb::etcdserverpb::{Member, MemberListRequest};
 pub static RESTART_PLAN: Command = Command::new(
     "restart-plan [-- program [args]]",
     "Prints the order in which to restart all members, and waits for a healthy cluster before each restart.\n\nThe \
-     program must restart one member and exit. It gets the member's name in the variable ETCD_NAME. Without a program, \
+     program must restart one member and exit. It gets the member's name in the variable MEMBER. Without a program, \
      the command tells you which member is next, and waits until you have restarted it.\n\nExample:\n  \
-     actdctl cluster restart-plan -- sh -c 'ssh $ETCD_NAME sudo systemctl restart etcd'",
+     actdctl cluster restart-plan -- sh -c 'ssh $MEMBER sudo systemctl restart etcd'",
 )
 .flags(&[
     Flag::switch("dry-run", "only print the order"),
@@ -175,7 +175,8 @@ async fn restart_plan(call: Call) -> Result<(), Exit> {
             write(format!("Restart {} now. Stop it with SIGTERM.\n", member.name).as_bytes())?;
         } else {
             write(format!("Restarting {}.\n", member.name).as_bytes())?;
-            run_program(&program, &[("ETCD_NAME", OsStr::new(&member.name))]).await?;
+            // Not ETCD_NAME: a server that the program starts would refuse this variable beside its flag `--name`.
+            run_program(&program, &[("MEMBER", OsStr::new(&member.name))]).await?;
         }
         cluster.wait_for_restart(member, before, !program.is_empty()).await?;
         sort(&mut waiting, cluster.wait_for_health().await?);

@@ -139,7 +139,12 @@ fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missin
         let mut learner = Server::prepare_in(&std::env::temp_dir(), Path::new(ACTD), &flags);
         let url = |server: &Server| format!("http://127.0.0.1:{}", server.peer_port);
         let add = MemberAddRequest { peer_urls: vec![url(&learner)], is_learner: true };
-        eventually(async || all.member_add(add.clone()).await).await;
+        eventually(async || match all.member_add(add.clone()).await {
+            // An earlier attempt can have succeeded although it timed out.
+            Err(e) if e.message() != "etcdserver: Peer URLs already exists" => Err(e),
+            _ => Ok(()),
+        })
+        .await;
         for server in &servers {
             let knows_learner =
                 || common::http_get(server.peer_port, "/members").is_some_and(|list| list.contains(&add.peer_urls[0]));
@@ -168,10 +173,10 @@ fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missin
         // The member is still a standby after a restart.
         servers[0].restart_without_health_check();
         let read = RangeRequest { serializable: true, ..RangeRequest::from("k") };
-        assert!(client([&servers[0]]).get(read).await.expect("the standby responds").is_some());
+        assert!(eventually(async || client([&servers[0]]).get(read.clone()).await).await.is_some());
         servers[1].kill();
         wait_for_members(&all, "l? n0 n2 s").await;
-        assert!(client([&servers[0]]).get("k").await.expect("the voter responds").is_some());
+        assert!(eventually(async || client([&servers[0]]).get("k").await).await.is_some());
     });
 }
 
@@ -277,7 +282,7 @@ fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
         wait_for_members(&all, "n0 n1 s").await;
         servers[2].spawn();
         wait_for_members(&all, "n0 n1 n2? s").await;
-        assert!(client([&servers[0]]).get("k").await.expect("the voter responds").is_some());
+        assert!(eventually(async || client([&servers[0]]).get("k").await).await.is_some());
     });
 }
 

@@ -19,7 +19,7 @@ use std::{
 
 use crate::common;
 
-const PAGE: &str = include_str!("../../config/DISASTERS.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/DISASTERS.md");
 /// The entries mostly wait, so several run at the same time.
 const ENTRIES_AT_ONCE: usize = 3;
 
@@ -95,8 +95,7 @@ fn run(steps: &[Step]) -> Result<(), String> {
             Some(expected) => !status.is_empty() && output_matches(expected, &lines),
         };
         if !is_expected {
-            let logs =
-                Command::new("sh").args(["-c", "tail -n 12 *.log | cut -c -300"]).current_dir(&work_dir).output();
+            let logs = Command::new("sh").args(["-c", "tail -n 8 *.log | cut -c -300"]).current_dir(&work_dir).output();
             let logs = String::from_utf8_lossy(&logs.expect("read the logs").stdout).into_owned();
             let shell = String::from_utf8_lossy(&ended.stderr);
             return Err(format!("$ {}\n{printed}--- exit code: {status:?} {shell}\n{logs}", step.command));
@@ -110,9 +109,10 @@ fn all_commands_for_disasters_print_what_the_page_says() {
     if !isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
         return common::skip_test("`unshare` cannot create namespaces");
     }
-    let mut sections = PAGE.split("\n## ").skip(1);
+    let page = fs::read_to_string(PAGE).expect("read the page");
+    let mut sections = page.split("\n## ").skip(1);
     let cluster = sections.next().expect("the page begins with its cluster");
-    let title = |entry: &'static str| entry.lines().next().unwrap_or_default();
+    let title = |entry: &str| entry.lines().next().unwrap_or_default().to_owned();
     let word = std::env::var("DISASTER").unwrap_or_default();
     let entries: Vec<&str> = sections.filter(|entry| title(entry).contains(&word)).collect();
     assert!(!entries.is_empty() && entries.iter().all(|entry| !steps(entry).is_empty()), "an entry has no commands");

@@ -231,13 +231,13 @@ impl World {
             2 * live > voters.len(),
             "m{m} proposes {change:?} without a live quorum: {live} of {voters:x?} respond"
         );
-        let has_removed = state.last_proposal_at > 0;
+        let is_first_step = state.last_proposal_at == 0;
         self.count_branch(if is_removal {
             "a leader removes a voter that is gone"
         } else {
             "a leader promotes a standby"
         });
-        if !is_removal && !has_removed {
+        if !is_removal && is_first_step {
             self.count_branch("another leader completes a replacement");
         }
     }
