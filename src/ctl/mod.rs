@@ -31,7 +31,9 @@ mod migrate_v2;
 mod mirror;
 pub mod output;
 mod past;
+mod recover;
 mod report;
+mod restart_plan;
 mod restore;
 mod restore_backup;
 mod snapshots;
@@ -98,6 +100,7 @@ static ACTDCTL: Command = Command::new(
             &check::CHECK,
             &bench::BENCH,
             &doctor::DOCTOR,
+            &recover::RECOVER,
             &top::TOP,
             &du::DU,
             &blame::BLAME,
