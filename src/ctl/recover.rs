@@ -115,7 +115,11 @@ impl Remains {
         let actd = actd.max_by_key(|member| (member.last_term, member.last_index, member.is_voter()));
         // etcd tells only up to which index its log is committed.
         let etcd = answering().filter(|member| runs_etcd(member)).max_by_key(|member| member.last_index);
-        etcd.filter(|etcd| actd.is_none_or(|actd| etcd.last_index > actd.last_index)).or(actd)
+        // A former leader can have a longer log that was never committed. Then its revision is lower.
+        let is_newer = |etcd: &&MemberStatus| {
+            actd.is_none_or(|actd| etcd.last_index > actd.last_index || etcd.revision > actd.revision)
+        };
+        etcd.filter(is_newer).or(actd)
     }
 
     fn list(&self) -> String {

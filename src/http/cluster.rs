@@ -81,7 +81,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
         connections: node.load.connections(),
         problems: node.problems.current().to_vec(),
         last_index: node.replica.raft_status.read().last_index,
-        last_term: node.load.raft_inspection().map_or(0, |raft| raft.last_term),
+        last_term: raft.last_term,
         ..listed_status(node, own.unwrap_or(&unlisted))
     }
 }

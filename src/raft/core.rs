@@ -874,6 +874,7 @@ impl Core {
             leader: raft.leader_id,
             commit: raft.raft_log.committed,
             last_index: raft.raft_log.last_index(),
+            last_term: raft.raft_log.last_term(),
             is_leader: self.is_leader(),
             is_learner: raft.prs().conf().learners().contains(&self.options.id),
             is_only_member: membership::is_only_member(raft),
@@ -935,7 +936,6 @@ impl Core {
             transferee: raft.lead_transferee.unwrap_or(0),
             log_bytes: self.log_bytes(),
             progress: self.progress(),
-            last_term: raft.raft_log.last_term(),
             has_pending_change: raft.has_pending_conf(),
         }
     }

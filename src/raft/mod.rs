@@ -200,8 +200,6 @@ pub struct Inspection {
     pub log_bytes: usize,
     /// The replication progress of all members, including this one. Empty unless this member is the leader.
     pub progress: Vec<Progress>,
-    /// The term of the last entry in the log.
-    pub last_term: u64,
     /// Whether the log of this leader may contain a membership change that has not taken effect yet.
     pub has_pending_change: bool,
 }

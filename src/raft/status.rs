@@ -27,6 +27,7 @@ pub struct Status {
     leader: AtomicU64,
     commit: AtomicU64,
     last_index: AtomicU64,
+    last_term: AtomicU64,
     is_leader: AtomicBool,
     is_learner: AtomicBool,
     is_only_member: AtomicBool,
@@ -65,6 +66,8 @@ pub struct CurrentState {
     pub leader: u64,
     pub commit: u64,
     pub last_index: u64,
+    /// The term of the last entry in the log.
+    pub last_term: u64,
     pub is_leader: bool,
     pub is_learner: bool,
     /// Whether the cluster has no other members, not even learners.
@@ -115,6 +118,7 @@ impl Status {
         }
         self.commit.store(state.commit, Relaxed);
         self.last_index.store(state.last_index, Relaxed);
+        self.last_term.store(state.last_term, Relaxed);
         self.is_learner.store(state.is_learner, Relaxed);
         self.leader.store(state.leader, Relaxed);
         self.is_leader.store(state.is_leader, Relaxed);
@@ -133,6 +137,7 @@ impl Status {
             leader: self.leader.load(Relaxed),
             commit: self.commit.load(Relaxed),
             last_index: self.last_index.load(Relaxed),
+            last_term: self.last_term.load(Relaxed),
             is_leader: self.is_leader.load(Relaxed),
             is_learner: self.is_learner.load(Relaxed),
             is_only_member: self.is_only_member.load(Relaxed),

@@ -75,6 +75,9 @@ pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialC
                 Attempt::Joined(log) => return Ok(log),
                 Attempt::Failed(reason) => reason,
             },
+            None if file.is_some() => {
+                "no member of the cluster in standby.json responds; to leave that cluster, delete this file".to_owned()
+            }
             None if is_standby => "no member of the cluster responds".to_owned(),
             None => "no cluster runs, and some of the initial members do not respond".to_owned(),
         };
@@ -138,8 +141,8 @@ async fn join(
     let is_own = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
     let (own, others): (Vec<&Member>, Vec<&Member>) = cluster.members.iter().partition(is_own);
     let other_urls: Vec<String> = others.iter().flat_map(|member| member.peer_urls.clone()).collect();
-    let actd = find_actd(client, [&cluster.url].into_iter().chain(&other_urls)).await;
-    if !was_replaced && actd.as_ref().is_some_and(|(_, replacements)| repair::was_replaced(replacements, &peer_urls)) {
+    let actd = find_actd(client, &cluster.url, &other_urls).await;
+    if !was_replaced && actd.as_ref().is_ok_and(|(_, replacements)| repair::was_replaced(replacements, &peer_urls)) {
         let file = StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls.clone(), has_old_data: false };
         file.write(config)?;
         was_replaced = true;
@@ -148,10 +151,10 @@ async fn join(
     // The applier of this member would refuse its own addition if there were too many learners for its setting.
     let has_room = !own.is_empty() || others.iter().filter(|member| member.is_learner).count() < config.learners_max();
     let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None, as_standby };
-    let joined = match &actd {
+    let joined = match actd {
         _ if !has_room => Err(Error::Refused(Refusal::TooManyLearners.into())),
-        Some((url, _)) => client.join(url, &request, JOIN_TIMEOUT).await,
-        None => Err(Error::Unsupported { url: cluster.url.clone() }),
+        Ok((url, _)) => client.join(&url, &request, JOIN_TIMEOUT).await,
+        Err(e) => Err(e),
     };
     let is_added = own.first().is_some_and(|own| own.is_learner && !own.is_started());
     let (cluster_id, members) = match joined {
@@ -159,8 +162,7 @@ async fn join(
         // An operator has added this standby, because the cluster cannot do it.
         Err(_) if as_standby && is_added => (cluster.cluster_id, cluster.members.clone()),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
-            let reason =
-                "the cluster has as many learners and standbys as --max-learners allows; raise it on all members";
+            let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
             // A member with this URL has just been removed. A standby takes its place, which makes room.
             if config.standby && !was_replaced && own.is_empty() {
                 bail!(reason);
@@ -190,14 +192,23 @@ async fn join(
     Ok(Attempt::Joined(InitialLog::of_new_member(own_id, cluster_id, members)))
 }
 
-/// Returns the first of these URLs at which actd responds, and its records of replaced members.
-async fn find_actd(client: &Client, urls: impl Iterator<Item = &String>) -> Option<(String, Vec<Replacement>)> {
-    for url in urls {
+/// Returns the first URL at which actd responds, and its records of replaced members. Otherwise returns the error of
+/// `first_url`.
+async fn find_actd(
+    client: &Client,
+    first_url: &str,
+    other_urls: &[String],
+) -> Result<(String, Vec<Replacement>), Error> {
+    let error = match client.replacements(first_url, FIND_TIMEOUT).await {
+        Ok(replacements) => return Ok((first_url.to_owned(), replacements)),
+        Err(e) => e,
+    };
+    for url in other_urls {
         if let Ok(replacements) = client.replacements(url, FIND_TIMEOUT).await {
-            return Some((url.clone(), replacements));
+            return Ok((url.clone(), replacements));
         }
     }
-    None
+    Err(error)
 }
 
 /// Asks the leader to make this member a voter, until it is one. The leader refuses while this member lacks log entries.

@@ -136,7 +136,13 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
     if let Some(request) = recovery::take_accepted(config, ids.member, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());
-        let changes = |members: &Members| request.changes(members);
+        let changes = |members: &Members| match members.get(ids.member) {
+            Some(_) => Ok(request.changes(members)),
+            None => bail!(
+                "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
+                 --force-new-cluster, which drops uncommitted entries"
+            ),
+        };
         force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
         tracing::warn!("recovered the cluster with this member only");
     } else if config.force_new_cluster && log_exists {
@@ -145,7 +151,7 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
             peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
             ..Member::default()
         };
-        let changes = |members: &Members| bootstrap::force_new_cluster_changes(members, own_member);
+        let changes = |members: &Members| Ok(bootstrap::force_new_cluster_changes(members, own_member));
         let (dropped_count, members_before) =
             force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
         tracing::warn!(
@@ -204,7 +210,7 @@ fn force_new_cluster(
     log: &mut Wal,
     recovered_log: &mut wal::Recovered,
     mut members: Members,
-    changes: impl FnOnce(&Members) -> Vec<Change>,
+    changes: impl FnOnce(&Members) -> anyhow::Result<Vec<Change>>,
     applied: u64,
     learners_max: usize,
 ) -> anyhow::Result<(usize, Vec<String>)> {
@@ -221,7 +227,7 @@ fn force_new_cluster(
             let _ = members.apply(change, learners_max, &mut WriteBatch::default());
         }
     }
-    let changes = changes(&members);
+    let changes = changes(&members)?;
     let members_before: Vec<String> = members.iter().map(|member| hex(member.id)).collect();
     let term = recovered_log.hard_state.term.unwrap_or(0).max(1);
     let entries: Vec<Entry> = (commit + 1..)

@@ -113,7 +113,7 @@ pub async fn after_removal(config: &Config, client: &Client, ids: Ids, members: 
     let peer_urls: Vec<String> = others.flat_map(|member| member.peer_urls.clone()).collect();
     let replacements = match members.is_removed(ids.member) {
         true => members.replacements().cloned().collect(),
-        false => fetch_replacements(client, &peer_urls).await,
+        false => fetch_replacements(client, &peer_urls, ids.member).await,
     };
     let Some(replaced) = replacements.iter().find(|replaced| replaced.id == ids.member) else {
         StandbyFile::delete(config)?;
@@ -124,14 +124,19 @@ pub async fn after_removal(config: &Config, client: &Client, ids: Ids, members: 
     Ok(End::Restart)
 }
 
-/// Returns the records of all members that respond. Asks all, because some may run etcd or be behind.
-async fn fetch_replacements(client: &Client, urls: &[String]) -> Vec<Replacement> {
-    for _ in 0..ASK_ATTEMPTS {
+/// Returns the records of all members that respond. Asks all, because some may run etcd or be behind. Asks again if the record
+/// of `own_id` is missing and a member has not responded.
+async fn fetch_replacements(client: &Client, urls: &[String], own_id: u64) -> Vec<Replacement> {
+    let mut attempts = 0;
+    loop {
         let responses = join_all(urls.iter().map(|url| client.replacements(url, ASK_TIMEOUT))).await;
-        if responses.iter().any(|response| matches!(response, Ok(_) | Err(Error::Unsupported { .. }))) {
-            return responses.into_iter().flatten().flatten().collect();
+        let have_all_responded =
+            responses.iter().all(|response| matches!(response, Ok(_) | Err(Error::Unsupported { .. })));
+        let records: Vec<Replacement> = responses.into_iter().flatten().flatten().collect();
+        attempts += 1;
+        if have_all_responded || attempts == ASK_ATTEMPTS || records.iter().any(|record| record.id == own_id) {
+            return records;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    Vec::new()
 }
