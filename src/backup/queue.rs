@@ -14,7 +14,7 @@ use super::Position;
 const MEMORY_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
 const FILE_BYTES_MAX: u64 = if cfg!(test) { 8 << 10 } else { 4 << 30 };
 /// The file does not grow if less than this is free on its disk. The member itself needs the space more urgently.
-const FREE_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 1 << 30 };
+const FREE_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 1 << 30 };
 /// Number of bytes that the uploader takes at once, for one object.
 const TAKE_BYTES: usize = 8 << 20;
 

@@ -67,7 +67,7 @@ pub struct ClusterStatus {
 /// Returns the state of this member.
 pub fn own_status(node: &Node) -> MemberStatus {
     let (settings, view) = (&node.replica.settings, node.replica.view.load());
-    let own = view.members.get(settings.member_id);
+    let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status.read());
     let unlisted = Member { id: settings.member_id, ..Member::default() };
     MemberStatus {
         answers: true,
@@ -80,7 +80,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
         requests_per_second: node.load.calls_per_second(),
         connections: node.load.connections(),
         problems: node.problems.current().to_vec(),
-        last_index: node.replica.raft_status.read().last_index,
+        last_index: raft.last_index,
         last_term: raft.last_term,
         ..listed_status(node, own.unwrap_or(&unlisted))
     }

@@ -73,7 +73,7 @@ fn a_restart_continues_the_series_and_a_new_cluster_does_not() {
     fs::remove_dir_all(server.data_dir()).expect("delete the data");
     server.add_flags(&["--backup-url="]);
     server.restart();
-    let revision = (0..12).map(|_| put(&server, "key", "new")).last().expect("a revision");
+    let revision = (0..12).map(|_| put(&server, "key", "new")).max().expect("a revision");
     server.terminate();
     place.attach(&mut server);
     server.restart();
