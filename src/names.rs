@@ -7,6 +7,7 @@
 use std::{
     io,
     net::{SocketAddr, ToSocketAddrs},
+    path::Path,
 };
 
 use tokio::net::TcpStream;
@@ -14,6 +15,13 @@ use tokio::net::TcpStream;
 /// Returns the addresses of `host:port`. Blocks the thread until the name servers have responded.
 pub fn resolve_blocking(host_port: &str) -> io::Result<Vec<SocketAddr>> {
     let lookup = |host_port: &str| host_port.to_socket_addrs().map(Iterator::collect);
+    // An empty root directory has no file that tells the address of this name.
+    if let Some(port) = host_port.strip_prefix("localhost:")
+        && cfg!(target_os = "linux")
+        && !Path::new("/etc/hosts").exists()
+    {
+        return lookup(&format!("127.0.0.1:{port}"));
+    }
     let found: io::Result<Vec<_>> = lookup(host_port);
     if !cfg!(target_env = "musl") || found.is_ok() {
         return found;

@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use crate::kubernetes::output;
+use crate::{common, kubernetes::output};
 
 /// The architecture of this machine, as packages name it.
 pub const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -24,6 +24,24 @@ pub fn dir() -> Option<PathBuf> {
 pub fn programs() -> PathBuf {
     let built = Path::new(env!("CARGO_BIN_EXE_actd")).parent().expect("the programs have a directory");
     env::var_os("ACTD_PROGRAMS").map_or_else(|| built.to_owned(), PathBuf::from)
+}
+
+/// The default URLs contain the name `localhost`.
+#[test]
+fn server_starts_without_a_hosts_file() {
+    let isolated = || {
+        let mut command = Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount", "--net", "--pid", "--fork", "--kill-child"]);
+        command
+    };
+    if !isolated().arg("true").output().is_ok_and(|done| done.status.success()) {
+        return common::skip_test("`unshare` cannot create namespaces");
+    }
+    let dir = tempfile::tempdir().expect("create a directory");
+    let script = r#"ip link set lo up; mount -t tmpfs none /etc
+        "$0/actd" &
+        until "$0/actdctl" --endpoints=localhost:2379 put greeting hello; do kill -0 $!; sleep 0.1; done"#;
+    output(isolated().args(["timeout", "60", "bash", "-ec", script]).arg(programs()).current_dir(dir.path()));
 }
 
 #[test]
