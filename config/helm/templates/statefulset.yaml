@@ -173,8 +173,10 @@ spec:
           lifecycle:
             preStop:
               # Leaves the cluster if the StatefulSet no longer contains this pod. Does nothing if the pod will return.
+              # On a busy node, the login can take longer than the default timeouts. A member that fails to leave would
+              # still count towards the quorum.
               exec:
-                command: [actdctl, member, leave, --kubernetes]
+                command: [actdctl, member, leave, --kubernetes, --dial-timeout=60s, --command-timeout=60s]
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
