@@ -272,9 +272,13 @@ impl Kubernetes {
             }
             has_started |= container.probe("startupProbe");
             failures = if !has_started || container.probe("livenessProbe") { 0 } else { failures + 1 };
-            if process.try_wait().expect("wait for the process").is_some() || failures > 5 {
+            let ended = process.try_wait().expect("wait for the process");
+            if ended.is_some() || failures > 5 {
                 eprintln!("{name} is restarted:\n{}", container.last_log_lines());
-                self.restarts.fetch_add(1, Ordering::Relaxed);
+                // A member that has left may learn this only when a new pod starts with its volume. It then puts its data
+                // aside, ends without an error, and joins at the next start.
+                let had_left = !was_ready && ended.is_some_and(|status| status.success());
+                self.restarts.fetch_add(u32::from(!had_left), Ordering::Relaxed);
                 let _ = process.kill();
                 (process, has_started, failures) = (container.start_server(), false, 0);
             }
