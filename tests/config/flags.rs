@@ -155,6 +155,8 @@ fn non_default_value(flag: &Flag) -> (String, String) {
             Some(same("http://127.0.0.1:12345,http://[::1]:12345"))
         }
         "discovery-srv" => Some(same("example.org")),
+        "backup-url" => Some(same("s3://bucket/path")),
+        "backup-keep" => Some(same("every 1h for 2d")),
         "logger" | "discovery-fallback" => Some(same(flag.default)),
         _ => None,
     };
