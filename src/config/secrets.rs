@@ -13,6 +13,11 @@ pub fn hide(name: &str, value: &str) -> String {
             Some((user, _)) => format!("{user}:{HIDDEN}"),
             None => value.to_owned(),
         },
+        // Such a URL is refused, but it is logged before that.
+        "backup-url" => match value.split_once('?') {
+            Some((url, _)) => format!("{}?{HIDDEN}", hide_in_urls(url)),
+            None => hide_in_urls(value),
+        },
         _ => hide_in_urls(value),
     }
 }
@@ -27,7 +32,7 @@ fn hide_in_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
     let mut flag = String::new();
     let hide_in_argument = |argument: String| {
         let previous_flag = mem::take(&mut flag);
-        if ["discovery-password", "discovery-user"].contains(&&*previous_flag) {
+        if ["backup-url", "discovery-password", "discovery-user"].contains(&&*previous_flag) {
             return hide(&previous_flag, &argument);
         }
         let name = |text: &str| text.trim_start_matches('-').to_owned();
@@ -63,11 +68,11 @@ mod tests {
     fn passwords_are_hidden_in_every_form() {
         let line = "etcd --discovery-password=a=b -discovery-password -c --discovery-user u:p --discovery-user=u:p \
                     --discovery-user u --name u:p --initial-cluster=a=http://u:p@h:1,b=http://h:2 \
-                    --discovery-endpoints https://u:p@h:1/x@y --pre-vote";
+                    --discovery-endpoints https://u:p@h:1/x@y --backup-url az://b?sig=s --pre-vote";
         let shown = "etcd --discovery-password=xxxxx -discovery-password xxxxx --discovery-user u:xxxxx \
                      --discovery-user=u:xxxxx --discovery-user u --name u:p \
                      --initial-cluster=a=http://xxxxx@h:1,b=http://h:2 \
-                     --discovery-endpoints https://xxxxx@h:1/x@y --pre-vote";
+                     --discovery-endpoints https://xxxxx@h:1/x@y --backup-url az://b?xxxxx --pre-vote";
         assert_eq!(hide_in_arguments(line.split(' ').map(str::to_owned)).join(" "), shown);
     }
 }
