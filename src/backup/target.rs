@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    fs::DirBuilder,
+    fs::{DirBuilder, File},
     ops::Range,
     os::unix::fs::DirBuilderExt,
     path::PathBuf,
@@ -165,7 +165,15 @@ impl Target {
     }
 
     pub fn upload(&self, name: &str) -> Upload {
-        Upload { store: self.store.clone(), path: self.path(name), buffer: BytesMut::new(), parts: None, bytes: 0 }
+        let file = self.directory.as_ref().map(|dir| dir.join(name));
+        Upload {
+            store: self.store.clone(),
+            path: self.path(name),
+            file,
+            buffer: BytesMut::new(),
+            parts: None,
+            bytes: 0,
+        }
     }
 
     /// Starts to download objects. `on_progress` is called with the size of each piece.
@@ -185,6 +193,8 @@ impl Target {
 pub struct Upload {
     store: Arc<dyn ObjectStore>,
     path: Path,
+    /// The final file, if the target is a directory.
+    file: Option<PathBuf>,
     buffer: BytesMut,
     /// `None` while everything fits into one request.
     parts: Option<Box<dyn MultipartUpload>>,
@@ -202,6 +212,21 @@ impl Upload {
                 None => self.parts.insert(RUNTIME.block_on(self.store.put_multipart(&self.path)).map_err(failed)?),
             };
             RUNTIME.block_on(async { parts.put_part(part.into()).await }).map_err(failed)?;
+            self.sync_parts().map_err(|e| Error::Failed(format!("cannot sync {}: {e}", self.path)))?;
+        }
+        Ok(())
+    }
+
+    /// Syncs the incomplete file in a directory, whose name is the final one with `#` and a number. A single sync at the end
+    /// would block the disk for seconds, and the log may be on the same disk.
+    fn sync_parts(&self) -> std::io::Result<()> {
+        let Some((file, dir)) = self.file.as_ref().and_then(|file| Some((file, file.parent()?))) else { return Ok(()) };
+        let prefix = format!("{}#", file.display());
+        for entry in std::fs::read_dir(dir)? {
+            let path = entry?.path();
+            if path.to_string_lossy().starts_with(&prefix) {
+                File::open(path)?.sync_data()?;
+            }
         }
         Ok(())
     }
