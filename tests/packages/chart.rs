@@ -197,7 +197,11 @@ impl Load {
             while !stop.load(Ordering::Relaxed) {
                 match client.put(format!("load/{number}"), (last + 1).to_string()).await {
                     Ok(_) => last += 1,
-                    Err(e) => errors.push(format!("client {number}, value {}: {e}", last + 1)),
+                    Err(e) => {
+                        // The output shows in which step this has happened.
+                        eprintln!("a write has failed: {e}");
+                        errors.push(format!("client {number}, value {}: {e}", last + 1));
+                    }
                 }
                 count.fetch_add(1, Ordering::Relaxed);
             }
