@@ -161,22 +161,13 @@ struct Connection {
     has_received_data: bool,
     /// Number of bytes of the preface or the current frame that have not been sent yet.
     frame_bytes_left: usize,
-    /// Wakes the task that waits to write to the socket.
+    /// Wakes the task that waits to send a request, after the first read from the socket.
     waiting_writer: Option<Waker>,
 }
 
 impl Connection {
     fn new(socket: AnySocket) -> Self {
         Self { socket, has_received_data: false, frame_bytes_left: PREFACE_BYTES, waiting_writer: None }
-    }
-
-    /// Suspends a write until the next read from the socket has ended. There are two possible reasons:
-    ///
-    /// * The write would begin a request, but the server has not sent any data yet.
-    /// * The write has failed. The read then returns the reason why the server closed the connection.
-    fn wait_for_reader<T>(&mut self, cx: &Context<'_>) -> Poll<T> {
-        self.waiting_writer = Some(cx.waker().clone());
-        Poll::Pending
     }
 
     /// Returns how many of `bytes` may be sent while the server has not sent anything: at most the rest of the current
@@ -222,15 +213,13 @@ impl AsyncWrite for Connection {
         }
         let length = self.count_sendable_bytes(bytes);
         if length == 0 {
-            return self.wait_for_reader(cx);
+            self.waiting_writer = Some(cx.waker().clone());
+            return Poll::Pending;
         }
-        match ready!(Pin::new(&mut self.socket).poll_write(cx, &bytes[..length])) {
-            Ok(written) => {
-                self.frame_bytes_left -= written;
-                Poll::Ready(Ok(written))
-            }
-            Err(_) => self.wait_for_reader(cx),
-        }
+        // If the write fails, the next read tells why the server has closed the connection.
+        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, &bytes[..length])).unwrap_or(length);
+        self.frame_bytes_left -= written;
+        Poll::Ready(Ok(written))
     }
 
     fn poll_write_vectored(
@@ -251,7 +240,7 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.socket).poll_flush(cx)) {
-            Err(_) if !self.has_received_data => self.wait_for_reader(cx),
+            Err(_) if !self.has_received_data => Poll::Ready(Ok(())),
             result => Poll::Ready(result),
         }
     }
@@ -351,6 +340,17 @@ mod tests {
         assert_eq!(error(&[21, 3, 1, 0, 2, 2, 70]).as_deref(), Some(NEEDS_TLS));
         assert_eq!(error(b"HTTP/1.1 400 Bad Request").as_deref(), Some(NO_GRPC));
         assert_eq!(error(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None, "a SETTINGS frame");
+    }
+
+    /// The HTTP library writes the preface before it reads. If this write waited, all calls to the endpoint would wait forever.
+    #[tokio::test]
+    async fn a_connection_that_is_reset_before_the_preface_fails() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        let mut connection = Connection::new(Box::new(tokio::io::duplex(100).0));
+        let written = tokio::time::timeout(Duration::from_secs(10), connection.write_all(&[0; PREFACE_BYTES])).await;
+        assert!(written.is_ok(), "the write waits");
+        assert_eq!(connection.read(&mut [0; 10]).await.unwrap_err().to_string(), CLOSED);
     }
 
     #[tokio::test]
