@@ -180,7 +180,10 @@ impl World {
         if self.members[m].standby.purpose == Purpose::Voter && members.get(id).is_some_and(|own| own.is_learner) {
             self.request_membership_change(Change::Promote(id));
         }
-        self.replace_voter(m);
+        // On a server, the request for raft's state waits behind the responses that have arrived.
+        if self.process(m).raft_tx.stats.depth() == 0 {
+            self.replace_voter(m);
+        }
     }
 
     /// Like `Membership::repair`.
