@@ -21,6 +21,7 @@ mod ports;
 pub mod ready;
 mod recovery;
 mod root_user;
+mod saved_index;
 mod security;
 mod srv;
 mod standby;
@@ -56,7 +57,6 @@ use crate::{
         runtime::{Runtimes, ServedEndpoints},
     },
     lease,
-    mvcc::saved_index,
     node::{Node, limits::whole_answers_bytes},
     peer::{self, ListenerGuard, Transport, client::Client},
     raft,
@@ -168,7 +168,7 @@ pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
     node.replica.authors.open(&config.member_path().join("authors"));
     node.replica.budgets.open(&config.member_path().join("budgets.json"));
     node.replica.configure_budgets(&config.tuning).map_err(|e| anyhow::anyhow!(e))?;
-    tasks::start(&node, config, &history);
+    tasks::start(&node, config, &history, &raft_thread);
     tasks::defragment_at_start(&node, config);
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
@@ -277,16 +277,6 @@ where
     has_stopped
 }
 
-/// Saves the key index for the next start. Must be called after the applier has stopped and the store is synced.
-fn save_index(node: &Node) {
-    let view = node.replica.view.load_full();
-    let leases = &view.leases;
-    let mut lease_keys = leases.ids().flat_map(|id| leases.keys(id).map(move |key| (id, key)));
-    if let Err(e) = saved_index::save(&*node.replica.storage, &view.kv, &mut lease_keys) {
-        tracing::info!("cannot save the key index: {e}; the next start takes longer");
-    }
-}
-
 impl RunningMember {
     /// Applies the limits and budgets of the configuration file again. Other settings need a restart.
     pub fn reload_limits(&self, config_file: &str) {
@@ -349,7 +339,13 @@ impl RunningMember {
                 tracing.stop();
             }
             match synced {
-                Ok(()) => save_index(&node),
+                Ok(()) => {
+                    // Otherwise the next start must read the newest rows from the journal, which is slow.
+                    if let Err(e) = node.replica.storage.load().flush_at_stop() {
+                        tracing::info!("cannot write the newest rows to tables: {e}; the next start takes longer");
+                    }
+                    saved_index::save(&*node.replica.storage, &node.replica.view.load_full());
+                }
                 Err(e) => {
                     tracing::warn!(
                         "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"

@@ -9,6 +9,7 @@
 //! * the same statistics for async tasks that do not run as actix actors ([`lane`]), and statistics of threads
 //!   ([`threads`]),
 //! * the shell and its thread ([`shell`], [`placement`]),
+//! * [`timers`] for background work,
 //! * a [`watchdog`] that logs actors that hang.
 //!
 //! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
@@ -27,6 +28,7 @@ pub mod stats;
 #[cfg(test)]
 mod tests;
 pub mod threads;
+pub mod timers;
 pub mod watchdog;
 
 pub use fair_queue::Source;

@@ -1,18 +1,22 @@
 //! Measures the threads that run actors and RPCs: how busy they are, and for how long a single task blocks all others.
 //! Also keeps slow work from slowing down requests: with a lower priority, and with pauses.
 
-use std::{sync::Arc, thread, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
 
-use tokio::{runtime::RuntimeMetrics, time::Instant};
+use tokio::{runtime::Handle, time::Instant};
 
 use super::Registry;
 use crate::telemetry::AtomicHistogram;
 
-/// Interval at which each thread measures the delay of a timer.
-const TIMER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Bounds of the histogram buckets for delays of timers, in seconds. The first bound is above 1 ms, which is the
-/// resolution of the timers.
-const TIMER_DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+/// Bounds of the histogram buckets for the time that a task waits for its thread, in seconds.
+const DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
 /// Niceness of threads for slow work. When all cores are busy, other threads get about ten times as much CPU time.
 const SLOW_WORK_NICENESS: i32 = 10;
@@ -69,36 +73,76 @@ impl Pacer {
 #[derive(Clone)]
 pub struct ThreadStats {
     pub name: Arc<str>,
-    runtime: RuntimeMetrics,
-    /// Histogram of the delays with which timers fire on this thread.
-    pub timer_delays: Arc<AtomicHistogram>,
+    runtime: Handle,
+    /// Histogram of the times for which a task had to wait for this thread.
+    pub delays: Arc<AtomicHistogram>,
+    /// Whether a task of [`Self::measure_delay`] still waits.
+    is_measuring: Arc<AtomicBool>,
 }
 
 impl ThreadStats {
     /// Total time in which the thread was busy and did not wait for work, since the process started.
     pub fn busy_time(&self) -> Duration {
-        self.runtime.worker_total_busy_duration(0)
+        self.runtime.metrics().worker_total_busy_duration(0)
+    }
+
+    /// Records how long a new task has to wait for the thread. Does not wake a thread that sleeps.
+    pub fn measure_delay(&self) {
+        let is_sleeping = self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
+        if is_sleeping {
+            self.delays.record(Duration::ZERO);
+        } else if !self.is_measuring.swap(true, Relaxed) {
+            let (delays, is_measuring, began) = (self.delays.clone(), self.is_measuring.clone(), Instant::now());
+            self.runtime.spawn(async move {
+                delays.record(began.elapsed());
+                is_measuring.store(false, Relaxed);
+            });
+        }
     }
 }
 
-/// Adds the current thread to the registry and starts to measure the delays of its timers. Must run within the thread's
-/// `LocalSet`.
+/// Adds the current thread to the registry. Must run within the thread's runtime.
 pub fn observe_thread(registry: &Registry, name: &str) {
-    let (runtime, timer_delays) =
-        (tokio::runtime::Handle::current().metrics(), Arc::new(AtomicHistogram::new(TIMER_DELAY_BUCKETS)));
-    registry.add_thread(ThreadStats { name: name.into(), runtime, timer_delays: timer_delays.clone() });
-    tokio::task::spawn_local(async move {
-        loop {
-            let due = Instant::now() + TIMER_CHECK_INTERVAL;
-            tokio::time::sleep_until(due).await;
-            timer_delays.record(due.elapsed());
-        }
-    });
+    // For `top` and `perf`, on Linux. actix gives all its threads names that begin with the same 15 characters.
+    let _ = std::fs::write("/proc/thread-self/comm", name);
+    let (runtime, delays) = (Handle::current(), Arc::new(AtomicHistogram::new(DELAY_BUCKETS)));
+    registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delays_are_measured_without_waking_a_sleeping_thread() {
+        let (registry, (release, released)) = (Registry::default(), std::sync::mpsc::channel::<()>());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { observe_thread(&registry, "test") });
+        let (stats, (stop, stopped)) = (registry.threads().remove(0), tokio::sync::oneshot::channel::<()>());
+        let running = thread::spawn(move || runtime.block_on(stopped));
+        let wake_ups = || stats.runtime.metrics().worker_park_unpark_count(0);
+        let wait_until = |condition: &dyn Fn() -> bool| {
+            let began = Instant::now();
+            while !condition() {
+                assert!(began.elapsed() < Duration::from_secs(10));
+                thread::yield_now();
+            }
+        };
+        wait_until(&|| wake_ups() == 1);
+        stats.measure_delay();
+        assert_eq!((stats.delays.counts().total(), stats.delays.sum(), wake_ups()), (1, Duration::ZERO, 1));
+
+        let (start, started) = std::sync::mpsc::channel();
+        stats.runtime.spawn(async move { (start.send(()), released.recv()) });
+        started.recv().unwrap();
+        stats.measure_delay();
+        let blocked_at = Instant::now();
+        wait_until(&|| blocked_at.elapsed() > Duration::from_millis(5));
+        drop(release);
+        wait_until(&|| stats.delays.sum() >= Duration::from_millis(5));
+        drop(stop);
+        running.join().unwrap().unwrap_err();
+    }
 
     #[test]
     fn long_work_pauses_only_for_writes_and_within_its_limit() {

@@ -2,17 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use super::Registry;
+use super::{Registry, timers::next_tick};
 
 /// An actor counts as hanging if one of its turns takes longer than this. Also the interval between two checks.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// Regularly logs all hanging actors, until the process ends.
 pub async fn watch(registry: Registry) {
-    let mut checks = tokio::time::interval(TURN_MAX);
-    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        checks.tick().await;
+        next_tick(TURN_MAX).await;
         for (actor, message_kind, turn_time) in hanging_actors(&registry, Instant::now()) {
             tracing::warn!(
                 actor,

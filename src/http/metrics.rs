@@ -199,7 +199,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
     for thread in registry.threads() {
         let labels = [("thread", &*thread.name)];
         readings.thread_busy.with(&labels).add(0, thread.busy_time());
-        readings.thread_stalls.add_existing(&labels, &thread.timer_delays);
+        readings.thread_stalls.add_existing(&labels, &thread.delays);
     }
 }
 

@@ -11,11 +11,16 @@ use std::sync::{
 };
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::{Expirer, LeaseNotice, LeaseSet, Renewal};
 use crate::{
-    actor::{Actor, Inbox, Message, Sender, Turn, placement::ActorThreads, shell::Flow},
+    actor::{
+        Actor, Inbox, Message, Sender, Turn,
+        placement::ActorThreads,
+        shell::Flow,
+        timers::{QUIET_INTERVAL, next_tick},
+    },
     pb::etcdserverpb::LeaseCheckpoint,
     sim::{self, Bug, HashMap},
     telemetry::logs::LogRateLimiter,
@@ -84,6 +89,8 @@ const STALL_MS_MIN: u64 = 500;
 const STALL_MS_MAX: u64 = 60_000;
 /// How often the timer checks whether the actor needs a tick.
 const TICK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// While the next tick is further away than this, a short stall costs no lease. The timer then checks only once a second.
+const NEAR_TICK_MS: u64 = 3_000;
 
 /// Creates the inbox of the lease actor. The inbox must exist before the actor: the `Node` sends requests to this
 /// inbox, and the actor needs the `Node` for its proposals.
@@ -107,16 +114,22 @@ pub fn start<P: Proposer + Send>(
     let actor_timer = timer.clone();
     actor_threads.start(inbox, move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
     tokio::spawn(async move {
-        let mut ticks = tokio::time::interval(TICK_CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut previous_index = None;
         loop {
-            ticks.tick().await;
             let now = start.elapsed().as_millis() as u64;
             let index = busy_applier();
             let is_applier_stuck = std::mem::replace(&mut previous_index, index) == index && index.is_some();
             if timer.on_check(now, is_applier_stuck) || timer.next_tick_at() <= now {
                 sender.control(Control::Tick);
+            }
+            if index.is_some() || timer.next_tick_at() < now + NEAR_TICK_MS {
+                tokio::time::sleep(TICK_CHECK_INTERVAL).await;
+            } else {
+                timer.expect_pause(QUIET_INTERVAL);
+                tokio::select! {
+                    () = next_tick(QUIET_INTERVAL) => {}
+                    () = timer.tick_is_near.notified() => {}
+                }
             }
         }
     });
@@ -128,6 +141,8 @@ pub fn start<P: Proposer + Send>(
 pub struct Timer {
     /// When the actor needs the next tick. `u64::MAX` means never.
     next_tick_at: AtomicU64,
+    /// Notified when `next_tick_at` becomes earlier, and is less than [`NEAR_TICK_MS`] away.
+    tick_is_near: Notify,
     stalls: Mutex<Stalls>,
 }
 
@@ -139,11 +154,13 @@ struct Stalls {
     unreported_ms: u64,
     /// The counted part of the current stall.
     counted_ms: u64,
+    /// How long the timer sleeps after its last check, if that is longer than usual.
+    expected_pause_ms: u64,
 }
 
 impl Default for Timer {
     fn default() -> Self {
-        Self { next_tick_at: u64::MAX.into(), stalls: Mutex::default() }
+        Self { next_tick_at: u64::MAX.into(), tick_is_near: Notify::new(), stalls: Mutex::default() }
     }
 }
 
@@ -153,12 +170,22 @@ impl Timer {
         self.next_tick_at.load(Relaxed)
     }
 
+    fn set_next_tick(&self, at: u64, now: u64) {
+        if at < self.next_tick_at.swap(at, Relaxed) && at < now + NEAR_TICK_MS {
+            self.tick_is_near.notify_one();
+        }
+    }
+
+    fn expect_pause(&self, pause: Duration) {
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner).expected_pause_ms = pause.as_millis() as u64;
+    }
+
     /// Adds the time since the timer ran last, if that is too long. After a stall, either the timer or the actor notices
     /// it first.
     fn update(&self, now: u64) -> MutexGuard<'_, Stalls> {
         let mut stalls = self.stalls.lock().unwrap_or_else(PoisonError::into_inner);
         let pause = now.saturating_sub(stalls.checked_at);
-        if stalls.checked_at > 0 && pause >= STALL_MS_MIN {
+        if stalls.checked_at > 0 && pause >= stalls.expected_pause_ms + STALL_MS_MIN {
             let counted = pause.min(STALL_MS_MAX - stalls.counted_ms);
             stalls.counted_ms += counted;
             stalls.unreported_ms += counted;
@@ -171,6 +198,7 @@ impl Timer {
     /// renewed after the stall.
     fn on_check(&self, now: u64, is_applier_stuck: bool) -> bool {
         let mut stalls = self.update(now);
+        stalls.expected_pause_ms = 0;
         if !is_applier_stuck {
             (stalls.checked_at, stalls.counted_ms) = (now.max(1), 0);
         }
@@ -285,8 +313,7 @@ impl<P: Proposer> LeaseActor<P> {
             }
             self.proposer.checkpoint(checkpoints, self.term);
         }
-        let next = self.expirer.next_tick_at().unwrap_or(u64::MAX);
-        self.timer.next_tick_at.store(next, Relaxed);
+        self.timer.set_next_tick(self.expirer.next_tick_at().unwrap_or(u64::MAX), now);
     }
 }
 

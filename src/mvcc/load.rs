@@ -1,4 +1,4 @@
-//! Builds the key index from the rows in storage at startup, if there is no [saved index](super::saved_index).
+//! Builds the key index from the rows in storage at startup, as far as the [saved index](super::saved_index) lacks them.
 //!
 //! Rows are stored in the order of their revisions, not of their keys. The loader collects many rows and sorts them by
 //! key before it adds them to the index. This is about twice as fast as adding them in their stored order, because most
@@ -55,8 +55,9 @@ impl LoadedState {
 }
 
 impl IndexLoader {
-    pub fn new() -> Self {
-        Self { loaded: LoadedState::new(), batch: Vec::new(), batch_keys: Vec::new() }
+    /// Creates a loader that adds rows to `loaded`.
+    pub fn new(loaded: LoadedState) -> Self {
+        Self { loaded, batch: Vec::new(), batch_keys: Vec::new() }
     }
 
     /// Adds a stored row. Rows must be added in ascending order of their revisions.

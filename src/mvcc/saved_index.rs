@@ -1,12 +1,12 @@
-//! Saves the key index when the server stops. The next start reads it instead of all rows, which is several times
-//! faster.
+//! Saves the key index. The next start reads it and the newer rows instead of all rows, which is several times faster.
 //!
 //! The saved data has three sections. Each of them consists of blocks with checksums, and ends with an empty block:
 //!
 //! ```text
 //! state     FORMAT, revision, compact revision + 1 (0 if there was no compaction)
-//! keys      for each key: the key, number of rows, rows from the oldest to the newest
-//!           row: main revision, sub revision, create revision, version, size * 2 (plus 1 for a tombstone)
+//! keys      for each key: length of the prefix that it shares with the previous key, the rest of the key, number of
+//!           rows, rows from the oldest to the newest
+//!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone)
 //! leases    for each key with a lease: lease, key
 //! ```
 //!
@@ -24,20 +24,18 @@ use super::{
     history::{History, Row},
     index::IndexBuilder,
     load::LoadedState,
-    store::{FINISHED_COMPACT_KEY, read_compaction_revision},
 };
 use crate::storage::Storage;
 
-const FORMAT: &[u8] = b"actd index 1\n";
+const FORMAT: &[u8] = b"actd index 2\n";
 /// A block is written when it has reached this size.
 const BLOCK_BYTES: usize = if cfg!(test) { 100 } else { 64 << 10 };
 
-/// Saves the index of `view`, which must be the current view. `lease_keys` returns all keys that have a lease, and
+/// Saves the index of `view`. `lease_keys` returns all keys that have a lease, and
 /// their leases. Saves nothing while the clean-up after a compaction is running: the index then already lacks some rows
 /// that are still in storage, and the clean-up would not find them after the next start.
 pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<()> {
-    let finished = read_compaction_revision(storage, FINISHED_COMPACT_KEY).map_err(io::Error::other)?;
-    if finished.unwrap_or(-1) != view.compact_revision {
+    if view.is_cleaning {
         return Ok(());
     }
     storage.save_index(&mut |output| write(view, lease_keys, output))
@@ -47,14 +45,19 @@ fn write(view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>, output
     let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), result: Ok(()) };
     blocks.add_numbers([view.revision, view.compact_revision + 1]);
     blocks.end_section();
-    let mut rows: Vec<Row> = Vec::new();
+    let (mut rows, mut previous_key) = (Vec::<Row>::new(), Vec::new());
     view.index.for_each(&mut |key, history| {
         rows.extend(history.rows_up_to(i64::MAX));
-        blocks.add_key(key);
+        let shared = previous_key.iter().zip(key).take_while(|(a, b)| a == b).count();
+        previous_key.truncate(shared);
+        previous_key.extend_from_slice(&key[shared..]);
+        blocks.add_numbers([shared as i64]);
+        blocks.add_key(&key[shared..]);
         blocks.add_numbers([rows.len() as i64]);
         for row in rows.drain(..).rev() {
             let size_and_mark = i64::from(row.bytes) << 1 | i64::from(row.tombstone);
-            blocks.add_numbers([row.revision.main, row.revision.sub, row.created, row.version, size_and_mark]);
+            let age = row.revision.main.wrapping_sub(row.created);
+            blocks.add_numbers([row.revision.main, row.revision.sub, age, row.version, size_and_mark]);
         }
         blocks.write_if_full();
     });
@@ -79,21 +82,22 @@ pub(super) fn load(input: &mut dyn Read) -> io::Result<(LoadedState, i64)> {
     })?;
     let compact_revision = compact_revision.ok_or(io::ErrorKind::InvalidData)?;
     let mut index = IndexBuilder::default();
-    let mut rows: Vec<Row> = Vec::new();
+    let (mut rows, mut key) = (Vec::new(), Vec::new());
     read_section(input, |rest| {
-        let key = read_key(rest)?;
+        key.truncate(read_number(rest)? as usize);
+        key.extend_from_slice(read_key(rest)?);
         rows.clear();
         for _ in 0..read_number(rest)? {
             let revision = Revision::new(read_number(rest)?, read_number(rest)?);
-            let (created, version, size_and_mark) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
+            let (age, version, size_and_mark) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
             let (bytes, tombstone) = ((size_and_mark >> 1) as u32, size_and_mark & 1 == 1);
             state.add_size(bytes);
-            rows.push(Row { revision, created, version, bytes, tombstone });
+            rows.push(Row { revision, created: revision.main.wrapping_sub(age), version, bytes, tombstone });
         }
         if rows.is_empty() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        index.add_key(key, History::from_rows(&rows));
+        index.add_key(&key, History::from_rows(&rows));
         Ok(())
     })?;
     state.index = index.finish();
@@ -190,7 +194,10 @@ mod tests {
         super::{Store, test_support::*},
         *,
     };
-    use crate::storage::{Bucket, WriteBatch};
+    use crate::{
+        pb::etcdserverpb::PutRequest,
+        storage::{Bucket, WriteBatch},
+    };
 
     /// Opens the store while the row of the first put is missing, and returns the number of keys in the index. The
     /// missing row is noticed only if the index is built from the rows.
@@ -207,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_index_is_used_until_the_store_changes() {
+    fn saved_index_is_used_until_the_next_compaction() {
         let mut db = TestStore::new();
         db.put("a", "1");
         db.put("b", "1");
@@ -216,7 +223,7 @@ mod tests {
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index must be used only once");
         db.save_index();
         db.put("b", "2");
-        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "there are newer rows");
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2, "only the newer rows are read");
         db.save_index();
         db.compact(4);
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "there was a compaction");
@@ -225,6 +232,41 @@ mod tests {
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index was not saved during the clean-up");
         db.save_index();
         assert_eq!(key_count_if_first_row_is_missing(&db), 2);
+    }
+
+    #[test]
+    fn newer_rows_are_added_to_the_saved_index() {
+        let mut db = TestStore::with_leases(&[7, 8]);
+        let put_with_lease = |db: &mut TestStore, key, lease| {
+            db.store.put(&PutRequest { lease, ..put(key, "1") }, &mut db.leases, true).unwrap();
+            db.commit();
+        };
+        ["moved", "deleted", "detached", "kept"].into_iter().for_each(|key| put_with_lease(&mut db, key, 7));
+        db.save_index();
+        [("moved", 8), ("detached", 0), ("new", 7)].into_iter().for_each(|(key, id)| put_with_lease(&mut db, key, id));
+        db.delete("deleted", "");
+        let (before, leases) = (db.store.view(), db.leases.clone());
+        // Also compares the result with an index that is saved now.
+        db.reopen();
+        let after = db.store.view();
+        assert_eq!((after.revision, after.sizes, &db.leases), (before.revision, before.sizes, &leases));
+        assert_eq!(index_content(&after.index), index_content(&before.index));
+    }
+
+    #[test]
+    fn index_is_ignored_if_the_end_of_its_clean_up_is_lost() {
+        let mut db = TestStore::new();
+        db.put("a", "1");
+        let revision = db.put("a", "2");
+        db.compact(revision);
+        db.storage.sync().unwrap();
+        db.finish_clean_up();
+        db.save_index();
+        db.storage.crash(0);
+        let mut store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
+        std::mem::swap(&mut db.store, &mut store);
+        db.finish_clean_up();
+        assert_eq!(db.storage.get(Bucket::Key, &Revision::new(2, 0).to_row_key(false)).unwrap(), None);
     }
 
     #[test]

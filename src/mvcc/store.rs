@@ -191,7 +191,9 @@ impl Store {
         let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
-        let loaded = load_saved_index(&*storage, compact_revision)?.map_or_else(|| load_rows(&*storage), Ok)?;
+        // A saved index never contains the obsolete rows that an unfinished clean-up must find.
+        let saved = load_saved_index(&*storage, compact_revision)?.filter(|_| scheduled <= finished);
+        let loaded = load_rows(&*storage, saved)?;
         for (key, lease) in &loaded.lease_by_key {
             if leases.exists(*lease) {
                 leases.attach(*lease, key);
@@ -251,6 +253,7 @@ impl Store {
             index: self.index.clone(),
             sizes: self.sizes,
             hashes: self.hashes.clone(),
+            is_cleaning: self.clean_up.is_some(),
         }
     }
 
@@ -599,11 +602,12 @@ impl Store {
     }
 }
 
-/// Builds the state of the store from its rows.
-fn load_rows(storage: &dyn Storage) -> Result<LoadedState, Error> {
-    let mut loader = IndexLoader::new();
+/// Builds the state of the store from its rows. If there is a saved state, reads only the newer rows.
+fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<LoadedState, Error> {
+    let from = saved.as_ref().map(|saved| Revision::new(saved.newest_revision + 1, 0).to_row_key(false));
+    let mut loader = IndexLoader::new(saved.unwrap_or_else(LoadedState::new));
     let mut failed = None;
-    storage.scan(Bucket::Key, &[], &[], &mut |key, value| {
+    storage.scan(Bucket::Key, from.as_deref().unwrap_or_default(), &[], &mut |key, value| {
         failed = loader.add_row(key, value).err();
         failed.is_none()
     })?;
@@ -611,17 +615,19 @@ fn load_rows(storage: &dyn Storage) -> Result<LoadedState, Error> {
 }
 
 /// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
-/// match if the store was changed after the index was saved, or if an older backup of the rows was restored.
+/// match if there was a compaction after the index was saved, or if the store lacks the newest rows of the index, for example
+/// after a power loss.
 fn load_saved_index(storage: &dyn Storage, compact_revision: i64) -> Result<Option<LoadedState>, Error> {
     let saved = storage.take_saved_index().map(|mut input| saved_index::load(&mut input));
     let Some(Ok((state, saved_compact_revision))) = saved else { return Ok(None) };
-    let mut newest_revision = compact_revision.max(1);
+    // A compaction may have deleted the newest rows.
+    let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
     let from = Revision::new(state.newest_revision, 0).to_row_key(false);
     storage.scan(Bucket::Key, &from, &[], &mut |key, _| {
-        newest_revision = Revision::from_row_key(key).map_or(i64::MAX, |(revision, _)| revision.main);
-        newest_revision <= state.newest_revision
+        has_newest_rows |= Revision::from_row_key(key).is_some_and(|(first, _)| first.main == state.newest_revision);
+        false
     })?;
-    let matches = (saved_compact_revision, state.newest_revision) == (compact_revision, newest_revision);
+    let matches = saved_compact_revision == compact_revision && has_newest_rows;
     Ok(matches.then_some(state))
 }
 

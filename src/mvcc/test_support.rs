@@ -57,7 +57,7 @@ impl Leases for TestLeases {
     }
 }
 
-fn index_content(index: &Index) -> Vec<(Vec<u8>, Vec<Row>)> {
+pub fn index_content(index: &Index) -> Vec<(Vec<u8>, Vec<Row>)> {
     let mut content = Vec::new();
     index.for_each(&mut |key, history| content.push((key.to_vec(), history.rows_up_to(i64::MAX).collect())));
     content

@@ -12,6 +12,8 @@ pub struct View {
     pub compact_revision: i64,
     pub index: Index,
     pub sizes: Sizes,
+    /// Whether the rows that the last compaction has made obsolete are still being removed.
+    pub is_cleaning: bool,
     pub hashes: CompactionHashes,
 }
 

@@ -16,6 +16,7 @@ use crate::{
         Registry,
         placement::{self, InboxLimit},
         stats::Snapshot,
+        threads::ThreadStats,
     },
     cluster::ids::hex,
     config::ActorState,
@@ -23,9 +24,13 @@ use crate::{
     telemetry::{BucketCounts, stages::STAGE_NAMES},
 };
 
-/// Interval between two measurements of the waiting work.
+/// Interval between two measurements of the waiting work while the member is busy.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLES_PER_SECOND: usize = 10;
+/// A member is busy if work waits, or if it has this many calls or log entries per second. It then counts as busy for
+/// [`BUSY_TIME`].
+const BUSY_RATE_MIN: f64 = 100.0;
+const BUSY_TIME: Duration = Duration::from_secs(1);
 /// Interval between two copies of the counters. Rates and quantiles are computed from the older one of the last two
 /// copies, so they cover the last 5 to 10 seconds.
 const COUNTERS_COPY_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,6 +86,10 @@ struct State {
     lagging_since: Option<Instant>,
     /// The state of raft at the last sample. `None` if raft did not respond in time.
     inspection: Option<Inspection>,
+    /// The time of the last sample, and the sum of calls and applied log entries until then.
+    last_activity: Option<(Instant, u64)>,
+    /// When the member was last seen to be busy.
+    busy_at: Option<Instant>,
 }
 
 /// A copy of all counters at one moment. Rates are computed from the difference between this copy and the current
@@ -120,6 +129,38 @@ impl Work {
 }
 
 impl State {
+    /// Adds a measurement, and returns whether the member is busy. `activity` is the sum of all calls and applied entries.
+    fn add_measurement(
+        &mut self,
+        sample: BTreeMap<&'static str, u64>,
+        applied: u64,
+        activity: u64,
+        now: Instant,
+    ) -> bool {
+        let (last_at, last_activity) = self.last_activity.replace((now, activity)).unwrap_or((now, activity));
+        let elapsed = (now - last_at).max(SAMPLE_INTERVAL);
+        if !self.is_busy(last_at) {
+            // Samples were left out, because nothing was waiting.
+            let left_out = (elapsed.div_duration_f64(SAMPLE_INTERVAL).round() as usize).min(SAMPLES_PER_SECOND) - 1;
+            let (empty, applied) = (BTreeMap::new(), self.last_samples.back().map_or(applied, |(_, index)| *index));
+            for _ in 0..left_out {
+                self.add_sample(&empty);
+                self.add_last_sample(empty.clone(), applied);
+            }
+        }
+        let rate = activity.saturating_sub(last_activity) as f64 / elapsed.as_secs_f64();
+        if rate >= BUSY_RATE_MIN || sample.values().any(|waiting| *waiting > 0) {
+            self.busy_at = Some(now);
+        }
+        self.add_sample(&sample);
+        self.add_last_sample(sample, applied);
+        self.is_busy(now)
+    }
+
+    fn is_busy(&self, now: Instant) -> bool {
+        self.busy_at.is_some_and(|at| now < at + BUSY_TIME)
+    }
+
     fn add_sample(&mut self, sample: &BTreeMap<&'static str, u64>) {
         for (part, waiting) in sample {
             self.waiting.entry(part).or_default();
@@ -274,8 +315,10 @@ impl Load {
         }
     }
 
-    /// Measures how much work waits now. Must run every [`SAMPLE_INTERVAL`].
-    pub async fn sample(&self) {
+    /// Measures how much work waits now. Returns whether the member is busy. Must then run again after [`SAMPLE_INTERVAL`],
+    /// and otherwise after a second.
+    pub async fn sample(&self) -> bool {
+        self.registry.threads().iter().for_each(ThreadStats::measure_delay);
         let (answer, inspected) = tokio::sync::oneshot::channel();
         self.replica.raft.control(raft::Control::Inspect(answer));
         let inspection = tokio::time::timeout(INSPECT_TIMEOUT, inspected).await.ok().and_then(Result::ok);
@@ -283,6 +326,8 @@ impl Load {
         let mut sample: BTreeMap<_, _> = actors.iter().map(|actor| (actor.name, actor.depth() as u64)).collect();
         // Changes wait for the backup's next tick, but no request waits for them.
         sample.remove("backup");
+        // Its timer fires together with that of the samples.
+        sample.entry("snapshotter").and_modify(|waiting| *waiting = waiting.saturating_sub(1));
         let raft = self.replica.raft_status.read();
         // For the applier and the log writer, count entries instead of messages, because a message contains many
         // entries.
@@ -309,8 +354,8 @@ impl Load {
         let now = Instant::now();
         let mut state = self.state();
         let state = &mut *state;
-        state.add_sample(&sample);
-        state.add_last_sample(sample, self.replica.view.load().applied_index);
+        let applied = self.replica.view.load().applied_index;
+        let is_busy = state.add_measurement(sample, applied, applied + self.calls(), now);
         self.replica.limits.proposal_window.adapt();
         state.lagging_since = if lag == 0 { None } else { state.lagging_since.or(Some(now)) };
         state.inspection = inspection;
@@ -324,9 +369,10 @@ impl Load {
                 stages: self.replica.metrics.stages.write_totals(),
                 calls: self.calls(),
                 log_syncs: self.replica.metrics.wal_sync_times.with(&[]).counts(),
-                applied_index: self.replica.view.load().applied_index,
+                applied_index: applied,
             });
         }
+        is_busy || state.inspection.is_none() || lag > 0
     }
 }
 
@@ -358,6 +404,20 @@ fn count_waiting_entries(raft: &Inspection, last_index: u64, is_voter: impl Fn(u
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_busy_while_work_waits_or_calls_are_frequent() {
+        let (mut state, start) = (State::default(), Instant::now());
+        let mut measure = |ms, waiting, activity| {
+            state.add_measurement(BTreeMap::from([("wal", waiting)]), 0, activity, start + Duration::from_millis(ms))
+        };
+        assert!(!measure(0, 0, 5000) && !measure(1000, 0, 5099));
+        assert!(measure(2000, 0, 5199), "100 calls in a second");
+        assert!(measure(2900, 0, 5199) && !measure(3000, 0, 5199));
+        assert!(measure(4000, 10, 5199), "work waits");
+        assert!(state.waiting["wal"] < 10.0 * 2.0 * SAMPLE_WEIGHT, "one sample does not stand for a whole second");
+        assert_eq!(state.last_samples.len(), SAMPLES_PER_SECOND);
+    }
     use crate::raft::Progress;
 
     #[test]

@@ -11,6 +11,8 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use futures_util::future::join_all;
+
 use super::{Caller, Error, Invalid, Replica};
 use crate::{
     cluster::{
@@ -36,6 +38,8 @@ const IN_SYNC_TENTHS: u128 = 9;
 /// How long a member tries to leave its cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a leader that stops waits for the others to say whether they stop, too.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The members of the cluster, and their releases.
 pub struct Membership {
@@ -229,14 +233,15 @@ impl Membership {
         }
     }
 
-    /// If this member leads, makes another one the leader, so that writes go on at once (C-44).
+    /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).
     pub async fn hand_over_leadership(&self) {
+        self.replica.is_stopping.store(true, Relaxed);
         let status = &self.replica.raft_status;
         let now = status.read();
         if !now.is_leader || now.is_only_member {
             return;
         }
-        let Some((to, _)) = self.replica.successor() else { return };
+        let Some((to, _)) = self.replica.successor(&self.stopping_members().await) else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
         self.replica.raft.control(raft::Control::TransferLeadership { to });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);
@@ -245,9 +250,28 @@ impl Membership {
         }
     }
 
+    /// Returns the other members that stop or do not respond. Asks them now, because members often stop at the same time.
+    async fn stopping_members(&self) -> Vec<u64> {
+        let members = self.replica.view.load().members.clone();
+        let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
+        let asked = others.map(|member| async move {
+            let reports = member.peer_urls.iter().map(|url| self.replica.peer_client.report(url, REPORT_TIMEOUT));
+            let stays = join_all(reports).await.into_iter().flatten().any(|report| !report.is_stopping);
+            (!stays).then_some(member.id)
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
     /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they
     /// get no errors. The process ends after the removal.
     pub async fn leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
+        self.replica.is_stopping.store(true, Relaxed);
+        let left = self.try_to_leave(drain_clients).await;
+        self.replica.is_stopping.store(left.is_ok(), Relaxed);
+        left
+    }
+
+    async fn try_to_leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
         let id = self.replica.settings.member_id;
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         // The cluster can be unhealthy for a moment, for example because another member has just left.
@@ -260,7 +284,13 @@ impl Membership {
         self.hand_over_leadership().await;
         drain_clients().await;
         loop {
-            match self.member_remove(&Caller::MEMBER, MemberRemoveRequest { id }).await {
+            // Another member may have handed over to this one meanwhile. A leader that removes itself loses the writes that
+            // others have forwarded to it.
+            self.hand_over_leadership().await;
+            // While another member is being removed, the leader drops the request without a response.
+            let removal = self.member_remove(&Caller::MEMBER, MemberRemoveRequest { id });
+            let removed = tokio::time::timeout(2 * self.replica.settings.election_timeout, removal).await;
+            match removed.unwrap_or_else(|_| Err(request::Error::Timeout.into())) {
                 Ok(_) | Err(Error::Request(request::Error::Member(Refusal::NotFound | Refusal::Removed))) => {
                     return Ok(());
                 }

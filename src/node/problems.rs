@@ -12,7 +12,7 @@ mod tests;
 use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -42,8 +42,9 @@ use crate::{
     tls::certificate_ends,
 };
 
-/// Number of calls of [`Problems::update`] between two searches for problems. It is called ten times a second.
-const UPDATES_PER_SEARCH: u32 = 10;
+/// Time from one search for problems to the next. It is a little less than a second, so that a timer that fires once a second
+/// always causes a search.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(950);
 /// While less than this multiple of the reserve is free, the disks are checked at each update. Much can be written in a
 /// second.
 const FREQUENT_CHECKS_BELOW: u64 = 8;
@@ -69,7 +70,7 @@ pub struct Problems {
     current: ArcSwap<Vec<Problem>>,
     detector: Mutex<Detector>,
     started_at: Instant,
-    updates: AtomicU32,
+    searched_at: Mutex<Option<Instant>>,
     replica: Arc<Replica>,
     registry: Registry,
     snapshotter: Snapshotter,
@@ -99,7 +100,7 @@ impl Problems {
             current: ArcSwap::default(),
             detector: Mutex::default(),
             started_at: Instant::now(),
-            updates: AtomicU32::new(0),
+            searched_at: Mutex::default(),
             replica,
             registry,
             snapshotter,
@@ -124,16 +125,22 @@ impl Problems {
         self.file_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Watches the disks, and searches for problems once a second. Must be called ten times a second.
+    /// Returns whether a disk could fill up within a second. [`Self::update`] must then be called ten times a second.
+    pub fn is_space_short(&self) -> bool {
+        self.lock_file_state().disks.iter().any(|disk| disk.free_bytes / FREQUENT_CHECKS_BELOW < disk.reserve_bytes)
+    }
+
+    /// Watches the disks, and searches for problems once a second. Must be called at least that often.
     pub fn update(self: &Arc<Self>, load: &Load, key_sizes: &KeySizes) {
-        let is_search_due = self.updates.fetch_add(1, Relaxed).is_multiple_of(UPDATES_PER_SEARCH);
-        let is_space_short = |disk: &DiskObservation| disk.free_bytes / FREQUENT_CHECKS_BELOW < disk.reserve_bytes;
-        if is_search_due || self.lock_file_state().disks.iter().any(is_space_short) {
+        let mut searched_at = self.searched_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_search_due = searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
+        if is_search_due || self.is_space_short() {
             self.read_files();
         }
         if !is_search_due {
             return;
         }
+        *searched_at = Some(Instant::now());
         let observation = self.observe(load, key_sizes);
         self.adapt_to_disk_space(&observation);
         let problems = self.detector.lock().unwrap_or_else(PoisonError::into_inner).update(&observation);
@@ -281,7 +288,7 @@ impl Problems {
         }
         if now.is_disk_full
             && self.replica.raft_status.read().is_leader
-            && let Some((to, false)) = self.replica.successor()
+            && let Some((to, false)) = self.replica.successor(&[])
         {
             tracing::info!(to = format!("{to:x}"), "transferring leadership, because the disk is almost full");
             self.replica.raft.control(raft::Control::TransferLeadership { to });

@@ -69,7 +69,7 @@ impl ProposalWindow {
         self.answered_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
     }
 
-    /// Adapts the window to the load. Must run about ten times a second.
+    /// Adapts the window to the load. Must run about ten times a second while the member is busy.
     pub fn adapt(&self) {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
         let sample = Sample {

@@ -89,6 +89,8 @@ pub struct Replica {
     pub quota_exceeded: Arc<Notify>,
     /// Whether so little disk space is left that this member accepts no writes. [`super::Problems`] sets it.
     pub is_disk_full: Arc<AtomicBool>,
+    /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
+    pub is_stopping: Arc<AtomicBool>,
     /// The ids of the problems that this member tells the others. [`super::Problems`] sets them.
     pub own_problems: Arc<ArcSwap<Vec<String>>>,
     /// Whether the disks of so many members are almost full that no quorum has space for new data.
@@ -137,16 +139,16 @@ impl Replica {
         self.limits.proposals.slot_usage().0 > 0
     }
 
-    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers voters whose disk is
-    /// not full, and of these the one that has been connected longest.
-    pub fn successor(&self) -> Option<(u64, bool)> {
+    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers voters that are not in
+    /// `unwanted`, then those whose disk is not full, and of these the one that has been connected longest.
+    pub fn successor(&self, unwanted: &[u64]) -> Option<(u64, bool)> {
         let view = self.view.load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
         let connected = voters.filter_map(|member| {
             let is_disk_full = self.member_connections.report(member.id).is_disk_full;
-            Some((is_disk_full, self.connected_since(member.id)?, member.id))
+            Some((unwanted.contains(&member.id), is_disk_full, self.connected_since(member.id)?, member.id))
         });
-        connected.min().map(|(is_disk_full, _, id)| (id, is_disk_full))
+        connected.min().map(|(_, is_disk_full, _, id)| (id, is_disk_full))
     }
 
     /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries

@@ -83,6 +83,7 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         metrics: Metrics::default(),
         quota_exceeded: Arc::default(),
         is_disk_full: Arc::default(),
+        is_stopping: Arc::default(),
         own_problems: Arc::default(),
         lacks_space_quorum: AtomicBool::new(false),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),

@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::sync::Semaphore;
 
 use super::{
-    CLUSTER_ID_HEADER,
+    CLUSTER_ID_HEADER, MemberReport,
     dial::{self, DialOptions},
     errors::{self, ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
+    probe,
 };
 use crate::{
     cluster::{Member, ids, members_from_json, repair::Replacement},
@@ -182,6 +183,12 @@ impl Client {
     pub async fn status<T: DeserializeOwned>(&self, url: &str, timeout: Duration) -> Result<T, Error> {
         let (_, body) = self.call(url, get(STATUS_PATH), timeout).await?;
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
+    }
+
+    /// Returns what the member says about itself now. Members that run etcd say nothing.
+    pub async fn report(&self, url: &str, timeout: Duration) -> Result<MemberReport, Error> {
+        let (headers, _) = self.call(url, get(probe::PATH), timeout).await?;
+        Ok(probe::report_in(&headers))
     }
 
     /// Returns who has made these changes, as far as the member knows. Members that run etcd do not note it.

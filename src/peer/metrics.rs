@@ -8,7 +8,7 @@ use std::{
 
 use metrics::{Counter, Gauge, Histogram};
 
-use super::{MemberReport, probe::REPORT_HEADER, status::ConnectionStatus};
+use super::{MemberReport, probe::report_in, status::ConnectionStatus};
 use crate::{
     cluster::ids::hex,
     telemetry::{InProgress, Metrics},
@@ -67,8 +67,7 @@ pub struct PeerMetrics {
 impl PeerMetrics {
     /// Stores the report in a response of the member.
     pub(super) fn update_report(&self, headers: &http::HeaderMap) {
-        let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
-        *self.report.lock().unwrap_or_else(PoisonError::into_inner) = report.unwrap_or_default();
+        *self.report.lock().unwrap_or_else(PoisonError::into_inner) = report_in(headers);
     }
 
     fn new(metrics: &Metrics, local: &str, remote: &str) -> Self {

@@ -94,6 +94,8 @@ pub struct MemberReport {
     pub is_standby: bool,
     /// Whether the member accepts no writes, because its disk is almost full.
     pub is_disk_full: bool,
+    /// Whether the member stops or leaves the cluster, so that it should not become the leader.
+    pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `telemetry::problems`.
     pub problems: Vec<String>,
     /// Version of the member's budgets.

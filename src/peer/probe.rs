@@ -34,6 +34,11 @@ pub const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-settings
 /// JSON. Members that run etcd do not send it.
 pub const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
+/// Returns the report in the headers of a response, or an empty one.
+pub fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
+    headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok()).unwrap_or_default()
+}
+
 /// Body of this member's response to a probe.
 pub fn response_body() -> String {
     format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", timestamp(now()))

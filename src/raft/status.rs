@@ -54,7 +54,7 @@ pub struct Status {
     last_tick: ArcSwapOption<Instant>,
     /// Whether a tick is queued in raft's inbox.
     pub is_tick_queued: AtomicBool,
-    /// Notified after every change of term, leader or role.
+    /// Notified after every change of term, leader or role, and when the first other member joins or the last one leaves.
     changed: Notify,
 }
 
@@ -111,7 +111,8 @@ impl Status {
     pub(super) fn update(&self, state: &CurrentState, now: Instant) {
         let changed = self.leader.load(Relaxed) != state.leader
             || self.term.load(Relaxed) != state.term
-            || self.is_leader.load(Relaxed) != state.is_leader;
+            || self.is_leader.load(Relaxed) != state.is_leader
+            || self.is_only_member.load(Relaxed) != state.is_only_member;
         if self.leader.load(Relaxed) != state.leader && state.leader != 0 {
             self.leader_changes.fetch_add(1, Relaxed);
             self.leader_since.store(Some(Arc::new(now)));
@@ -144,6 +145,10 @@ impl Status {
             only_member_since_index: self.only_member_since_index.load(Relaxed),
             is_leadership_transferred: self.is_leadership_transferred.load(Relaxed),
         }
+    }
+
+    pub fn has_pending_requests(&self) -> bool {
+        self.proposals_pending.load(Relaxed) + self.reads_pending.load(Relaxed) > 0
     }
 
     /// Returns the current term if this member is the leader and the only member.

@@ -82,7 +82,8 @@ impl Pipeline {
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
         let snapshotter = (shared.snapshotter.clone(), snapshotter_inbox);
-        snapshot::actor::start(actor_threads, snapshotter, wiring::checkpoints(config, shared, stores));
+        let checkpoints = wiring::checkpoints(config, shared, stores);
+        snapshot::actor::start(actor_threads, snapshotter, checkpoints, shared.applied.clone());
         Ok(StartedPipeline { wal, apply, transport, admission })
     }
 }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{End, auto_join::set_data_aside, data::Ids};
 use crate::{
+    actor::timers::next_tick,
     cluster::{
         Members,
         repair::{Repair, Replacement},
@@ -36,12 +37,14 @@ pub async fn replace_voters(node: Arc<Node>, mut repair: Repair) {
     let replica = &node.replica;
     loop {
         replica.raft_status.until(|now| now.is_leader).await;
-        let has_learners = replica.view.load().members.learner_count() > 0;
-        let has_changed = has_learners
-            && node.members.repair(&mut repair).await.unwrap_or_else(|e| {
-                tracing::warn!("cannot replace a voter yet: {e}; trying again");
-                false
-            });
+        if replica.view.load().members.learner_count() == 0 {
+            next_tick(CHECK_INTERVAL).await;
+            continue;
+        }
+        let has_changed = node.members.repair(&mut repair).await.unwrap_or_else(|e| {
+            tracing::warn!("cannot replace a voter yet: {e}; trying again");
+            false
+        });
         tokio::time::sleep(if has_changed { STEP_PAUSE } else { CHECK_INTERVAL }).await;
     }
 }

@@ -6,11 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actix_rt::ArbiterHandle;
 use anyhow::anyhow;
 
-use super::{auto_join, corruption, history, lease_expiry, standby, ticks, v2, versions};
+use super::{auto_join, corruption, history, lease_expiry, saved_index, standby, ticks, v2, versions};
 use crate::{
-    actor::watchdog,
+    actor::{
+        timers::{QUIET_INTERVAL, next_tick},
+        watchdog,
+    },
     auth::TokenProvider,
     cluster::{bootstrap, repair::Repair},
     config::{Config, GoDuration},
@@ -36,31 +40,22 @@ const BUDGETS_INTERVAL: Duration = Duration::from_secs(2);
 const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
 
 /// Starts the tasks that must run even before the member has joined its cluster.
-pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFile>) {
+pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFile>, raft_thread: &ArbiterHandle) {
     tokio::spawn(watchdog::watch(node.registry.clone()));
-    tokio::spawn(tick_raft(node.clone(), Duration::from_millis(config.heartbeat_interval_ms)));
+    raft_thread.spawn(tick_raft(node.clone(), Duration::from_millis(config.heartbeat_interval_ms)));
     tokio::spawn(lease_expiry::follow_leadership(node.clone()));
     tokio::spawn(raise_space_alarms(node.replica.clone()));
     tokio::spawn(end_leaderless_streams(node.clone()));
     tokio::spawn(remove_expired_tokens(node.clone()));
     tokio::spawn(history::record(node.clone(), history.clone()));
-    let sampled_node = node.clone();
-    tokio::spawn(async move {
-        let mut ticks = ticks(load::SAMPLE_INTERVAL);
-        loop {
-            ticks.tick().await;
-            sampled_node.load.sample().await;
-            sampled_node.problems.update(&sampled_node.load, &sampled_node.key_sizes);
-        }
-    });
+    tokio::spawn(sample_load(node.clone()));
     tokio::spawn(save_authors(node.clone()));
     tokio::spawn(follow_budgets(node.clone()));
     tokio::spawn(sample_key_sizes(node.clone()));
     let metrics = node.replica.metrics.clone();
     tokio::spawn(async move {
-        let mut ticks = ticks(METRICS_UPKEEP_INTERVAL);
         loop {
-            ticks.tick().await;
+            next_tick(METRICS_UPKEEP_INTERVAL).await;
             metrics.run_upkeep();
         }
     });
@@ -72,6 +67,7 @@ pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFi
 /// Starts the tasks of a member that has joined its cluster.
 pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
     tokio::spawn(versions::update_cluster_version(node.clone()));
+    tokio::spawn(saved_index::keep_current(node.clone()));
     tokio::spawn(v2::expire_keys(node.clone()));
     let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
     let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
@@ -112,26 +108,42 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
 }
 
 async fn tick_raft(node: Arc<Node>, heartbeat: Duration) {
-    let mut ticks = ticks(heartbeat);
+    let (mut ticks, status) = (ticks(heartbeat), &node.replica.raft_status);
     loop {
         // The first tick comes at once, so that a cluster of one member has a leader without delay.
         ticks.tick().await;
         // If the previous tick still waits in raft's inbox, skip this one.
-        if !node.replica.raft_status.is_tick_queued.swap(true, Ordering::AcqRel) {
+        if !status.is_tick_queued.swap(true, Ordering::AcqRel) {
             node.replica.raft.control(raft::Control::Tick);
+        }
+        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.
+        if status.term_if_only_member().is_some() && !status.has_pending_requests() {
+            tokio::select! {
+                () = next_tick(QUIET_INTERVAL) => {}
+                _ = status.until(|now| !now.is_leader || !now.is_only_member) => {}
+            }
         }
     }
 }
 
-async fn end_leaderless_streams(node: Arc<Node>) {
-    let mut ticks = ticks(node.replica.settings.election_timeout);
-    ticks.tick().await;
-    let mut leaderless_timeouts = 0;
+/// Measures the load and searches for problems: ten times a second while the member is busy, otherwise once.
+async fn sample_load(node: Arc<Node>) {
     loop {
-        ticks.tick().await;
-        leaderless_timeouts = if node.replica.raft_status.read().leader == 0 { leaderless_timeouts + 1 } else { 0 };
-        if leaderless_timeouts >= LEADERLESS_TIMEOUTS_MAX {
+        let is_busy = node.load.sample().await;
+        node.problems.update(&node.load, &node.key_sizes);
+        let is_quiet = !is_busy && !node.problems.is_space_short();
+        next_tick(if is_quiet { QUIET_INTERVAL } else { load::SAMPLE_INTERVAL }).await;
+    }
+}
+
+async fn end_leaderless_streams(node: Arc<Node>) {
+    let (status, timeout) = (&node.replica.raft_status, node.replica.settings.election_timeout);
+    loop {
+        status.until(|now| now.leader == 0).await;
+        let mut wait = LEADERLESS_TIMEOUTS_MAX * timeout;
+        while tokio::time::timeout(wait, status.until(|now| now.leader != 0)).await.is_err() {
             node.no_leader.notify_waiters();
+            wait = timeout;
         }
     }
 }
@@ -153,12 +165,11 @@ async fn shorten_first_election(node: Arc<Node>, election_ticks: usize) {
 
 /// Takes over the changes of budgets that other members know.
 async fn follow_budgets(node: Arc<Node>) {
-    let mut ticks = ticks(BUDGETS_INTERVAL);
     let replica = &node.replica;
     // For each member, the version of its budgets that was merged last.
     let mut merged = HashMap::new();
     loop {
-        ticks.tick().await;
+        next_tick(BUDGETS_INTERVAL).await;
         let members = replica.view.load().members.clone();
         for member in members.iter() {
             let version = replica.member_connections.report(member.id).budgets_version;
@@ -186,9 +197,8 @@ async fn merge_budgets_of(node: &Node, url: &str) -> Result<(), String> {
 
 /// Writes to disk who has changed keys.
 async fn save_authors(node: Arc<Node>) {
-    let mut ticks = ticks(AUTHORS_INTERVAL);
     loop {
-        ticks.tick().await;
+        next_tick(AUTHORS_INTERVAL).await;
         if node.replica.authors.has_unsaved() {
             let replica = node.replica.clone();
             let _ = tokio::task::spawn_blocking(move || replica.authors.save()).await;
@@ -208,9 +218,8 @@ async fn sample_key_sizes(node: Arc<Node>) {
 /// Frees the memory of expired tokens.
 async fn remove_expired_tokens(node: Arc<Node>) {
     let TokenProvider::Simple(tokens) = &node.replica.logins.tokens else { return };
-    let mut ticks = ticks(TOKEN_CLEAN_UP_INTERVAL);
     loop {
-        ticks.tick().await;
+        next_tick(TOKEN_CLEAN_UP_INTERVAL).await;
         tokens.remove_expired(Instant::now());
     }
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use crate::{
+    actor::timers::next_tick,
     backup::{
         Position, current_second,
         timeline::{ClockCheck, Mark, Reading},
@@ -36,10 +37,9 @@ impl TimelineChecker {
 
     /// Checks once a second. A member with a continuous backup calls [`Self::check`] instead, before each tick.
     pub async fn run(mut self) {
-        let mut ticks = super::ticks(Duration::from_secs(1));
         loop {
-            ticks.tick().await;
             self.check().await;
+            next_tick(Duration::from_secs(1)).await;
         }
     }
 

@@ -89,6 +89,8 @@ pub struct SharedState {
     pub quota_exceeded: Arc<Notify>,
     /// Whether the disk is almost full, so that this member accepts no writes.
     pub is_disk_full: Arc<AtomicBool>,
+    /// Whether this member stops or leaves its cluster.
+    pub is_stopping: Arc<AtomicBool>,
     /// The ids of the problems that this member tells the others.
     pub own_problems: Arc<ArcSwap<Vec<String>>>,
     pub budgets: Arc<BudgetStore>,
@@ -123,6 +125,7 @@ impl SharedState {
             removed: Arc::default(),
             quota_exceeded: Arc::default(),
             is_disk_full: Arc::default(),
+            is_stopping: Arc::default(),
             own_problems: Arc::default(),
             budgets: Arc::default(),
             logins,
@@ -215,12 +218,13 @@ pub fn transport(
     };
     let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
     let (budgets, backup) = (shared.budgets.clone(), shared.backup.clone());
-    let is_standby = standby::is_standby(config);
+    let (is_standby, is_stopping) = (standby::is_standby(config), shared.is_stopping.clone());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let is_disk_full = is_disk_full.load(Ordering::Relaxed);
             let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
-            MemberReport { is_standby, backup: **backup.shipper_state.load(), ..report }
+            let is_stopping = is_stopping.load(Ordering::Relaxed);
+            MemberReport { is_standby, is_stopping, backup: **backup.shipper_state.load(), ..report }
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,
@@ -366,6 +370,7 @@ pub fn node(
         logins: shared.logins.clone(),
         quota_exceeded: shared.quota_exceeded.clone(),
         is_disk_full: shared.is_disk_full.clone(),
+        is_stopping: shared.is_stopping.clone(),
         own_problems: shared.own_problems.clone(),
         lacks_space_quorum: AtomicBool::new(false),
         metrics: shared.metrics.clone(),

@@ -12,7 +12,7 @@
 use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     thread,
     time::{Duration, Instant},
@@ -21,7 +21,7 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    checkpoints::{self, Checkpoints},
+    checkpoints::{self, Checkpoints, Schedule},
     jobs::{JobKind, JobQueue},
 };
 use crate::actor::{
@@ -29,11 +29,10 @@ use crate::actor::{
     placement::{ActorThreads, Thread},
     shell::{Flow, exit_on_panic},
     stats::Refusal,
+    threads,
+    timers::next_tick,
 };
 
-/// Interval between syncs of the store. The storage engine also syncs before it writes a memtable to disk, and blocks
-/// commits meanwhile. Because of the short interval, little data is left for the engine's sync.
-const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// The actor takes messages from its inbox at once, so usually at most one waits.
 const INBOX_MESSAGES_MAX: usize = 128;
 
@@ -107,12 +106,14 @@ impl Snapshotter {
     }
 }
 
-/// Starts the snapshotter, the thread for checkpoints, and the timer for them.
+/// Starts the snapshotter, the thread for checkpoints, and the timer for them. `applied` is the applied index.
 pub fn start(
     actor_threads: &mut ActorThreads,
     (snapshotter, inbox): (Snapshotter, SnapshotterInbox),
     wiring: checkpoints::Wiring,
+    applied: Arc<AtomicU64>,
 ) {
+    let (mut schedule, log_bytes) = (Schedule::new(wiring.entries_per_checkpoint), wiring.log_bytes.clone());
     // There is room for one tick, so ticks do not queue up while the disk is slow.
     let (checkpoint_ticks, mut ticks) = mpsc::channel(1);
     let progress = snapshotter.clone();
@@ -126,14 +127,12 @@ pub fn start(
     }));
     let sender = snapshotter.sender.clone();
     actor_threads.start(inbox, move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
-    // The timer runs on the thread of the actor, so that a tick does not wake another thread.
-    actor_threads.thread_handle(Thread::Shared).spawn(async move {
-        let mut timer = tokio::time::interval(SYNC_INTERVAL);
-        timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    tokio::spawn(async move {
         loop {
-            timer.tick().await;
+            next_tick(schedule.interval()).await;
+            let is_due = schedule.is_due(applied.load(Relaxed), log_bytes.load(Relaxed));
             // Ticks must not fill the inbox while the actor is paused.
-            if sender.stats.depth() == 0 {
+            if is_due && sender.stats.depth() == 0 {
                 let _ = sender.try_send(Message::Tick);
             }
         }
@@ -159,6 +158,7 @@ impl SnapshotterActor {
         let guard = EndGuard(self.snapshotter.sender.clone(), kind);
         let run = move || {
             let _guard = guard;
+            threads::lower_priority();
             job();
         };
         if let Err(e) = thread::Builder::new().name(kind.name().to_owned()).spawn(run) {

@@ -9,10 +9,11 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use crate::{
+    actor::timers::QUIET_INTERVAL,
     raft::{self, RaftSender},
     storage::{Storage, layout::Progress},
     telemetry::Metrics,
@@ -20,6 +21,63 @@ use crate::{
 
 /// A checkpoint follows after this many bytes of log, even if there were fewer than `--snapshot-count` entries.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
+
+/// Interval between syncs of the store while much is written. The storage engine also syncs before it writes a memtable to
+/// disk, and blocks commits meanwhile. Because of the short interval, little data is left for the engine's sync.
+const BUSY_SYNC_INTERVAL: Duration = Duration::from_millis(500);
+/// A sync is due at once after this many entries, or bytes of log.
+const SYNC_ENTRIES: u64 = 100;
+const SYNC_LOG_BYTES: u64 = 256 << 10;
+/// Otherwise it is due after this many checks.
+const QUIET_CHECKS_MAX: u32 = 5;
+/// Number of updates when writes have stopped: one syncs the store, and the others free memory.
+const IDLE_UPDATES: u32 = 4;
+
+/// Decides when [`Checkpoints::update`] runs. A sync costs as much CPU time as several writes, so a few writes can wait for it.
+/// They are safe in the log.
+pub struct Schedule {
+    sync_entries: u64,
+    /// The applied index and the bytes of log at the last update.
+    updated: (u64, u64),
+    /// The applied index at the last check.
+    checked_index: u64,
+    checks_since_update: u32,
+    checks_since_write: u32,
+    is_busy: bool,
+}
+
+impl Schedule {
+    pub fn new(entries_per_checkpoint: u64) -> Self {
+        let sync_entries = SYNC_ENTRIES.min(entries_per_checkpoint);
+        Self {
+            sync_entries,
+            updated: (0, 0),
+            checked_index: 0,
+            checks_since_update: 0,
+            checks_since_write: 0,
+            is_busy: true,
+        }
+    }
+
+    /// Returns the time until the next call of [`Self::is_due`].
+    pub fn interval(&self) -> Duration {
+        if self.is_busy { BUSY_SYNC_INTERVAL } else { QUIET_INTERVAL }
+    }
+
+    pub fn is_due(&mut self, applied: u64, log_bytes: u64) -> bool {
+        let has_written = std::mem::replace(&mut self.checked_index, applied) != applied;
+        self.checks_since_write = if has_written { 0 } else { self.checks_since_write.saturating_add(1) };
+        self.checks_since_update += 1;
+        let has_much = applied - self.updated.0 >= self.sync_entries || log_bytes - self.updated.1 >= SYNC_LOG_BYTES;
+        let has_stopped = (1..=IDLE_UPDATES).contains(&self.checks_since_write);
+        self.is_busy = has_much || self.is_busy && has_stopped;
+        let is_due = has_much || has_stopped || self.checks_since_update >= QUIET_CHECKS_MAX;
+        if is_due {
+            (self.updated, self.checks_since_update) = ((applied, log_bytes), 0);
+        }
+        is_due
+    }
+}
 
 pub struct Wiring {
     pub storage: Arc<dyn Storage>,
@@ -104,6 +162,17 @@ impl Checkpoints {
 mod tests {
     use super::*;
     use crate::{actor::Inbox, storage::MemStorage};
+
+    #[test]
+    fn few_writes_wait_for_their_sync_unless_they_stop() {
+        let mut schedule = Schedule::new(10_000);
+        let mut due_checks = |states: &[(u64, u64)]| -> String {
+            states.iter().map(|(applied, bytes)| if schedule.is_due(*applied, *bytes) { 'x' } else { '-' }).collect()
+        };
+        assert_eq!(due_checks(&[1, 2, 3, 4, 5, 6].map(|applied| (applied, 0))), "----x-");
+        assert_eq!(due_checks(&[(105, 0), (205, 0), (206, SYNC_LOG_BYTES)]), "xxx");
+        assert_eq!(due_checks(&[(206, SYNC_LOG_BYTES); 14]), "xxxx----x----x");
+    }
 
     #[test]
     fn checkpoints_depend_on_the_size_of_the_log_and_on_pauses() {

@@ -15,7 +15,7 @@ use std::{
 use super::CurrentStore;
 
 /// Interval at which the thread checks whether many rows were deleted.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A handle to the defragmentation thread. When the handle is dropped, the thread completes the requested
 /// defragmentations and ends.

@@ -3,7 +3,7 @@
 //! ```text
 //! <dir>/format   name and version of this layout
 //! <dir>/synced   length of the durable part of the journal (`journal.rs`)
-//! <dir>/index    the key index, saved when the server stopped (`mvcc::saved_index`)
+//! <dir>/index    the key index, for the next start (`mvcc::saved_index`)
 //! <dir>/rows/    files of fjall
 //! ```
 //!
@@ -126,7 +126,8 @@ pub struct FjallStorage {
     /// The error of the first commit or sync that failed. All later commits and syncs return the same error.
     first_failure: OnceLock<Error>,
     journal_repair: Option<JournalRepair>,
-    index_file: PathBuf,
+    /// Locked while the file is written.
+    index_file: Mutex<PathBuf>,
 }
 
 /// A memtable of the engine.
@@ -192,7 +193,7 @@ impl FjallStorage {
             blocked_micros: AtomicU64::new(0),
             first_failure: OnceLock::new(),
             journal_repair: checked.journal_repair,
-            index_file: dir.join("index"),
+            index_file: dir.join("index").into(),
         })
     }
 
@@ -265,6 +266,11 @@ impl FjallStorage {
             thread::park_timeout(Duration::from_millis(10));
         }
         Ok(())
+    }
+
+    /// Writes all rows to tables, unless this takes too long for a server that stops.
+    pub fn flush_at_stop(&self) -> Result<(), Error> {
+        [&self.key, &self.rest].into_iter().try_for_each(|keyspace| self.flush(keyspace, STOP_FLUSH_TIMEOUT))
     }
 
     /// Flushes the memtable of `Bucket::Key` to a table.
@@ -455,13 +461,10 @@ impl Storage for FjallStorage {
     }
 
     fn save_index(&self, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
-        // Write all rows to tables. Otherwise the next start must read the newest rows from the journal, which is slow.
-        for keyspace in [&self.key, &self.rest] {
-            self.flush(keyspace, STOP_FLUSH_TIMEOUT).map_err(io::Error::other)?;
-        }
-        let new = self.index_file.with_extension("new");
+        let index_file = self.index_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = index_file.with_extension("new");
         let saved =
-            File::create(&new).and_then(|mut file| write(&mut file)).and_then(|()| fs::rename(&new, &self.index_file));
+            File::create(&new).and_then(|mut file| write(&mut file)).and_then(|()| fs::rename(&new, &*index_file));
         if saved.is_err() {
             // If the disk is full, the incomplete file would take the space that the next start needs.
             let _ = fs::remove_file(&new);
@@ -470,9 +473,10 @@ impl Storage for FjallStorage {
     }
 
     fn take_saved_index(&self) -> Option<Box<dyn Read>> {
-        let file = File::open(&self.index_file).ok()?;
+        let index_file = self.index_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = File::open(&*index_file).ok()?;
         // The file can still be read after it was deleted.
-        fs::remove_file(&self.index_file).ok()?;
+        fs::remove_file(&*index_file).ok()?;
         Some(Box::new(file))
     }
 
@@ -953,6 +957,7 @@ mod tests {
         let path = dir.path().join("s");
         let store = FjallStorage::create(&path, &test_options()).unwrap();
         commit(&store, 1..=20);
+        store.flush_at_stop().unwrap();
         store.save_index(&mut |output| output.write_all(b"index")).unwrap();
         for keyspace in [&store.key, &store.rest] {
             let sizes = (keyspace.tree.active_memtable().size(), keyspace.tree.sealed_memtable_count());

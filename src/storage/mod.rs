@@ -148,8 +148,8 @@ pub trait Storage: Send + Sync + 'static {
     /// deleted. So drop the snapshot soon.
     fn snapshot(&self) -> Box<dyn Snapshot>;
 
-    /// Called when the server stops, to make its next start faster. Saves the key index, and may also make the rows
-    /// faster to load. `write` writes the index to its argument. By default, this function does nothing.
+    /// Saves the key index, to make the next start faster. `write` writes the index to its argument. By default, this
+    /// function does nothing.
     fn save_index(&self, _write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
         Ok(())
     }

@@ -343,7 +343,7 @@ table! {
         thread_busy: MetricFamily, "actd_thread_busy_seconds_total",
             "Time for which the thread was busy. This includes waiting for the disk or for a free core.";
         thread_stalls: MetricFamily, "actd_thread_stall_seconds",
-            "How late the thread's timers fired, which is how long one piece of work delayed all others. Checked four times a second.";
+            "How long a new task waits for the thread, which is how long one piece of work delays all others. Checked one to ten times a second.";
 
         memory: Labeled<Gauge>, "actd_memory_bytes",
             "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Events for watchers are in actd_watch_queued_bytes.";

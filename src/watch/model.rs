@@ -50,6 +50,7 @@ impl Model {
             log: BTreeMap::new(),
             rows: BTreeMap::new(),
             view: View {
+                is_cleaning: false,
                 revision: 1,
                 compact_revision: -1,
                 index: Index::default(),

@@ -126,21 +126,29 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
             server.restart_without_health_check();
         }
         wait_for_voters(&all, &["n0", "n1", "n2", "n3", "n4"]).await;
-        for left in (1..5).rev() {
-            let before = writes.load(Relaxed);
-            leave(&servers[left]).expect("the member leaves");
-            wait_for_voters(&all, &["n0", "n1", "n2", "n3"][..left]).await;
-            while writes.load(Relaxed) < before + 100 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+        // All others leave at the same time, as the pods of a StatefulSet do. One of them leads, and the member that stays is
+        // the last choice for the next leader, because it has connected last.
+        let before = writes.load(Relaxed);
+        let (leaving, staying) = servers.split_at(4);
+        let leave_all = || {
+            std::thread::scope(|scope| {
+                leaving.iter().for_each(|server| _ = scope.spawn(|| leave(server).expect("the member leaves")));
+            });
+        };
+        tokio::task::block_in_place(leave_all);
+        wait_for_voters(&all, &["n4"]).await;
+        let during = writes.load(Relaxed);
+        assert!(during > before, "writes go on while members leave");
+        while writes.load(Relaxed) < during + 100 && !writers.iter().any(|writer| writer.is_finished()) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         stop.store(true, Relaxed);
         for (writer, task) in writers.into_iter().enumerate() {
             let count: i32 = task.await.expect("no write fails");
-            let found = client(&servers[..1]).get(writer.to_string()).await.expect("the last member responds");
+            let found = client(staying).get(writer.to_string()).await.expect("the last member responds");
             assert_eq!(found.expect("a value").value, (count - 1).to_string());
         }
-        let refused = leave(&servers[0]).expect_err("the only member stays");
+        let refused = leave(&staying[0]).expect_err("the only member stays");
         assert!(refused.contains("this is the only member of its cluster"), "{refused}");
     });
 }

@@ -1,0 +1,37 @@
+//! Timers for background work. An idle server spends most of its CPU time on waking up, so these timers fire together.
+
+use std::{
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
+
+/// The interval of background work while the member has little to do.
+pub const QUIET_INTERVAL: Duration = Duration::from_secs(1);
+
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Waits for at most `period`: until the next multiple of it on a clock that all tasks share. So a thread wakes only once
+/// for all its tasks that are due.
+pub async fn next_tick(period: Duration) {
+    let start = *START;
+    tokio::time::sleep_until((start + next_multiple(start.elapsed(), period)).into()).await;
+}
+
+fn next_multiple(time: Duration, period: Duration) -> Duration {
+    let period = period.as_nanos().max(1);
+    Duration::from_nanos(((time.as_nanos() / period + 1) * period) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_of_different_periods_coincide() {
+        let ms = Duration::from_millis;
+        for period in [50, 100, 500, 1000, 2000] {
+            assert_eq!(next_multiple(ms(1977), ms(period)), ms(2000));
+            assert_eq!(next_multiple(ms(2000), ms(period)), ms(2000 + period));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Decides when the key index is saved for the next start: when the member stops, and now and then while it runs, so that a
+//! start after a crash reads only the newest rows.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use crate::{actor::timers::next_tick, apply::View, mvcc::saved_index, node::Node, storage::Storage};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The index is saved only while less than this is written between two checks, so that it does not slow down many writes.
+const QUIET_BYTES_MAX: u64 = 1 << 20;
+/// The index is saved again if it lacks at least this many bytes of rows, and at least this part of all rows.
+const MISSING_BYTES_MIN: u64 = 16 << 20;
+const MISSING_PART: u64 = 16;
+
+/// Saves the index whenever the saved one is too old.
+pub async fn keep_current(node: Arc<Node>) {
+    let (mut schedule, mut last_store) = (Schedule::default(), Weak::new());
+    loop {
+        next_tick(CHECK_INTERVAL).await;
+        let store = node.replica.storage.load();
+        if !std::mem::replace(&mut last_store, Arc::downgrade(&store)).ptr_eq(&last_store) {
+            // A store from the leader has no saved index.
+            schedule = Schedule::default();
+            continue;
+        }
+        let view = node.replica.view.load_full();
+        let can_save = !view.kv.is_cleaning && !node.problems.is_space_short();
+        if can_save && schedule.is_due(view.kv.compact_revision, view.kv.sizes.in_use) {
+            let _ = tokio::task::spawn_blocking(move || save(&*store, &view)).await;
+        }
+    }
+}
+
+pub fn save(storage: &dyn Storage, view: &View) {
+    let leases = &view.leases;
+    let mut lease_keys = leases.ids().flat_map(|id| leases.keys(id).map(move |key| (id, key)));
+    if let Err(e) = saved_index::save(storage, &view.kv, &mut lease_keys) {
+        tracing::info!("cannot save the key index: {e}; the next start takes longer");
+    }
+}
+
+#[derive(Default)]
+struct Schedule {
+    /// The compact revision and the bytes of rows when the index was saved.
+    saved: (i64, u64),
+    /// The bytes of rows at the last check.
+    checked_bytes: u64,
+}
+
+impl Schedule {
+    fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
+        let is_quiet = std::mem::replace(&mut self.checked_bytes, bytes).abs_diff(bytes) < QUIET_BYTES_MAX;
+        // After a compaction, the saved index is useless.
+        let saved_bytes = if self.saved.0 == compact_revision { self.saved.1 } else { 0 };
+        let is_due = is_quiet && bytes.saturating_sub(saved_bytes) >= MISSING_BYTES_MIN.max(bytes / MISSING_PART);
+        if is_due {
+            self.saved = (compact_revision, bytes);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_index_is_saved_when_writes_pause_and_much_is_missing() {
+        let mut schedule = Schedule::default();
+        let mut three_checks =
+            |compact_revision, mib: u64| [(); 3].map(|()| schedule.is_due(compact_revision, mib << 20));
+        assert_eq!(three_checks(-1, 15), [false; 3]);
+        assert_eq!(three_checks(-1, 1600), [false, true, false]);
+        assert_eq!(three_checks(-1, 1700), [false; 3]);
+        assert_eq!(three_checks(-1, 1710), [false, true, false]);
+        assert_eq!(three_checks(9, 1710), [true, false, false]);
+    }
+}
