@@ -1,7 +1,7 @@
-//! Command line and statistics of the benchmarks that run servers.
+//! Command line, statistics and process measurements of the benchmarks that run servers.
 #![allow(dead_code)]
 
-use std::{path::PathBuf, str::FromStr, time::Duration};
+use std::{collections::HashMap, fs, path::PathBuf, str::FromStr, thread, time::Duration};
 
 use crate::common;
 
@@ -99,13 +99,54 @@ pub fn format_number(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// Returns the user and system time of a process, in steps of 10 ms.
+/// Returns the name of the processor and the number of cores that the benchmark can use.
+pub fn processor() -> String {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let name = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':'));
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    format!("{}, {cores} cores", name.map_or("unknown", |(_, name)| name.trim()))
+}
+
+/// Returns the user and system time of a process, including that of threads that have ended. The times in `/proc` have
+/// steps of 10 ms, which is more than an idle server needs in a second.
 pub fn cpu_time(pid: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the server is running");
-    // The second field is the process name in parentheses. It can contain spaces, so split only the text after it.
-    let (_, rest) = stat.rsplit_once(')').expect("the name is in parentheses");
-    let fields: Vec<&str> = rest.split_whitespace().collect();
-    // These two fields are the user time and the system time, in 1/100 s on all architectures.
-    let ticks: u64 = fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("the field is a number")).sum();
-    Duration::from_millis(ticks * 10)
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: Both functions only write to the variable that they receive.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid.cast_signed(), &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0
+    };
+    assert!(is_read, "the server is running");
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// Returns a size from `/proc/PID/status` in bytes. `field` is its name with the colon, for example `VmRSS:`.
+pub fn memory_bytes(pid: u32, field: &str) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the server is running");
+    status_value(&status, field) as f64 * 1024.0
+}
+
+/// How often each thread of some processes has left a core, by the path of the thread in `/proc`.
+pub struct ContextSwitches(HashMap<PathBuf, u64>);
+
+impl ContextSwitches {
+    pub fn read(pids: impl IntoIterator<Item = u32>) -> Self {
+        let threads = |pid| fs::read_dir(format!("/proc/{pid}/task")).expect("the server is running").flatten();
+        let counts = pids.into_iter().flat_map(threads).filter_map(|thread| {
+            // The thread can end at any time.
+            let status = fs::read_to_string(thread.path().join("status")).ok()?;
+            let fields = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];
+            Some((thread.path(), fields.iter().map(|field| status_value(&status, field)).sum()))
+        });
+        Self(counts.collect())
+    }
+
+    /// Returns the number of switches since `before`, without those of threads that have ended meanwhile.
+    pub fn since(&self, before: &Self) -> u64 {
+        self.0.iter().map(|(thread, count)| count.saturating_sub(*before.0.get(thread).unwrap_or(&0))).sum()
+    }
+}
+
+fn status_value(status: &str, field: &str) -> u64 {
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("the field exists");
+    line.trim().trim_end_matches(" kB").parse().expect("the field is a number")
 }

@@ -33,7 +33,7 @@ pub fn measure_cpu(options: &Options) {
     let calls = calls(options.keys, options.value_bytes, &[Operation::Put]);
     for clients in [100, 1] {
         let connections = clusters.each_ref().map(|cluster| Connections::open(cluster, clients));
-        let [with, without] = alternate(options, |i| {
+        let totals = alternate(options, &clusters, |i| {
             Measurement::of(&clusters[i], || {
                 let latencies = closed_loop(&connections[i], clients, &calls, || sleep(options.args.round_time));
                 // The last changes are uploaded after the last put.
@@ -41,6 +41,7 @@ pub fn measure_cpu(options: &Options) {
                 latencies
             })
         });
+        let (with, without) = (&totals[0], &totals[1]);
         let name = format!("backup: CPU per put by {clients} clients, with ÷ without");
         report(&name, with.cpu_micros() / without.cpu_micros(), "×", AtMost(1.05));
     }

@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use rustix::process::Signal;
+
 use crate::{
     Goal::{Any, AtLeast, AtMost},
     MIB,
@@ -44,7 +46,7 @@ pub fn measure(options: &Options) {
     report(&name("the same, relative to the beginning"), rates[versions - 2] / rates[0], "×", AtLeast(0.9));
     report(&name("memory"), memory / MIB, "MiB", Any);
     report(&name("memory per revision"), (memory - memory_before) / (revisions - keys) as f64, "B", Any);
-    report(&name("restart"), restart_seconds(&mut cluster), "s", Any);
+    report(&name("restart"), restart_seconds(&mut cluster, Signal::TERM), "s", Any);
     report(&name("memory after the restart"), cluster.memory_bytes() / MIB, "MiB", Any);
 
     let start = Instant::now();

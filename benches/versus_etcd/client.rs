@@ -55,6 +55,11 @@ impl Connections {
         Self::open_exactly(cluster, clients.min(CONNECTIONS_MAX))
     }
 
+    /// Opens connections to each of the clusters.
+    pub fn open_each(clusters: &[Cluster], clients: usize) -> Vec<Self> {
+        clusters.iter().map(|cluster| Self::open(cluster, clients)).collect()
+    }
+
     pub fn open_exactly(cluster: &Cluster, connections: usize) -> Self {
         let threads = THREADS.iter().cycle().take(connections);
         let opening = threads.clone().enumerate().map(|(i, thread)| thread.spawn(cluster.connect(i))).collect();

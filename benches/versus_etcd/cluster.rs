@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     common::{Client, Server, calls::block_on, pause, prepare_cluster_in, start_all, tls::TlsConnector},
-    comparison::cpu_time,
+    comparison::{ContextSwitches, cpu_time, memory_bytes},
     options::Options,
 };
 
@@ -25,9 +25,9 @@ pub struct Cluster {
     tls: Option<TlsConnector>,
 }
 
-/// Starts a new cluster of `actd` and one of etcd.
-pub fn start_both(options: &Options, members: usize) -> [Cluster; 2] {
-    [&options.args.actd, &options.args.etcd].map(|program| Cluster::start(options, program, members, &[]))
+/// Starts a new cluster for each of the [`Options::programs`].
+pub fn start_each(options: &Options, members: usize) -> Vec<Cluster> {
+    options.programs().map(|program| Cluster::start(options, program, members, &[])).collect()
 }
 
 impl Cluster {
@@ -69,6 +69,11 @@ impl Cluster {
         self.members.iter().map(|server| cpu_time(server.pid())).sum()
     }
 
+    /// Context switches of all members.
+    pub fn context_switches(&self) -> ContextSwitches {
+        ContextSwitches::read(self.members.iter().map(Server::pid))
+    }
+
     /// Resident memory of the leader.
     pub fn memory_bytes(&self) -> f64 {
         self.memory("VmRSS:")
@@ -76,11 +81,7 @@ impl Cluster {
 
     /// Returns a value of the leader's `/proc/PID/status` in bytes.
     pub fn memory(&self, field: &str) -> f64 {
-        let path = format!("/proc/{}/status", self.members[0].pid());
-        let status = fs::read_to_string(path).expect("the server is running");
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("the field exists");
-        let kib: f64 = line.trim().trim_end_matches(" kB").parse().expect("the field is a number");
-        kib * 1024.0
+        memory_bytes(self.members[0].pid(), field)
     }
 
     /// Space that the leader uses on disk, without its log. The size of the log does not depend on the stored data.

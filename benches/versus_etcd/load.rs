@@ -31,6 +31,7 @@ pub struct Measurement {
     pub operations: usize,
     duration: Duration,
     cpu_time: Duration,
+    context_switches: u64,
     /// Latencies in nanoseconds.
     latencies: Vec<u32>,
 }
@@ -38,22 +39,30 @@ pub struct Measurement {
 impl Measurement {
     /// Measures `load`, which returns the latency of each operation.
     pub fn of(cluster: &Cluster, load: impl FnOnce() -> Vec<u32>) -> Self {
+        let switches_before = cluster.context_switches();
         let (cpu_before, start) = (cluster.cpu_time(), Instant::now());
         let latencies = load();
-        let duration = start.elapsed();
-        Self { operations: latencies.len(), duration, cpu_time: cluster.cpu_time() - cpu_before, latencies }
+        let (duration, cpu_time) = (start.elapsed(), cluster.cpu_time() - cpu_before);
+        let context_switches = cluster.context_switches().since(&switches_before);
+        Self { operations: latencies.len(), duration, cpu_time, context_switches, latencies }
     }
 
     fn add(&mut self, other: Self) {
         self.operations += other.operations;
         self.duration += other.duration;
         self.cpu_time += other.cpu_time;
+        self.context_switches += other.context_switches;
         self.latencies.extend(other.latencies);
     }
 
     /// CPU time of the server for each operation.
     pub fn cpu_micros(&self) -> f64 {
         self.cpu_time.as_secs_f64() * 1e6 / self.operations as f64
+    }
+
+    /// Context switches of the server for each operation.
+    pub fn switches(&self) -> f64 {
+        self.context_switches as f64 / self.operations as f64
     }
 
     /// Operations per second.
@@ -67,16 +76,25 @@ impl Measurement {
     }
 }
 
-/// Measures both clusters in alternating rounds. `measure` receives 0 for `actd` and 1 for etcd.
-pub fn alternate(options: &Options, mut measure: impl FnMut(usize) -> Measurement) -> [Measurement; 2] {
-    let mut measurements = [Measurement::default(), Measurement::default()];
+/// Measures `clusters` in alternating rounds. `measure` receives the index of a cluster.
+pub fn alternate(
+    options: &Options,
+    clusters: &[Cluster],
+    mut measure: impl FnMut(usize) -> Measurement,
+) -> Vec<Measurement> {
+    let mut measurements: Vec<_> = clusters.iter().map(|_| Measurement::default()).collect();
     for round in 0..options.args.rounds {
         // The servers take turns to be first, so that the order does not affect the comparison.
-        for server_index in [round % 2, 1 - round % 2] {
+        for server_index in (0..clusters.len()).map(|turn| (round + turn) % clusters.len()) {
             measurements[server_index].add(measure(server_index));
         }
     }
     measurements
+}
+
+/// Returns the CPU time per operation of each measurement.
+pub fn cpu_micros(measurements: &[Measurement]) -> Vec<f64> {
+    measurements.iter().map(Measurement::cpu_micros).collect()
 }
 
 /// Tells clients in a closed loop to stop.

@@ -6,15 +6,16 @@
 //! [`rows`] lists the rows of the results table with their goals, in sections. Each section starts its own servers, so
 //! sections do not influence each other.
 
+mod benchmark_tool;
 mod client;
 mod cluster;
 #[path = "../../tests/common/mod.rs"]
 mod common;
 #[path = "../comparison/mod.rs"]
 mod comparison;
+mod idle;
 mod load;
 mod many_keys;
-mod memory;
 mod options;
 mod plot;
 mod report;
@@ -46,9 +47,9 @@ fn main() {
             for (section, results) in sections.iter().zip(measurements) {
                 let results = results.join().expect("the measurement does not panic");
                 assert_eq!(results.len(), section.rows.len(), "one result for each row");
-                for (row, [actd, etcd]) in section.rows.iter().zip(results) {
+                for (row, values) in section.rows.iter().zip(results) {
                     if options.selects(row.name) {
-                        report.add(row, actd, etcd);
+                        report.add(row, &values);
                     }
                 }
             }

@@ -1,11 +1,16 @@
 //! Command line options.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use crate::{common::tls::Authority, comparison::Args};
 
 pub struct Options {
     pub args: Args,
+    /// A second build of `actd`, which is measured beside the first one.
+    pub actd_release: Option<PathBuf>,
     /// Selects rows of the results table by parts of their names. Empty if all rows are selected.
     rows: Vec<String>,
     /// Number of keys, or of leases, that the requests of one measurement use in turn.
@@ -33,6 +38,7 @@ impl Options {
             authority
         });
         Self {
+            actd_release: args.text("--actd-release").map(PathBuf::from),
             rows: args.text("--rows").map_or_else(Vec::new, |rows| rows.split(',').map(str::to_owned).collect()),
             keys: args.number("--keys", 100, 10_000),
             many_keys: args.number("--many-keys", 1_000, 1_000_000),
@@ -42,6 +48,12 @@ impl Options {
             out,
             args,
         }
+    }
+
+    /// Returns the measured programs: `actd`, etcd, and the second build of `actd` if there is one. All results have
+    /// this order.
+    pub fn programs(&self) -> impl Iterator<Item = &Path> {
+        [&self.args.actd, &self.args.etcd].into_iter().chain(&self.actd_release).map(PathBuf::as_path)
     }
 
     pub fn selects(&self, row: &str) -> bool {

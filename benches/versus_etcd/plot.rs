@@ -10,7 +10,7 @@ const LEFT: f64 = 80.0;
 const RIGHT: f64 = 620.0;
 const TOP: f64 = 50.0;
 const BOTTOM: f64 = 390.0;
-const SERVERS: [(&str, &str); 2] = [("actd", "#0969da"), ("etcd", "#d1600a")];
+const SERVERS: [(&str, &str); 3] = [("actd", "#0969da"), ("etcd", "#d1600a"), ("release", "#1a7f37")];
 
 /// Latency of puts at one offered load, in milliseconds.
 pub struct Point {
@@ -40,8 +40,8 @@ impl Axis {
     }
 }
 
-/// Draws the latencies of `actd` and etcd. At least one point must exist.
-pub fn svg(latencies: &[Vec<Point>; 2]) -> String {
+/// Draws the latencies of each server. At least one point must exist.
+pub fn svg(latencies: &[Vec<Point>]) -> String {
     let points = || latencies.iter().flatten();
     let rates = || points().map(|point| point.rate as f64);
     let (min_rate, max_rate) = (rates().fold(f64::MAX, f64::min), rates().fold(0.0, f64::max));

@@ -5,24 +5,30 @@ use std::{fmt, fs, path::Path, process::Command};
 use serde_json::{Value, json};
 
 use crate::{
-    comparison::format_number,
+    comparison::{format_number, processor},
     options::Options,
     plot::{self, Point},
     rows::{Goal, Row},
 };
 
+/// The names of the [`Options::programs`].
+const SERVERS: [&str; 3] = ["actd", "etcd", "release"];
+
 pub struct Report {
-    versions: [String; 2],
+    versions: Vec<String>,
     rows: Vec<Value>,
-    /// Latencies over the offered load, for `actd` and etcd.
-    pub latencies: [Vec<Point>; 2],
+    /// Latencies over the offered load, for each server.
+    pub latencies: Vec<Vec<Point>>,
 }
 
 impl Report {
     /// Prints the settings and the header of the table.
     pub fn begin(options: &Options) -> Self {
-        let versions = [&options.args.actd, &options.args.etcd].map(|program| version(program));
-        println!("actd: {}\netcd: {}", versions[0], versions[1]);
+        let versions: Vec<String> = options.programs().map(version).collect();
+        for (server, version) in SERVERS.iter().zip(&versions) {
+            println!("{server}: {version}");
+        }
+        println!("processor: {}", processor());
         println!(
             "{} keys, or {} in rows with a large store; values of {} B; {} rounds of {:?}; {} TLS\n",
             options.keys,
@@ -32,13 +38,16 @@ impl Report {
             options.args.round_time,
             if options.tls.is_some() { "with" } else { "without" }
         );
-        print_line(["row", "actd", "etcd", "unit", "ratio", "goal", "met"]);
-        println!("|---|---:|---:|---|---:|---|---|");
-        Self { versions, rows: Vec::new(), latencies: Default::default() }
+        let release = options.actd_release.is_some().then(|| ["release", "÷ etcd", "÷ actd"].map(str::to_owned));
+        let release_columns = if release.is_some() { "---:|---:|---:|" } else { "" };
+        print_line(["row", "actd", "etcd", "unit", "ratio", "goal", "met"], release);
+        println!("|---|---:|---:|---|---:|---|---|{release_columns}");
+        Self { versions, rows: Vec::new(), latencies: options.programs().map(|_| Vec::new()).collect() }
     }
 
-    /// Prints one row.
-    pub fn add(&mut self, row: &Row, actd: f64, etcd: f64) {
+    /// Prints one row. `values` has one result for each server.
+    pub fn add(&mut self, row: &Row, values: &[f64]) {
+        let (actd, etcd, release) = (values[0], values[1], values.get(2).copied());
         let ratio = actd / etcd;
         let is_met = row.goal.is_met(actd, ratio);
         let met = match row.goal {
@@ -47,19 +56,21 @@ impl Report {
             _ => "no",
         };
         let [ours, theirs, goal] = [format_number(actd), format_number(etcd), row.goal.to_string()];
-        let ratio_text = if etcd == 0.0 { String::new() } else { format!("{ratio:.2}") };
-        print_line([row.name, &ours, &theirs, row.unit, &ratio_text, &goal, met]);
+        let release_cells =
+            release.map(|value| [format_number(value), format_ratio(value, etcd), format_ratio(value, actd)]);
+        print_line([row.name, &ours, &theirs, row.unit, &format_ratio(actd, etcd), &goal, met], release_cells);
         self.rows.push(json!({
             "row": row.name, "actd": actd, "etcd": etcd, "unit": row.unit, "ratio": ratio, "goal": goal, "met": is_met,
+            "release": release,
         }));
     }
 
     pub fn save(&self, options: &Options) {
         fs::create_dir_all(&options.out).expect("create the directory for the results");
-        let latencies = self.latencies.each_ref().map(|points| points.iter().map(Point::to_json).collect::<Value>());
-        let [actd, etcd] = &self.versions;
+        let latencies = self.latencies.iter().map(|points| points.iter().map(Point::to_json).collect::<Value>());
         let results = json!({
-            "versions": {"actd": actd, "etcd": etcd},
+            "versions": SERVERS.into_iter().zip(self.versions.clone()).collect::<Value>(),
+            "processor": processor(),
             "keys": options.keys,
             "many_keys": options.many_keys,
             "value_bytes": options.value_bytes,
@@ -67,7 +78,7 @@ impl Report {
             "round_seconds": options.args.round_time.as_secs_f64(),
             "tls": options.tls.is_some(),
             "rows": self.rows,
-            "latencies": {"actd": latencies[0], "etcd": latencies[1]},
+            "latencies": SERVERS.into_iter().zip(latencies).collect::<Value>(),
         });
         write(&options.out.join("results.json"), &format!("{results:#}\n"));
         if self.latencies.iter().any(|points| !points.is_empty()) {
@@ -90,9 +101,14 @@ fn version(program: &Path) -> String {
     format!("{}, {}", value("etcd Version:"), value("Go Version:"))
 }
 
-/// Prints a line of a Markdown table.
-fn print_line([row, actd, etcd, unit, ratio, goal, met]: [&str; 7]) {
-    println!("| {row:<32} | {actd:>7} | {etcd:>7} | {unit:<8} | {ratio:>5} | {goal:<12} | {met:<3} |");
+fn format_ratio(value: f64, base: f64) -> String {
+    if base == 0.0 { String::new() } else { format!("{:.2}", value / base) }
+}
+
+/// Prints a line of a Markdown table. `release` contains the cells for the second build of `actd`.
+fn print_line([row, actd, etcd, unit, ratio, goal, met]: [&str; 7], release: Option<[String; 3]>) {
+    let release: String = release.iter().flatten().map(|cell| format!(" {cell:>7} |")).collect();
+    println!("| {row:<32} | {actd:>7} | {etcd:>7} | {unit:<8} | {ratio:>5} | {goal:<12} | {met:<3} |{release}");
 }
 
 impl Goal {

@@ -10,8 +10,8 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     client::{Call, Connections},
-    cluster::start_both,
-    load::{Measurement, alternate, closed_loop, open_loop, sleep},
+    cluster::{Cluster, start_each},
+    load::{Measurement, alternate, closed_loop, cpu_micros, open_loop, sleep},
     options::Options,
     plot::Point,
 };
@@ -48,7 +48,7 @@ pub fn put(i: usize, value_bytes: usize) -> Call {
     Call::new("/etcdserverpb.KV/Put", &put_request(i, value_bytes))
 }
 
-fn get(i: usize, serializable: bool) -> Call {
+pub fn get(i: usize, serializable: bool) -> Call {
     Call::new("/etcdserverpb.KV/Range", &RangeRequest { key: key(i).into(), serializable, ..Default::default() })
 }
 
@@ -64,24 +64,32 @@ pub fn calls(keys: usize, value_bytes: usize, operations: &[Operation]) -> Arc<[
 }
 
 /// CPU time per operation, with clients in a closed loop.
-pub fn cpu(options: &Options, members: usize, clients: usize, operations: &[Operation]) -> Vec<[f64; 2]> {
+pub fn cpu(options: &Options, members: usize, clients: usize, operations: &[Operation]) -> Vec<Vec<f64>> {
     let calls = calls(options.keys, options.value_bytes, operations);
     let (totals, _) = measure_and_count(options, members, clients, &calls, &[]);
-    vec![totals.map(|total| total.cpu_micros())]
+    vec![cpu_micros(&totals)]
+}
+
+/// CPU time and context switches per put of one client.
+pub fn cpu_and_switches(options: &Options) -> Vec<Vec<f64>> {
+    let calls = calls(options.keys, options.value_bytes, &[Put]);
+    let (totals, _) = measure_and_count(options, 1, 1, &calls, &[]);
+    vec![cpu_micros(&totals), totals.iter().map(Measurement::switches).collect()]
 }
 
 /// CPU time per put of 100 clients in a cluster of three, and how often each member syncs its log per 1,000 puts.
-pub fn cpu_and_log_syncs(options: &Options) -> Vec<[f64; 2]> {
+pub fn cpu_and_log_syncs(options: &Options) -> Vec<Vec<f64>> {
     const MEMBERS: usize = 3;
     let calls = calls(options.keys, options.value_bytes, &[Put]);
     let (totals, syncs) =
         measure_and_count(options, MEMBERS, 100, &calls, &["etcd_disk_wal_fsync_duration_seconds_count"]);
-    let syncs = [0, 1].map(|i| syncs[i] / MEMBERS as f64 * 1_000.0 / totals[i].operations as f64);
-    vec![totals.map(|total| total.cpu_micros()), syncs]
+    let syncs =
+        syncs.iter().zip(&totals).map(|(syncs, total)| syncs / MEMBERS as f64 * 1_000.0 / total.operations as f64);
+    vec![cpu_micros(&totals), syncs.collect()]
 }
 
 /// Number of heartbeats that leaders have sent too late, and of new leaders, while 10 clients put values of 1 MiB.
-pub fn late_heartbeats(options: &Options) -> Vec<[f64; 2]> {
+pub fn late_heartbeats(options: &Options) -> Vec<Vec<f64>> {
     const METRICS: [&str; 2] = ["etcd_server_heartbeat_send_failures_total", "etcd_server_leader_changes_seen_total"];
     let calls = calls(100, 1 << 20, &[Put]);
     vec![measure_and_count(options, 3, 10, &calls, &METRICS).1]
@@ -94,24 +102,21 @@ fn measure_and_count(
     clients: usize,
     calls: &Arc<[Call]>,
     metrics: &[&str],
-) -> ([Measurement; 2], [f64; 2]) {
-    let clusters = start_both(options, members);
-    let connections = clusters.each_ref().map(|cluster| Connections::open(cluster, clients));
+) -> (Vec<Measurement>, Vec<f64>) {
+    let clusters = start_each(options, members);
+    let connections = Connections::open_each(&clusters, clients);
     connections.iter().for_each(|connections| put_all_keys(connections, options));
-    let read_metrics = || {
-        clusters.each_ref().map(|cluster| {
-            let values = cluster.members.iter().flat_map(|member| metrics.iter().map(|name| member.metric(name)));
-            values.map(|value| value.expect("the metric exists")).sum::<f64>()
-        })
+    let read_metrics = |cluster: &Cluster| {
+        let values = cluster.members.iter().flat_map(|member| metrics.iter().map(|name| member.metric(name)));
+        values.map(|value| value.expect("the metric exists")).sum::<f64>()
     };
-    let before = read_metrics();
-    let totals = alternate(options, |server_index| {
+    let before: Vec<f64> = clusters.iter().map(read_metrics).collect();
+    let totals = alternate(options, &clusters, |server_index| {
         Measurement::of(&clusters[server_index], || {
             closed_loop(&connections[server_index], clients, calls, || sleep(options.args.round_time))
         })
     });
-    let after = read_metrics();
-    (totals, [after[0] - before[0], after[1] - before[1]])
+    (totals, clusters.iter().zip(before).map(|(cluster, before)| read_metrics(cluster) - before).collect())
 }
 
 fn put_all_keys(connections: &Connections, options: &Options) {
@@ -120,14 +125,14 @@ fn put_all_keys(connections: &Connections, options: &Options) {
 }
 
 /// CPU time per put, and the p99 of the latency in milliseconds, with `rate` puts per second in an open loop.
-pub fn cpu_and_p99_at_rate(options: &Options, rate: usize) -> Vec<[f64; 2]> {
-    let [mut actd, mut etcd] = puts_at_rates(options, &[rate]).pop().expect("one result for each rate");
-    vec![[actd.cpu_micros(), etcd.cpu_micros()], [actd.latency_millis(99), etcd.latency_millis(99)]]
+pub fn cpu_and_p99_at_rate(options: &Options, rate: usize) -> Vec<Vec<f64>> {
+    let mut totals = puts_at_rates(options, &[rate]).pop().expect("one result for each rate");
+    vec![cpu_micros(&totals), totals.iter_mut().map(|total| total.latency_millis(99)).collect()]
 }
 
-/// Latency of puts at each rate in `options.rates`, for both servers.
-pub fn latencies_over_load(options: &Options) -> [Vec<Point>; 2] {
-    let mut points = [Vec::new(), Vec::new()];
+/// Latency of puts at each rate in `options.rates`, for each server.
+pub fn latencies_over_load(options: &Options) -> Vec<Vec<Point>> {
+    let mut points: Vec<_> = options.programs().map(|_| Vec::new()).collect();
     for (rate, totals) in options.rates.iter().zip(puts_at_rates(options, &options.rates)) {
         for (points, mut total) in points.iter_mut().zip(totals).filter(|(_, total)| total.operations > 0) {
             points.push(Point { rate: *rate, p50: total.latency_millis(50), p99: total.latency_millis(99) });
@@ -137,14 +142,14 @@ pub fn latencies_over_load(options: &Options) -> [Vec<Point>; 2] {
 }
 
 /// Measures puts in an open loop. Results are empty for a server that was overloaded by a lower rate.
-fn puts_at_rates(options: &Options, rates: &[usize]) -> Vec<[Measurement; 2]> {
+fn puts_at_rates(options: &Options, rates: &[usize]) -> Vec<Vec<Measurement>> {
     let calls = calls(options.keys, options.value_bytes, &[Put]);
-    let clusters = start_both(options, 1);
-    let connections = clusters.each_ref().map(|cluster| Connections::open(cluster, usize::MAX));
+    let clusters = start_each(options, 1);
+    let connections = Connections::open_each(&clusters, usize::MAX);
     connections.iter().for_each(|connections| put_all_keys(connections, options));
-    let mut overloaded = [false; 2];
+    let mut overloaded = vec![false; clusters.len()];
     let mut measure = |rate: &usize| {
-        let mut totals = alternate(options, |server_index| match overloaded[server_index] {
+        let mut totals = alternate(options, &clusters, |server_index| match overloaded[server_index] {
             true => Measurement::default(),
             false => Measurement::of(&clusters[server_index], || {
                 open_loop(&connections[server_index], *rate, &calls, options.args.round_time)

@@ -1,8 +1,8 @@
 //! The rows of the results table, with the goals for `actd`.
 
 use crate::{
+    benchmark_tool, idle,
     many_keys::{self, SPACE_RATIO_MAX},
-    memory,
     options::Options,
     requests::{
         self, MIXED,
@@ -33,8 +33,8 @@ use Goal::{Any, AtLeast, AtMost, Ratio};
 /// Rows that are measured together.
 pub struct Section {
     pub rows: &'static [Row],
-    /// Returns the results of `actd` and etcd for each row.
-    pub measure: fn(&Options) -> Vec<[f64; 2]>,
+    /// Returns the results for each row, in the order of [`Options::programs`].
+    pub measure: fn(&Options) -> Vec<Vec<f64>>,
 }
 
 const fn row(name: &'static str, unit: &'static str, goal: Goal) -> Row {
@@ -42,6 +42,10 @@ const fn row(name: &'static str, unit: &'static str, goal: Goal) -> Row {
 }
 
 pub const SECTIONS: &[Section] = &[
+    Section {
+        rows: &[row("idle server: CPU", "CPU µs/s", Ratio(0.25)), row("idle server: wake-ups", "per s", AtMost(20.0))],
+        measure: idle::cpu_and_wake_ups,
+    },
     Section {
         rows: &[row("health check by 100 clients", "CPU µs", Any)],
         measure: |options| requests::cpu(options, 1, 100, &[HealthCheck]),
@@ -51,19 +55,19 @@ pub const SECTIONS: &[Section] = &[
         measure: |options| requests::cpu(options, 1, 1, &[HealthCheck]),
     },
     Section {
-        rows: &[row("put by 100 clients", "CPU µs", Ratio(0.40))],
+        rows: &[row("put by 100 clients", "CPU µs", Ratio(0.30))],
         measure: |options| requests::cpu(options, 1, 100, &[Put]),
     },
     Section {
-        rows: &[row("put by 1 client", "CPU µs", Ratio(0.45))],
-        measure: |options| requests::cpu(options, 1, 1, &[Put]),
+        rows: &[row("put by 1 client", "CPU µs", Ratio(0.35)), row("put by 1 client: switches", "per put", Any)],
+        measure: requests::cpu_and_switches,
     },
     Section {
-        rows: &[row("put at 2000/s", "CPU µs", Ratio(0.45)), row("put at 2000/s: p99", "ms", Ratio(0.5))],
+        rows: &[row("put at 2000/s", "CPU µs", Ratio(0.40)), row("put at 2000/s: p99", "ms", Ratio(0.5))],
         measure: |options| requests::cpu_and_p99_at_rate(options, 2_000),
     },
     Section {
-        rows: &[row("get by 100 clients", "CPU µs", Ratio(0.22))],
+        rows: &[row("get by 100 clients", "CPU µs", Ratio(0.18))],
         measure: |options| requests::cpu(options, 1, 100, &[Get]),
     },
     Section {
@@ -71,7 +75,7 @@ pub const SECTIONS: &[Section] = &[
         measure: |options| requests::cpu(options, 1, 100, &[SerializableGet]),
     },
     Section {
-        rows: &[row("mixed by 100 clients", "CPU µs", Ratio(0.30))],
+        rows: &[row("mixed by 100 clients", "CPU µs", Ratio(0.28))],
         measure: |options| requests::cpu(options, 1, 100, MIXED),
     },
     Section {
@@ -87,6 +91,14 @@ pub const SECTIONS: &[Section] = &[
         measure: |options| streams::watch_cpu(options, 1_000, 100),
     },
     Section {
+        rows: &[row("benchmark: lease-keepalive", "CPU µs", Ratio(0.40))],
+        measure: benchmark_tool::lease_keepalive,
+    },
+    Section {
+        rows: &[row("benchmark: watch-latency", "CPU µs", Ratio(0.40))], measure: benchmark_tool::watch_latency
+    },
+    Section { rows: &[row("benchmark: watch-get", "CPU µs", Ratio(0.40))], measure: benchmark_tool::watch_get },
+    Section {
         rows: &[
             row("compaction: put rate", "× before", AtLeast(0.95)),
             row("compaction: put p99", "× before", AtMost(1.2)),
@@ -96,20 +108,21 @@ pub const SECTIONS: &[Section] = &[
     },
     Section {
         rows: &[row("memory: idle server", "MiB", AtMost(30.0)), row("memory: idle watch stream", "KiB", AtMost(4.0))],
-        measure: memory::idle,
+        measure: idle::memory,
     },
     Section {
         rows: &[
             row("many keys: memory", "MiB", AtMost(200.0)),
             row("many keys: list all", "CPU s", Ratio(0.25)),
-            row("many keys: restart", "s", AtMost(1.0)),
+            row("many keys: restart", "s", AtMost(0.5)),
         ],
         measure: many_keys::large_store,
     },
+    Section { rows: &[row("many keys: restart after kill", "s", AtMost(0.5))], measure: many_keys::restart_after_kill },
     Section {
         rows: &[
             row("3 members: put by 100 clients", "CPU µs", Ratio(0.40)),
-            row("3 members: log syncs/1000 puts", "per member", AtMost(50.0)),
+            row("3 members: log syncs/1000 puts", "per member", AtMost(35.0)),
         ],
         measure: requests::cpu_and_log_syncs,
     },

@@ -15,13 +15,13 @@ use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 
 use crate::{
     client::{Call, Client, Connections, within_timeout},
-    cluster::{Cluster, start_both},
-    load::{Measurement, Stop, alternate, nanos_since, run_clients, sleep, stride},
+    cluster::{Cluster, start_each},
+    load::{Measurement, Stop, alternate, cpu_micros, nanos_since, run_clients, sleep, stride},
     options::Options,
     requests::{key, put},
 };
 
-const LEASE_TTL_SECONDS: i64 = 3_600;
+pub const LEASE_TTL_SECONDS: i64 = 3_600;
 
 /// Streams with the same number of watchers each.
 pub struct Watchers {
@@ -68,29 +68,29 @@ async fn count_responses(mut client: Client, requests: Vec<Bytes>, responses: Ar
 }
 
 /// CPU time per event, if all watchers watch the same key.
-pub fn watch_cpu(options: &Options, streams: usize, watchers_per_stream: usize) -> Vec<[f64; 2]> {
-    let clusters = start_both(options, 1);
-    let clients = clusters.each_ref().map(|cluster| {
-        let connections = Connections::open(cluster, streams);
-        let watchers = Watchers::open(&connections, options.stream_count(streams), watchers_per_stream, |_| key(0));
-        (connections, watchers)
-    });
+pub fn watch_cpu(options: &Options, streams: usize, watchers_per_stream: usize) -> Vec<Vec<f64>> {
+    let clusters = start_each(options, 1);
+    let connections = Connections::open_each(&clusters, streams);
+    let open =
+        |connections| Watchers::open(connections, options.stream_count(streams), watchers_per_stream, |_| key(0));
+    let watchers: Vec<Watchers> = connections.iter().map(open).collect();
     let put = put(0, options.value_bytes);
-    let totals = alternate(options, |server_index| {
-        let (connections, watchers) = &clients[server_index];
-        measure_events(&clusters[server_index], connections, watchers, &put, options.args.round_time)
+    let totals = alternate(options, &clusters, |server_index| {
+        let (connections, watchers) = (&connections[server_index], &watchers[server_index]);
+        measure_events(&clusters[server_index], connections, watchers, &put, options.args.round_time, Duration::ZERO)
     });
-    vec![totals.map(|total| total.cpu_micros())]
+    vec![cpu_micros(&totals)]
 }
 
-/// Sends puts one after another. Each put waits until all watchers have received the event of the previous one, so each
-/// response contains exactly one event.
-fn measure_events(
+/// Sends puts one after another, at most one in each `interval`. Each put waits until all watchers have received the
+/// event of the previous one, so each response contains exactly one event.
+pub fn measure_events(
     cluster: &Cluster,
     connections: &Connections,
     watchers: &Watchers,
     put: &Call,
     round_time: Duration,
+    interval: Duration,
 ) -> Measurement {
     let mut measurement = Measurement::of(cluster, || {
         let (mut latencies, end) = (Vec::new(), Instant::now() + round_time);
@@ -99,6 +99,7 @@ fn measure_events(
             connections.send(put);
             watchers.wait_for_all();
             latencies.push(nanos_since(start));
+            sleep(interval.saturating_sub(start.elapsed()));
         }
         latencies
     });
@@ -107,23 +108,23 @@ fn measure_events(
 }
 
 /// CPU time per renewal. Each client has one stream, and renews all leases in turn.
-pub fn lease_cpu(options: &Options, clients: usize) -> Vec<[f64; 2]> {
-    let clusters = start_both(options, 1);
-    let connections = clusters.each_ref().map(|cluster| Connections::open(cluster, clients));
+pub fn lease_cpu(options: &Options, clients: usize) -> Vec<Vec<f64>> {
+    let clusters = start_each(options, 1);
+    let connections = Connections::open_each(&clusters, clients);
     let grant = |i| LeaseGrantRequest { id: i as i64 + 1, ttl: LEASE_TTL_SECONDS };
     for connections in &connections {
         connections.send_all(options.keys, move |i| Call::new("/etcdserverpb.Lease/LeaseGrant", &grant(i)));
     }
     let renewal = |i| LeaseKeepAliveRequest { id: i as i64 + 1 }.encode_to_vec().into();
     let renewals: Arc<[Bytes]> = (0..options.keys).map(renewal).collect();
-    let totals = alternate(options, |server_index| {
+    let totals = alternate(options, &clusters, |server_index| {
         let start = |first, stop| {
             let renewals = Arc::clone(&renewals);
             connections[server_index].spawn(first, move |client| renew(client, renewals, first, stop))
         };
         Measurement::of(&clusters[server_index], || run_clients(clients, start, || sleep(options.args.round_time)))
     });
-    vec![totals.map(|total| total.cpu_micros())]
+    vec![cpu_micros(&totals)]
 }
 
 /// Sends renewals in a closed loop. Returns their latencies.

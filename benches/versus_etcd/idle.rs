@@ -1,0 +1,51 @@
+//! CPU time and memory of servers without load.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    client::Connections,
+    cluster::{Cluster, start_each},
+    load::{settle, sleep},
+    options::Options,
+    streams::Watchers,
+};
+
+const IDLE_STREAMS: usize = 10_000;
+/// Long enough to include work that a server does only every few seconds.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+
+/// CPU time in microseconds and context switches, both per second, of a new server without clients.
+pub fn cpu_and_wake_ups(options: &Options) -> Vec<Vec<f64>> {
+    let clusters = start_each(options, 1);
+    settle(options);
+    // Idle servers do not disturb each other, so all are measured at the same time.
+    let before: Vec<_> = clusters.iter().map(|cluster| (cluster.cpu_time(), cluster.context_switches())).collect();
+    let start = Instant::now();
+    sleep(options.wait_time(IDLE_TIME));
+    let seconds = start.elapsed().as_secs_f64();
+    let rates = clusters.iter().zip(before).map(|(cluster, (cpu_time, switches))| {
+        let cpu_micros = (cluster.cpu_time() - cpu_time).as_secs_f64() * 1e6;
+        (cpu_micros / seconds, cluster.context_switches().since(&switches) as f64 / seconds)
+    });
+    let (cpu, wake_ups) = rates.unzip();
+    vec![cpu, wake_ups]
+}
+
+/// Memory of a new server in MiB, and the additional memory for each idle watch stream in KiB.
+pub fn memory(options: &Options) -> Vec<Vec<f64>> {
+    let clusters = start_each(options, 1);
+    settle(options);
+    let before: Vec<f64> = clusters.iter().map(Cluster::memory_bytes).collect();
+    let streams = options.stream_count(IDLE_STREAMS);
+    let connections = Connections::open_each(&clusters, usize::MAX);
+    for connections in &connections {
+        Watchers::open(connections, streams, 1, |stream| format!("/idle/{stream}"));
+    }
+    settle(options);
+    let per_stream =
+        clusters.iter().zip(&before).map(|(cluster, before)| (cluster.memory_bytes() - before) / streams as f64);
+    vec![
+        before.iter().map(|bytes| bytes / f64::from(1 << 20)).collect(),
+        per_stream.map(|bytes| bytes / 1024.0).collect(),
+    ]
+}
