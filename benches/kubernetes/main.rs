@@ -1,0 +1,45 @@
+//! Runs the control plane of Kubernetes with simulated nodes, first on `actd` and then on etcd. Compares the CPU time
+//! and memory of the two stores, and the latencies that the API server measures. See `benches/README.md`.
+
+mod api;
+#[path = "../../tests/common/mod.rs"]
+mod common;
+#[path = "../comparison/mod.rs"]
+mod comparison;
+mod control_plane;
+mod metrics;
+mod phases;
+mod programs;
+mod report;
+
+use std::{process::ExitCode, time::Duration};
+
+use comparison::Args;
+use phases::Workload;
+use programs::Programs;
+
+fn main() -> ExitCode {
+    let args = Args::without_etcd(env!("CARGO_BIN_EXE_actd"));
+    let programs = match Programs::find(&args) {
+        Ok(programs) => programs,
+        // CI has no Kubernetes, so this is not an error there either.
+        Err(missing) if args.tiny => {
+            println!("skipped: {missing}");
+            return ExitCode::SUCCESS;
+        }
+        Err(missing) => {
+            eprintln!("cannot run the benchmark: {missing}\n\n{}", programs::HOW_TO_INSTALL);
+            return ExitCode::FAILURE;
+        }
+    };
+    let workload = Workload {
+        nodes: args.number("--nodes", 2, 20),
+        pods: args.number("--pods", 10, 1_500),
+        rest_time: if args.tiny || args.has("--seconds") { args.round_time } else { Duration::from_secs(60) },
+        settle_time: Duration::from_secs(if args.tiny { 0 } else { 3 }),
+    };
+    report::print_settings(&workload);
+    let results = [&args.actd, &programs.etcd].map(|store| phases::run(&programs, store, &args.data, &workload));
+    report::print_results(&results);
+    ExitCode::SUCCESS
+}
