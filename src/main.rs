@@ -111,7 +111,8 @@ fn main() -> ExitCode {
     let original_umask = umask(Mode::RWXG | Mode::RWXO);
     umask(original_umask);
     // After an update of the package, the system no longer knows the path of the running program.
-    let program = std::env::current_exe();
+    // Without `/proc`, it never does.
+    let program = std::env::current_exe().or_else(|e| std::env::args_os().next().map(Into::into).ok_or(e));
     let end = system.block_on(run(&config, &log));
     if matches!(end, ProcessEnd::Member(End::Removed)) {
         log_removal(&config, &log);

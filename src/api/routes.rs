@@ -237,7 +237,10 @@ impl Routes {
 
     /// Rejects calls that this member cannot serve now, or whose metadata is invalid (G-8, G-9).
     fn check_call(&self, path: &str, method_index: Option<usize>, headers: &HeaderMap) -> Result<(), Status> {
-        if self.handler.node.replica.raft_status.read().is_learner && !LEARNER_METHODS.contains(&path) {
+        let replica = &self.handler.node.replica;
+        // The clients of a standby need a token for their reads.
+        let is_login_at_standby = || replica.settings.is_standby && path == "/etcdserverpb.Auth/Authenticate";
+        if replica.raft_status.read().is_learner && !LEARNER_METHODS.contains(&path) && !is_login_at_standby() {
             return Err(status::learner_unsupported());
         }
         let version =

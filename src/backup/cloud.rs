@@ -6,20 +6,80 @@
 use std::{env, path::PathBuf, sync::Arc, time::Duration};
 
 use object_store::{
-    ObjectStore, RetryConfig,
+    Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key},
     azure::MicrosoftAzureBuilder,
+    client::{DnsFuture, DnsResolver, HttpClient, HttpConnector, ReqwestConnector},
     gcp::GoogleCloudStorageBuilder,
 };
+
+use crate::names;
 
 pub fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     // Operators must learn soon that the target is away. The uploader retries for as long as necessary.
     let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
     Ok(match scheme {
-        "s3" => Arc::new(s3()?.with_bucket_name(bucket).with_retry(retry).build()?),
-        "gs" => Arc::new(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build()?),
-        _ => Arc::new(MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build()?),
+        "s3" => Arc::new(
+            s3()?
+                .with_bucket_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(Connector { authorities: aws_authorities()? })
+                .build()?,
+        ),
+        "gs" => Arc::new(
+            GoogleCloudStorageBuilder::from_env()
+                .with_bucket_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(Connector::default())
+                .build()?,
+        ),
+        _ => Arc::new(
+            MicrosoftAzureBuilder::from_env()
+                .with_container_name(bucket)
+                .with_retry(retry)
+                .with_http_connector(Connector::default())
+                .build()?,
+        ),
     })
+}
+
+/// Opens HTTP connections. It looks up names like the rest of the server.
+#[derive(Debug, Default)]
+struct Connector {
+    /// Certificate authorities that are trusted in addition to those of the system.
+    authorities: Vec<Certificate>,
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let options = options.clone().with_dns_resolver(Arc::new(Resolver));
+        let options = self.authorities.iter().cloned().fold(options, ClientOptions::with_root_certificate);
+        let allows_http = options.get_config_value(&ClientConfigKey::AllowHttp).as_deref() == Some("true");
+        match ReqwestConnector::default().connect(&options) {
+            // The library refuses a system without certificate authorities, even if they are not needed.
+            Err(_) if allows_http => ReqwestConnector::default().connect(&options.with_no_system_certificates(true)),
+            client => client,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Resolver;
+
+impl DnsResolver for Resolver {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        let host_port = format!("{host}:0");
+        Box::pin(async move { Ok(names::resolve(&host_port).await?.iter().map(|address| address.ip()).collect()) })
+    }
+}
+
+fn aws_authorities() -> object_store::Result<Vec<Certificate>> {
+    let Some(path) = env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else { return Ok(Vec::new()) };
+    let unreadable = |e| {
+        let text = format!("cannot read {} (AWS_CA_BUNDLE): {e}", path.display());
+        object_store::Error::Generic { store: "S3", source: text.into() }
+    };
+    Certificate::from_pem_bundle(&std::fs::read(&path).map_err(unreadable)?)
 }
 
 fn s3() -> object_store::Result<AmazonS3Builder> {

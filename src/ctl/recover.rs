@@ -193,7 +193,10 @@ impl Survey {
         let more = ask_all(others.flat_map(|member| &member.client_urls).collect()).await;
         answers.extend(more);
         Remains::of(&answers).ok_or_else(|| {
-            Exit::failed("no member answers; start those that still have their data, and check --endpoints")
+            Exit::failed(
+                "no member answers; start those that still have their data, and check --endpoints, and with TLS also \
+                 --cacert, --cert and --key",
+            )
         })
     }
 
@@ -237,6 +240,8 @@ impl Survey {
 async fn recover(call: Call) -> Result<(), Exit> {
     let data_dir = call.given.text("data-dir").to_owned();
     let survey = Survey { target: call.target().await?, call };
+    // Later, errors only mean that a member does not answer.
+    survey.target.tls()?;
     let remains = survey.settled_remains().await?;
     write(remains.list().as_bytes())?;
     remains.check_quorum_is_lost()?;

@@ -26,7 +26,7 @@ use crate::{
 
 /// Interval between two measurements of the waiting work while the member is busy.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-const SAMPLES_PER_SECOND: usize = 10;
+pub const SAMPLES_PER_SECOND: usize = 10;
 /// A member is busy if work waits, or if it has this many calls or log entries per second. It then counts as busy for
 /// [`BUSY_TIME`].
 const BUSY_RATE_MIN: f64 = 100.0;

@@ -4,6 +4,7 @@
 //! applier checks the rules that depend only on the member list, because their result is the same on every member.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -40,6 +41,14 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a leader that stops waits for the others to say whether they stop, too.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Whether another member goes on running. The first variant is the best for a new leader.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Plan {
+    Stays,
+    Unknown,
+    Stops,
+}
 
 /// The members of the cluster, and their releases.
 pub struct Membership {
@@ -241,7 +250,8 @@ impl Membership {
         if !now.is_leader || now.is_only_member {
             return;
         }
-        let Some((to, _)) = self.replica.successor(&self.stopping_members().await) else { return };
+        let plans = self.plans_of_others().await;
+        let Some((to, _)) = self.replica.successor(|id| plans.get(&id).unwrap_or(&Plan::Unknown)) else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
         self.replica.raft.control(raft::Control::TransferLeadership { to });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);
@@ -250,14 +260,14 @@ impl Membership {
         }
     }
 
-    /// Returns the other members that stop or do not respond. Asks them now, because members often stop at the same time.
-    async fn stopping_members(&self) -> Vec<u64> {
+    /// Asks the other members whether they stop. Their last reports are too old, because members often stop at the same time.
+    async fn plans_of_others(&self) -> BTreeMap<u64, Plan> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
         let asked = others.map(|member| async move {
             let reports = member.peer_urls.iter().map(|url| self.replica.peer_client.report(url, REPORT_TIMEOUT));
-            let stays = join_all(reports).await.into_iter().flatten().any(|report| !report.is_stopping);
-            (!stays).then_some(member.id)
+            let report = join_all(reports).await.into_iter().flatten().next()?;
+            Some((member.id, if report.is_stopping { Plan::Stops } else { Plan::Stays }))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }

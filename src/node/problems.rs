@@ -42,9 +42,6 @@ use crate::{
     tls::certificate_ends,
 };
 
-/// Time from one search for problems to the next. It is a little less than a second, so that a timer that fires once a second
-/// always causes a search.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(950);
 /// While less than this multiple of the reserve is free, the disks are checked at each update. Much can be written in a
 /// second.
 const FREQUENT_CHECKS_BELOW: u64 = 8;
@@ -70,7 +67,6 @@ pub struct Problems {
     current: ArcSwap<Vec<Problem>>,
     detector: Mutex<Detector>,
     started_at: Instant,
-    searched_at: Mutex<Option<Instant>>,
     replica: Arc<Replica>,
     registry: Registry,
     snapshotter: Snapshotter,
@@ -100,7 +96,6 @@ impl Problems {
             current: ArcSwap::default(),
             detector: Mutex::default(),
             started_at: Instant::now(),
-            searched_at: Mutex::default(),
             replica,
             registry,
             snapshotter,
@@ -130,17 +125,14 @@ impl Problems {
         self.lock_file_state().disks.iter().any(|disk| disk.free_bytes / FREQUENT_CHECKS_BELOW < disk.reserve_bytes)
     }
 
-    /// Watches the disks, and searches for problems once a second. Must be called at least that often.
-    pub fn update(self: &Arc<Self>, load: &Load, key_sizes: &KeySizes) {
-        let mut searched_at = self.searched_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_search_due = searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
+    /// Watches the disks, and searches for problems if `is_search_due` is true, which it must be once a second.
+    pub fn update(self: &Arc<Self>, load: &Load, key_sizes: &KeySizes, is_search_due: bool) {
         if is_search_due || self.is_space_short() {
             self.read_files();
         }
         if !is_search_due {
             return;
         }
-        *searched_at = Some(Instant::now());
         let observation = self.observe(load, key_sizes);
         self.adapt_to_disk_space(&observation);
         let problems = self.detector.lock().unwrap_or_else(PoisonError::into_inner).update(&observation);
@@ -288,7 +280,7 @@ impl Problems {
         }
         if now.is_disk_full
             && self.replica.raft_status.read().is_leader
-            && let Some((to, false)) = self.replica.successor(&[])
+            && let Some((to, false)) = self.replica.successor(|_| ())
         {
             tracing::info!(to = format!("{to:x}"), "transferring leadership, because the disk is almost full");
             self.replica.raft.control(raft::Control::TransferLeadership { to });

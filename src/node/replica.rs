@@ -139,14 +139,14 @@ impl Replica {
         self.limits.proposals.slot_usage().0 > 0
     }
 
-    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers voters that are not in
-    /// `unwanted`, then those whose disk is not full, and of these the one that has been connected longest.
-    pub fn successor(&self, unwanted: &[u64]) -> Option<(u64, bool)> {
+    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers the voters with the
+    /// lowest `rank`, then those whose disk is not full, and of these the one that has been connected longest.
+    pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<(u64, bool)> {
         let view = self.view.load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
         let connected = voters.filter_map(|member| {
             let is_disk_full = self.member_connections.report(member.id).is_disk_full;
-            Some((unwanted.contains(&member.id), is_disk_full, self.connected_since(member.id)?, member.id))
+            Some((rank(member.id), is_disk_full, self.connected_since(member.id)?, member.id))
         });
         connected.min().map(|(_, is_disk_full, _, id)| (id, is_disk_full))
     }

@@ -126,12 +126,14 @@ async fn tick_raft(node: Arc<Node>, heartbeat: Duration) {
     }
 }
 
-/// Measures the load and searches for problems: ten times a second while the member is busy, otherwise once.
+/// Measures the load: ten times a second while the member is busy, otherwise once. Searches for problems once a second.
 async fn sample_load(node: Arc<Node>) {
+    let mut samples_since_search = 0;
     loop {
         let is_busy = node.load.sample().await;
-        node.problems.update(&node.load, &node.key_sizes);
+        node.problems.update(&node.load, &node.key_sizes, samples_since_search == 0);
         let is_quiet = !is_busy && !node.problems.is_space_short();
+        samples_since_search = if is_quiet { 0 } else { (samples_since_search + 1) % load::SAMPLES_PER_SECOND };
         next_tick(if is_quiet { QUIET_INTERVAL } else { load::SAMPLE_INTERVAL }).await;
     }
 }

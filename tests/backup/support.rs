@@ -235,7 +235,8 @@ pub mod s3 {
         command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)]);
         command.envs([("MINIO_BROWSER", "off"), ("MINIO_UPDATE", "off")]);
         let server = Minio(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("start minio"));
-        let endpoint = format!("http://127.0.0.1:{port}");
+        // With a name, so that it is looked up.
+        let endpoint = format!("http://localhost:{port}");
         let mut create_bucket = Command::new(curl);
         create_bucket.args([
             "--fail",

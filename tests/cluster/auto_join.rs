@@ -130,12 +130,10 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
         // the last choice for the next leader, because it has connected last.
         let before = writes.load(Relaxed);
         let (leaving, staying) = servers.split_at(4);
-        let leave_all = || {
-            std::thread::scope(|scope| {
-                leaving.iter().for_each(|server| _ = scope.spawn(|| leave(server).expect("the member leaves")));
-            });
-        };
-        tokio::task::block_in_place(leave_all);
+        // The writers run on other threads meanwhile.
+        std::thread::scope(|scope| {
+            leaving.iter().for_each(|server| _ = scope.spawn(|| leave(server).expect("the member leaves")));
+        });
         wait_for_voters(&all, &["n4"]).await;
         let during = writes.load(Relaxed);
         assert!(during > before, "writes go on while members leave");

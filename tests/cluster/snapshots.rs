@@ -28,7 +28,7 @@ const SNAPSHOT_FLAGS: [&str; 4] =
 /// Time for which a leader keeps its log after it has sent a snapshot.
 const LOG_KEPT_FOR: Duration = Duration::from_millis(300 * 10);
 /// Time for several syncs of the store. After each sync, the leader can truncate its log.
-const TRUNCATION_TIME: Duration = Duration::from_millis(1_500);
+const TRUNCATION_TIME: Duration = Duration::from_secs(3);
 
 /// Writes 4 MB, so that a snapshot takes some time.
 async fn write_initial_data(cluster: &Cluster) {

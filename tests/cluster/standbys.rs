@@ -125,6 +125,26 @@ fn actdctl(server: &Server, args: &[&str], input: &str) -> Result<String, String
 }
 
 #[test]
+fn clients_of_a_standby_can_log_in_and_read() {
+    run(|| async {
+        let voters = start_voters(&[Path::new(ACTD)], &[]);
+        let mut standby = standby("s", &voters[0], &[]);
+        standby.spawn();
+        wait_for_members(&client(&voters), "n0 s?").await;
+        for command in ["put k v", "user add root:secret", "auth enable"] {
+            actdctl(&voters[0], &command.split(' ').collect::<Vec<_>>(), "").expect(command);
+        }
+        let get = ["get", "k", "--consistency=s", "--print-value-only", "--user=root:secret"];
+        // Without a login, the read fails as soon as the standby knows that authentication is enabled.
+        eventually(async || {
+            actdctl(&standby, &get[..4], "").err().filter(|e| e.contains("user name is empty")).ok_or(())
+        })
+        .await;
+        assert_eq!(eventually(async || actdctl(&standby, &get, "")).await, "v\n");
+    });
+}
+
+#[test]
 fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missing() {
     run(|| async {
         let flags = [REPLACE_SOON, "--max-learners=2"];
