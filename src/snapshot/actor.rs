@@ -129,12 +129,12 @@ pub fn start(
     actor_threads.start(inbox, move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
     tokio::spawn(async move {
         loop {
-            next_tick(schedule.interval()).await;
             let is_due = schedule.is_due(applied.load(Relaxed), log_bytes.load(Relaxed));
             // Ticks must not fill the inbox while the actor is paused.
             if is_due && sender.stats.depth() == 0 {
                 let _ = sender.try_send(Message::Tick);
             }
+            next_tick(schedule.interval()).await;
         }
     });
 }

@@ -53,7 +53,8 @@ impl Schedule {
             sync_entries,
             updated: (0, 0),
             checked_index: 0,
-            checks_since_update: 0,
+            // The first check is due.
+            checks_since_update: QUIET_CHECKS_MAX,
             checks_since_write: 0,
             is_busy: true,
         }
@@ -169,9 +170,9 @@ mod tests {
         let mut due_checks = |states: &[(u64, u64)]| -> String {
             states.iter().map(|(applied, bytes)| if schedule.is_due(*applied, *bytes) { 'x' } else { '-' }).collect()
         };
-        assert_eq!(due_checks(&[1, 2, 3, 4, 5, 6].map(|applied| (applied, 0))), "----x-");
-        assert_eq!(due_checks(&[(105, 0), (205, 0), (206, SYNC_LOG_BYTES)]), "xxx");
-        assert_eq!(due_checks(&[(206, SYNC_LOG_BYTES); 14]), "xxxx----x----x");
+        assert_eq!(due_checks(&[1, 2, 3, 4, 5, 6].map(|applied| (applied, 0))), "x----x");
+        assert_eq!(due_checks(&[(106, 0), (206, 0), (207, SYNC_LOG_BYTES)]), "xxx");
+        assert_eq!(due_checks(&[(207, SYNC_LOG_BYTES); 14]), "xxxx----x----x");
     }
 
     #[test]

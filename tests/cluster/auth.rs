@@ -110,8 +110,10 @@ async fn check_permissions(member: &Member, token: &str) {
     let mut c = member.client();
     let deadline = Instant::now() + TIMEOUT;
     // An etcd member accepts a token only after it has applied the login, also if another member has issued the token.
+    // Every member ignores tokens until it has applied the entry that enables authentication.
     while let Err(e) = c.kv.put(with_token(token, new_put_request("a"))).await {
-        assert!(e.code() == Code::Unauthenticated && Instant::now() < deadline, "alice has the permission: {e}");
+        let is_behind = e.code() == Code::Unauthenticated || e.message() == "etcdserver: user name is empty";
+        assert!(is_behind && Instant::now() < deadline, "alice has the permission: {e}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable: true, ..Default::default() };

@@ -115,7 +115,7 @@ fn a_store_that_is_older_than_its_last_sync_is_refused() {
     server.restart();
     runtime().block_on(put_keys(&server, 350, 50));
     let deadline = Instant::now() + server.start_timeout;
-    while !fs::read_to_string(&applied_file).expect("read the file").contains(" 00000000000000000401 ") {
+    while !fs::read_to_string(&applied_file).unwrap_or_default().contains(" 00000000000000000401 ") {
         assert!(Instant::now() < deadline, "the progress was not recorded");
         common::pause();
     }
