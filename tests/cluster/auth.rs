@@ -110,10 +110,8 @@ async fn check_permissions(member: &Member, token: &str) {
     let mut c = member.client();
     let deadline = Instant::now() + TIMEOUT;
     // An etcd member accepts a token only after it has applied the login, also if another member has issued the token.
-    // Every member ignores tokens until it has applied the entry that enables authentication.
     while let Err(e) = c.kv.put(with_token(token, new_put_request("a"))).await {
-        let is_behind = e.code() == Code::Unauthenticated || e.message() == "etcdserver: user name is empty";
-        assert!(is_behind && Instant::now() < deadline, "alice has the permission: {e}");
+        assert!(e.code() == Code::Unauthenticated && Instant::now() < deadline, "alice has the permission: {e}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable: true, ..Default::default() };
@@ -203,9 +201,10 @@ fn actd_and_etcd_members_share_users_roles_and_tokens() {
         assert!(watch.message().await.expect("an answer").expect("an answer").created);
         auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
         let (root, alice) = (log_in(&mut auth, "root").await, log_in(&mut auth, "alice").await);
-        check_permissions(&cluster.members[2], &alice).await;
+        // A member ignores tokens until it has applied the entry that enables authentication. The watch ends then.
         let end = tokio::time::timeout(TIMEOUT, watch.message()).await.expect("in time");
         assert!(end.expect("no error").expect("a response").canceled);
+        check_permissions(&cluster.members[2], &alice).await;
         let mut ours = AuthClient::new(cluster.members[2].channel());
         check_permissions(&cluster.members[0], &log_in(&mut ours, "alice").await).await;
 
