@@ -240,7 +240,7 @@ impl Survey {
 async fn recover(call: Call) -> Result<(), Exit> {
     let data_dir = call.given.text("data-dir").to_owned();
     let survey = Survey { target: call.target().await?, call };
-    // Later, errors only mean that a member does not answer.
+    // Report unreadable TLS files now. The survey would treat this error like a member that does not answer.
     survey.target.tls()?;
     let remains = survey.settled_remains().await?;
     write(remains.list().as_bytes())?;

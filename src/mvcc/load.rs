@@ -1,4 +1,4 @@
-//! Builds the key index from the rows in storage at startup, as far as the [saved index](super::saved_index) lacks them.
+//! Builds the key index at startup: reads the rows that are newer than the [saved index](super::saved_index), or all rows.
 //!
 //! Rows are stored in the order of their revisions, not of their keys. The loader collects many rows and sorts them by
 //! key before it adds them to the index. This is about twice as fast as adding them in their stored order, because most

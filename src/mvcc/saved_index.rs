@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! state     FORMAT, revision, compact revision + 1 (0 if there was no compaction)
-//! keys      for each key: length of the prefix that it shares with the previous key, the rest of the key, number of
-//!           rows, rows from the oldest to the newest
+//! keys      for each key: shared length, rest of the key, number of rows, rows from the oldest to the newest
+//!           shared length: number of bytes at the start that are the same as in the previous key
 //!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone)
 //! leases    for each key with a lease: lease, key
 //! ```

@@ -140,7 +140,7 @@ impl State {
         let (last_at, last_activity) = self.last_activity.replace((now, activity)).unwrap_or((now, activity));
         let elapsed = (now - last_at).max(SAMPLE_INTERVAL);
         if !self.is_busy(last_at) {
-            // Samples were left out, because nothing was waiting.
+            // A quiet member takes only one sample a second. Count the skipped samples as empty.
             let left_out = (elapsed.div_duration_f64(SAMPLE_INTERVAL).round() as usize).min(SAMPLES_PER_SECOND) - 1;
             let (empty, applied) = (BTreeMap::new(), self.last_samples.back().map_or(applied, |(_, index)| *index));
             for _ in 0..left_out {

@@ -25,10 +25,10 @@ const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 /// Interval between syncs of the store while much is written. The storage engine also syncs before it writes a memtable to
 /// disk, and blocks commits meanwhile. Because of the short interval, little data is left for the engine's sync.
 const BUSY_SYNC_INTERVAL: Duration = Duration::from_millis(500);
-/// A sync is due at once after this many entries, or bytes of log.
+/// A sync is due when this many entries were applied since the last one, or this many bytes were written to the log.
 const SYNC_ENTRIES: u64 = 100;
 const SYNC_LOG_BYTES: u64 = 256 << 10;
-/// Otherwise it is due after this many checks.
+/// With fewer writes, a sync is due after this many checks.
 const QUIET_CHECKS_MAX: u32 = 5;
 /// Number of updates when writes have stopped: one syncs the store, and the others free memory.
 const IDLE_UPDATES: u32 = 4;

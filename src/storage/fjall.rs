@@ -126,7 +126,7 @@ pub struct FjallStorage {
     /// The error of the first commit or sync that failed. All later commits and syncs return the same error.
     first_failure: OnceLock<Error>,
     journal_repair: Option<JournalRepair>,
-    /// Locked while the file is written.
+    /// Path of the saved key index. The lock keeps two threads from writing this file at the same time.
     index_file: Mutex<PathBuf>,
 }
 
