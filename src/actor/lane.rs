@@ -2,18 +2,26 @@
 //! reports the same statistics as an inbox.
 
 use std::{
+    future::poll_fn,
     sync::Arc,
+    task::Poll,
     time::{Duration, Instant},
 };
 
-use tokio::sync::Notify;
+use futures_util::task::AtomicWaker;
 
 use super::Stats;
+
+/// A message, and the time since which it waits. There is no time after [`LaneSender::try_queue_for_later`].
+type Queued<T> = (Option<Instant>, T);
+
+/// A message is queued without a wake-up only while fewer than this number of messages are in the lane.
+pub const LATER_MESSAGES_MAX: usize = 32;
 
 /// The sending end of a lane. A task can have several lanes, one for each kind of message in its [`Stats`].
 #[derive(Debug)]
 pub struct LaneSender<T> {
-    queue: flume::Sender<(Instant, T)>,
+    queue: flume::Sender<Queued<T>>,
     /// IMPORTANT: must be declared after `queue`, because fields are dropped in the order of their declaration.
     /// Dropping this field wakes the receiver, which must then find the queue closed.
     wakeup: ReceiverWaker,
@@ -23,8 +31,8 @@ pub struct LaneSender<T> {
 
 #[derive(Debug)]
 pub struct LaneReceiver<T> {
-    queue: flume::Receiver<(Instant, T)>,
-    wakeup: Arc<Notify>,
+    queue: flume::Receiver<Queued<T>>,
+    wakeup: Arc<AtomicWaker>,
     kind: usize,
     stats: Arc<Stats>,
 }
@@ -35,11 +43,11 @@ pub struct LaneReceiver<T> {
 /// flume could wake the receiver, too, but would hold the lock of the queue meanwhile. The receiver, which runs on
 /// another thread, would then often wait for this lock.
 #[derive(Clone, Debug)]
-struct ReceiverWaker(Arc<Notify>);
+struct ReceiverWaker(Arc<AtomicWaker>);
 
 impl Drop for ReceiverWaker {
     fn drop(&mut self) {
-        self.0.notify_one();
+        self.0.wake();
     }
 }
 
@@ -60,7 +68,7 @@ pub fn lane<T>(stats: &Arc<Stats>, kind: usize) -> (LaneSender<T>, LaneReceiver<
     assert!(kind < stats.kinds.len(), "{}: a lane has an unknown kind", stats.name);
     // Not a bounded channel: `Stats::reserve` enforces the limits, which can change at runtime.
     let (sender, receiver) = flume::unbounded();
-    let wakeup = Arc::new(Notify::new());
+    let wakeup = Arc::new(AtomicWaker::new());
     (
         LaneSender { queue: sender, wakeup: ReceiverWaker(wakeup.clone()), kind, stats: stats.clone() },
         LaneReceiver { queue: receiver, wakeup, kind, stats: stats.clone() },
@@ -68,14 +76,31 @@ pub fn lane<T>(stats: &Arc<Stats>, kind: usize) -> (LaneSender<T>, LaneReceiver<
 }
 
 impl<T> LaneSender<T> {
-    /// Queues a message even if the lane is full. Returns false if the receiver was dropped.
+    /// Queues a message even if the lane is full, and wakes the receiver. Returns false if the receiver was dropped.
     pub fn send_unlimited(&self, message: T) -> bool {
-        self.queue(message, false).is_ok()
+        self.queue(message, false).inspect(|()| self.wake()).is_ok()
     }
 
-    /// Queues a message. Returns the message if the lane is full or the receiver was dropped.
-    pub fn try_send(&self, message: T) -> Result<(), T> {
+    /// Queues a message. The caller must then call [`Self::wake`]. Returns the message if the lane is full or the receiver
+    /// was dropped.
+    pub fn try_queue(&self, message: T) -> Result<(), T> {
         self.queue(message, true)
+    }
+
+    /// Queues a message that may wait until something else wakes the receiver. It does not count as waiting work. Returns the
+    /// message if many others are queued, or if the receiver was dropped.
+    pub fn try_queue_for_later(&self, message: T) -> Result<(), T> {
+        if self.queue.len() >= LATER_MESSAGES_MAX {
+            return Err(message);
+        }
+        self.queue.send((None, message)).map_err(|unsent| unsent.into_inner().1)
+    }
+
+    /// Wakes the receiver, unless it has already taken all messages.
+    pub fn wake(&self) {
+        if !self.queue.is_empty() {
+            self.wakeup.0.wake();
+        }
     }
 
     fn queue(&self, message: T, enforce_limits: bool) -> Result<(), T> {
@@ -84,25 +109,26 @@ impl<T> LaneSender<T> {
         }
         let now = Instant::now();
         self.stats.record_queued_message(now);
-        self.queue.send((now, message)).map_err(|unsent| {
+        self.queue.send((Some(now), message)).map_err(|unsent| {
             self.stats.release(0);
             unsent.into_inner().1
-        })?;
-        self.wakeup.0.notify_one();
-        Ok(())
+        })
     }
 }
 
 impl<T> LaneReceiver<T> {
-    /// Waits for a message. Returns `None` if all senders were dropped.
+    /// Waits for a message. Returns `None` if all senders were dropped. Also finds the message if the task was woken for
+    /// another reason.
     pub async fn recv(&self) -> Option<T> {
-        loop {
+        poll_fn(|cx| {
+            self.wakeup.register(cx.waker());
             match self.queue.try_recv() {
-                Ok(queued) => return Some(self.take(queued)),
-                Err(flume::TryRecvError::Disconnected) => return None,
-                Err(flume::TryRecvError::Empty) => self.wakeup.notified().await,
+                Ok(queued) => Poll::Ready(Some(self.take(queued))),
+                Err(flume::TryRecvError::Disconnected) => Poll::Ready(None),
+                Err(flume::TryRecvError::Empty) => Poll::Pending,
             }
-        }
+        })
+        .await
     }
 
     pub fn try_recv(&self) -> Option<T> {
@@ -110,7 +136,8 @@ impl<T> LaneReceiver<T> {
     }
 
     /// Counts a message that was taken from the queue, and returns the message.
-    fn take(&self, (queued_at, message): (Instant, T)) -> T {
+    fn take(&self, (queued_at, message): Queued<T>) -> T {
+        let Some(queued_at) = queued_at else { return message };
         self.stats.count_taken_message();
         self.stats.release(0);
         self.stats.record_message_start(self.kind, queued_at);

@@ -19,7 +19,10 @@ use crate::{
     auth::TokenChange,
     cluster::Members,
     lease::LeaseNotice,
-    mvcc::hash::{CompactionHashJob, HashKv},
+    mvcc::{
+        change::Change,
+        hash::{CompactionHashJob, HashKv},
+    },
     storage::WriteBatch,
     telemetry::Metrics,
 };
@@ -74,12 +77,24 @@ pub struct CleanUpSettings {
     pub wake_after: Box<dyn Fn(Duration) + Send>,
 }
 
-/// A watch hub, which receives new views and changes. `publish` never blocks.
+/// A watch hub, which receives new views and changes. No function blocks.
 pub trait Hub: Send {
     /// Returns false if the hub has no watch streams and therefore needs no views.
     fn is_active(&self) -> bool;
 
-    fn publish(&self, published: PublishedView);
+    /// Queues a view. Returns whether the caller must call [`Self::wake`]. That is not necessary if the view has only changes
+    /// of keys, and the hub watches none of them.
+    #[must_use]
+    fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool;
+
+    fn wake(&self);
+
+    /// Queues a view and wakes the hub.
+    fn publish(&self, published: PublishedView) {
+        if self.queue(published, false) {
+            self.wake();
+        }
+    }
 }
 
 /// Records what the applier has changed and when, for backups. It never blocks.
@@ -180,6 +195,21 @@ impl EntryTimer {
     }
 }
 
+/// Queues `view` and its changes for all hubs that have streams. Returns the hubs that must be woken.
+fn queue_for_hubs<'a>(hubs: &'a [Box<dyn Hub>], old: &View, view: &View, changes: Vec<Change>) -> Vec<&'a dyn Hub> {
+    let mut active = hubs.iter().map(Box::as_ref).filter(|hub| hub.is_active()).peekable();
+    if active.peek().is_none() {
+        return Vec::new();
+    }
+    let published = PublishedView { view: view.kv.clone(), changes: changes.into(), raft_term: view.applied_term };
+    // Hubs must check new permissions at once, and release the views that keep compacted revisions in memory.
+    let has_only_key_changes = view.auth.is_same(&old.auth)
+        && view.applied_term == old.applied_term
+        && view.kv.compact_revision == old.kv.compact_revision
+        && !old.kv.is_cleaning;
+    active.filter(|hub| hub.queue(published.clone(), has_only_key_changes)).collect()
+}
+
 /// Returns the current Unix time, for the metric that shows when the last compaction ended.
 #[allow(clippy::disallowed_methods)]
 fn current_unix_secs() -> u64 {
@@ -261,7 +291,7 @@ impl ApplyActor {
         self.update_metrics(&effects);
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
-        let old_members = self.wiring.view.load().members.clone();
+        let old_view = self.wiring.view.load_full();
         self.wiring.view.publish(view.clone());
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         if !effects.lease_notices.is_empty() {
@@ -273,18 +303,14 @@ impl ApplyActor {
         for (reply, outcome) in effects.answers {
             self.answers.add(reply, outcome);
         }
+        // The answers wake a runtime, whose hub then finds its changes without a second wake-up.
+        let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes);
         self.answers.send();
-        if self.wiring.hubs.iter().any(|hub| hub.is_active()) {
-            let published =
-                PublishedView { view: view.kv.clone(), changes: effects.changes.into(), raft_term: view.applied_term };
-            for hub in self.wiring.hubs.iter().filter(|h| h.is_active()) {
-                hub.publish(published.clone());
-            }
-        }
+        hubs_to_wake.into_iter().for_each(Hub::wake);
         if effects.needs_space_alarm {
             (self.wiring.request_space_alarm)();
         }
-        if !view.members.is_same(&old_members) {
+        if !view.members.is_same(&old_view.members) {
             (self.wiring.on_members_changed)(&view.members);
         }
         if let Some(changed) = effects.conf_changed {

@@ -1,4 +1,4 @@
-//! The socket type that the HTTP library reads and writes.
+//! The socket of a client. The HTTP library reads and writes it through [`super::write_buffer`].
 //!
 //! The socket does not support vectored writes. With them, the library would pass each small frame to the kernel as a
 //! separate buffer. Without them, it copies the frames into one buffer, which is much cheaper for responses of a few
@@ -27,8 +27,8 @@ use crate::web::{
 };
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
-/// This module counts every 128 bytes as a further operation, so a connection yields after 16 KiB. So other requests
-/// can proceed between the parts of a large response. Also, the memory of received requests is counted before the
+/// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
+/// requests can proceed between the parts of a large response. Also, the memory of received requests is counted before the
 /// connection reads more of them.
 const BYTES_PER_OPERATION: usize = 128;
 /// Memory that the headers of an HTTP/2 request may need before they are complete: three times the limit for the size
@@ -76,6 +76,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             unparsed_bytes: 0,
             longest_head: 0,
         }
+    }
+
+    /// Whether the client has begun the connection with the preface of HTTP/2.
+    pub fn is_http2(&self) -> bool {
+        self.pings.is_http2()
     }
 
     /// Reads from the socket, and replaces invalid authorities.

@@ -23,6 +23,7 @@ mod request_body;
 mod revision;
 pub mod runtime;
 mod v2;
+mod write_buffer;
 
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use hyper::body::Incoming;

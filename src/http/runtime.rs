@@ -10,10 +10,11 @@ use std::{
         Arc, LazyLock,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
+    task::Poll,
     time::Duration,
 };
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper_util::{
@@ -29,9 +30,10 @@ use super::{
     http_socket::HttpSocket,
     metrics,
     pings::PingLimiter,
+    write_buffer::BufferedSocket,
 };
 use crate::{
-    actor::threads,
+    actor::{shell::exit_on_panic, threads},
     api::{Handler, Routes},
     node::{Caller, Node},
     request::AnswerReceiver,
@@ -213,7 +215,6 @@ fn run(
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
         threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
-        tokio::spawn(parts.answer_receiver.deliver());
         let (metrics, reported_stats) = (node.replica.metrics.clone(), Cell::new(watch::HubStats::default()));
         let hub = watch::run(
             parts.hub_config,
@@ -223,7 +224,8 @@ fn run(
             node.replica.storage.clone(),
             move |stats| metrics::update_watch_metrics(&metrics, &reported_stats.replace(*stats), stats),
         );
-        tokio::task::spawn_local(hub);
+        // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
+        tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));
         let routes = Routes::new(Handler::new(node, Caller::client(index + 1), Client::unlimited()));
         while let Ok(AcceptedConnection { socket, address, endpoints, tls, open }) = accepted_rx.recv_async().await {
             let client = open.client.clone();
@@ -389,7 +391,8 @@ where
             })
         })
     });
-    let socket = TokioIo::new(http_socket);
+    let buffered_socket = BufferedSocket::new(http_socket);
+    let socket = TokioIo::new(buffered_socket.clone());
     // `serve_connection_with_upgrades` would accept HTTP/1 in spite of `http2_only`.
     let mut served: Pin<Box<dyn GracefulConnection<Error = BoxError, Output = Result<(), BoxError>> + Send>> =
         match endpoints {
@@ -402,7 +405,10 @@ where
             is_ending = true;
             served.as_mut().graceful_shutdown();
         }
-        served.as_mut().poll(cx)
+        match (served.as_mut().poll(cx), buffered_socket.poll_send(cx)) {
+            (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Err(e.into())),
+            (served, _) => served,
+        }
     })
     .await
 }
@@ -482,6 +488,8 @@ async fn respond(
 
 #[cfg(test)]
 mod tests {
+    use std::{io, task::Context};
+
     use bytes::Bytes;
     use futures_util::StreamExt;
     use http_body_util::{Full, StreamBody};
@@ -619,6 +627,52 @@ mod tests {
                 PING => return,
                 kind => assert_ne!(kind, RST_STREAM),
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn responses_that_are_ready_together_are_sent_in_one_write() {
+        let (socket, server) = tokio::io::duplex(1 << 20);
+        let writes = Arc::new(AtomicUsize::new(0));
+        let (reader, writer) = tokio::io::split(server);
+        let server = tokio::io::join(reader, CountingWriter(writer, writes.clone()));
+        let limits = Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
+        tokio::spawn(async move {
+            let handle = async |_| Response::new(Body::new(Full::from(vec![0; 3000])));
+            let connection = Connection::new(Client::unlimited(), ());
+            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, handle).await
+        });
+        let mut client = FrameClient { socket, received: Vec::new() };
+        client.socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        client.send(SETTINGS, 0, 0, &[]).await;
+        let mut count_writes = async |streams: &[u32]| {
+            for stream in streams {
+                client.get(*stream, "/").await;
+            }
+            for _ in streams {
+                while !matches!(client.next_frame().await, (DATA, END_STREAM, _, 3000)) {}
+            }
+            writes.swap(0, Ordering::Relaxed)
+        };
+        // The first writes also contain the settings.
+        count_writes(&[1]).await;
+        assert_eq!(count_writes(&[3, 5, 7]).await, 1);
+    }
+
+    struct CountingWriter<W>(W, Arc<AtomicUsize>);
+
+    impl<W: AsyncWrite + Unpin> AsyncWrite for CountingWriter<W> {
+        fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+            self.1.fetch_add(1, Ordering::Relaxed);
+            Pin::new(&mut self.0).poll_write(cx, buf)
+        }
+
+        fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.0).poll_flush(cx)
+        }
+
+        fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.0).poll_shutdown(cx)
         }
     }
 

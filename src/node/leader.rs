@@ -31,7 +31,8 @@ impl Replica {
                 answer => return answer,
             }
             for url in self.leader_urls() {
-                match forward(url, time_left()).await {
+                // Boxed, so that calls on the leader need not allocate and copy this large future.
+                match Box::pin(forward(url, time_left())).await {
                     Ok(answer) => return Ok(answer),
                     Err(client::Error::Refused(e)) => return Err(e.into()),
                     Err(e) => tracing::debug!("cannot forward a request to the leader: {e}"),

@@ -172,7 +172,7 @@ impl Leases {
                     let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
                     // If another member leads by now, it may have loaded the old checkpoint, so the lease must be
                     // renewed there.
-                    match self.replica.propose_as_leader(term, LeaseCheckpointRequest { checkpoints }).await {
+                    match Box::pin(self.replica.propose_as_leader(term, LeaseCheckpointRequest { checkpoints })).await {
                         Err(Error::Request(request::Error::NotLeader)) => return Ok(RenewalOutcome::Retry),
                         cleared => cleared?,
                     };

@@ -9,11 +9,14 @@ use std::{
 use crate::{actor::timers::next_tick, apply::View, mvcc::saved_index, node::Node, storage::Storage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The index is saved only while less than this is written between two checks, so that it does not slow down many writes.
+/// A member is quiet if it writes less than this between two checks.
 const QUIET_BYTES_MAX: u64 = 1 << 20;
-/// The index is saved again if it lacks at least this many bytes of rows, and at least this part of all rows.
+/// The index is saved again if it lacks at least this many bytes of rows, and at least a certain part of all rows.
 const MISSING_BYTES_MIN: u64 = 16 << 20;
 const MISSING_PART: u64 = 16;
+/// A busy member saves the index only after it has written this part of all rows. To save a row of the index takes about a
+/// hundredth of the time that it took to write the row, so the member spends only a few percent of its time on it.
+const BUSY_WRITTEN_PART: u64 = 4;
 
 /// Saves the index whenever the saved one is too old.
 pub async fn keep_current(node: Arc<Node>) {
@@ -48,16 +51,21 @@ struct Schedule {
     saved: (i64, u64),
     /// The bytes of rows at the last check.
     checked_bytes: u64,
+    /// The bytes of rows that were added since the index was saved. A compaction does not reduce them.
+    written_bytes: u64,
 }
 
 impl Schedule {
     fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
-        let is_quiet = std::mem::replace(&mut self.checked_bytes, bytes).abs_diff(bytes) < QUIET_BYTES_MAX;
+        let checked_bytes = std::mem::replace(&mut self.checked_bytes, bytes);
+        self.written_bytes += bytes.saturating_sub(checked_bytes);
+        let is_quiet = checked_bytes.abs_diff(bytes) < QUIET_BYTES_MAX;
         // After a compaction, the saved index is useless.
         let saved_bytes = if self.saved.0 == compact_revision { self.saved.1 } else { 0 };
-        let is_due = is_quiet && bytes.saturating_sub(saved_bytes) >= MISSING_BYTES_MIN.max(bytes / MISSING_PART);
+        let is_due = bytes.saturating_sub(saved_bytes) >= MISSING_BYTES_MIN.max(bytes / MISSING_PART)
+            && (is_quiet || self.written_bytes >= bytes / BUSY_WRITTEN_PART);
         if is_due {
-            self.saved = (compact_revision, bytes);
+            (self.saved, self.written_bytes) = ((compact_revision, bytes), 0);
         }
         is_due
     }
@@ -68,14 +76,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_index_is_saved_when_writes_pause_and_much_is_missing() {
+    fn the_index_is_saved_when_much_is_missing_and_earlier_if_writes_pause() {
         let mut schedule = Schedule::default();
         let mut three_checks =
             |compact_revision, mib: u64| [(); 3].map(|()| schedule.is_due(compact_revision, mib << 20));
         assert_eq!(three_checks(-1, 15), [false; 3]);
-        assert_eq!(three_checks(-1, 1600), [false, true, false]);
+        assert_eq!(three_checks(-1, 1600), [true, false, false]);
         assert_eq!(three_checks(-1, 1700), [false; 3]);
         assert_eq!(three_checks(-1, 1710), [false, true, false]);
-        assert_eq!(three_checks(9, 1710), [true, false, false]);
+        assert_eq!(three_checks(-1, 2270), [false, true, false]);
+        assert_eq!(three_checks(-1, 3030), [true, false, false]);
+        assert_eq!(three_checks(9, 1710), [false, true, false]);
     }
 }

@@ -29,7 +29,7 @@ use crate::{
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
     pb::{etcdserverpb::AlarmMember, leasepb, raftpb::ConfState, record::KeyValue},
-    storage::{Bucket, Options, Storage, StoreDir, WriteBatch},
+    storage::{Bucket, Options, RowWriter, Storage, StoreDir, WriteBatch},
     v2,
 };
 
@@ -87,7 +87,12 @@ fn build(
 ) -> Result<PreparedStore, Error> {
     let options = Options { value_cache_bytes: 0, ..Options::default() };
     let store = stores.create_incomplete(name, &options)?;
-    let prepared = fill_store(file, &store, expected)?;
+    // The rows of keys go straight into tables, so the disk writes them only once.
+    let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), file, expected))?;
+    // A commit must follow. This one repeats a row.
+    let mut batch = WriteBatch::default();
+    batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&prepared.index.to_be_bytes()));
+    store.commit(batch)?;
     store.sync()?;
     drop(store);
     let final_name = store_name(prepared.index);
@@ -139,10 +144,17 @@ pub fn fill_store(
     store: &dyn Storage,
     expected: Option<&ExpectedSnapshot>,
 ) -> Result<PreparedStore, Error> {
+    fill(Importer::new(store, None), file, expected)
+}
+
+fn fill(
+    mut importer: Importer<'_>,
+    file: Box<dyn Source>,
+    expected: Option<&ExpectedSnapshot>,
+) -> Result<PreparedStore, Error> {
     backup::verify_digest(&*file)?;
-    let mut importer = Importer::new(store);
     Reader::open(file)?.read(&mut importer)?;
-    let Importer { index, term, conf_state, mut batch, checksum, .. } = importer;
+    let Importer { store, index, term, conf_state, mut batch, checksum, .. } = importer;
     if let Some(sent) = expected.and_then(|expected| expected.checksum).filter(|sent| *sent != checksum) {
         return Err(Error::Damaged(format!(
             "it was changed during transmission: its checksum is {} instead of {}",
@@ -214,6 +226,8 @@ struct StoredConfState {
 /// Checks rows and writes them to a store in batches.
 struct Importer<'a> {
     store: &'a dyn Storage,
+    /// If this is set, it takes the rows of the bucket `key`.
+    write_key_row: Option<RowWriter<'a>>,
     /// The bucket of the next rows, or its name if this server does not know the bucket.
     bucket: Result<Bucket, String>,
     /// Revision of the previous row of the bucket `key`.
@@ -229,9 +243,10 @@ struct Importer<'a> {
 }
 
 impl<'a> Importer<'a> {
-    fn new(store: &'a dyn Storage) -> Self {
+    fn new(store: &'a dyn Storage, write_key_row: Option<RowWriter<'a>>) -> Self {
         Self {
             store,
+            write_key_row,
             bucket: Err("no bucket".to_owned()),
             last_revision: None,
             index: 0,
@@ -329,6 +344,9 @@ impl Visitor for Importer<'_> {
                 return Err(Error::Damaged(text));
             }
         };
+        if let (Bucket::Key, Some(write)) = (bucket, &mut self.write_key_row) {
+            return Ok(write(&key, &value)?);
+        }
         if must_copy {
             self.batch_bytes += key.len() + value.len();
             self.batch.put(bucket, key, value);

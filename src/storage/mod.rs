@@ -123,6 +123,9 @@ impl WriteBatch {
 /// A function that is called with the key and value of each row in a scan. It returns false to stop the scan.
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
 
+/// Writes a row with this key and value.
+pub type RowWriter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), Error>;
+
 /// A store of rows in buckets. Only one thread may commit at a time, but all threads may read.
 pub trait Storage: Send + Sync + 'static {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error>;

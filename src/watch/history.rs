@@ -80,6 +80,8 @@ struct Scan {
     /// changes may refer to deleted records.
     compact_revision: i64,
     changes: Vec<Arc<Change>>,
+    /// Approximate memory of `changes`.
+    bytes: usize,
 }
 
 impl StoreHistory {
@@ -97,6 +99,10 @@ impl StoreHistory {
     pub fn release_view(&mut self) {
         self.view = None;
         self.clear_cache();
+    }
+
+    pub fn cached_bytes(&self) -> usize {
+        self.scans.iter().map(|scan| scan.bytes).sum()
     }
 
     pub fn clear_cache(&mut self) {
@@ -134,6 +140,7 @@ impl StoreHistory {
                 self.scans.push_back(Scan {
                     revisions: first_revision..page.next,
                     compact_revision: view.compact_revision,
+                    bytes: page.changes.iter().map(|change| size_of::<Change>() + change.kv.0.len()).sum(),
                     changes: page.changes.into_iter().map(Arc::new).collect(),
                 });
                 &self.scans[self.scans.len() - 1]

@@ -14,7 +14,7 @@ use super::{
     watcher_index::WatcherIndex,
 };
 use crate::{
-    mvcc::{self, KeyRange, change::Change, view::View},
+    mvcc::{self, KeyRange, KeySet, change::Change, view::View},
     pb::{
         etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
         record::RawEvent,
@@ -26,6 +26,10 @@ use crate::{
 const NO_WATCHER: i64 = -1;
 /// Maximum number of revisions in one response while a watcher catches up. The same as in etcd.
 const CATCH_UP_REVISIONS_MAX: usize = 1000;
+
+/// If the watchers need more memory, it would take too long to collect their keys each time that one of them is added. This is
+/// enough for about 500 watchers.
+const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
 
 const REFUSED_COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const REFUSED_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -166,6 +170,29 @@ impl Hub {
     /// All changes up to this revision have been sent to the watchers that are not behind.
     pub fn revision(&self) -> i64 {
         self.revision
+    }
+
+    /// Returns the keys whose changes the hub must get at once. Other changes can wait until the next request or tick. Returns
+    /// `None` if no change can wait.
+    pub fn watched_keys(&self) -> Option<KeySet> {
+        // A progress request waits for a revision, whichever key it changes.
+        if self.has_progress_requests() {
+            return None;
+        }
+        let mut bytes_left = WATCHED_KEYS_BYTES_MAX;
+        for stream in self.streams.values() {
+            bytes_left = bytes_left.checked_sub(size_of::<Stream>() + stream.watcher_bytes)?;
+        }
+        let mut keys = KeySet::default();
+        for slot in self.streams.values().flat_map(|stream| stream.watchers.values()) {
+            keys.add(self.watchers[*slot].range.as_range());
+        }
+        Some(keys)
+    }
+
+    /// Whether a progress request is not answered yet.
+    pub fn has_progress_requests(&self) -> bool {
+        !self.progress_requests.is_empty()
     }
 
     pub fn open_stream(&mut self, now_ms: u64) -> StreamId {

@@ -22,6 +22,7 @@
 //!   [`History::view`] is never older than the hub. While the queue to the hub is full, the applier drops messages. The
 //!   hub then skips their revisions, and watchers that may need them fall behind. To process a large message in small
 //!   steps, call [`Hub::on_revision`] for each of its revisions, and then [`Hub::on_published`].
+//!   Views without changes of [`Hub::watched_keys`] may be passed later, but before the next request or tick.
 //! * Call [`Hub::open_stream`], [`Hub::on_request`] and [`Hub::close_stream`] for clients. While
 //!   [`Hub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read the
 //!   responses.

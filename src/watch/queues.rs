@@ -2,7 +2,7 @@
 //!
 //! * The applier sends published views. The applier never waits: if the queue is full, it drops the message. The hub
 //!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
-//!   sends no messages to it.
+//!   sends no messages to it. If nobody watches the changed keys, the applier queues the message without waking the hub.
 //! * RPC handlers send the requests of clients. They run in the same thread as the hub. This queue contains at most one
 //!   client request per stream.
 
@@ -11,6 +11,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
+use arc_swap::ArcSwapOption;
 use futures_channel::mpsc;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -22,7 +23,7 @@ use crate::{
         lane::{LaneReceiver, LaneSender, lane},
     },
     apply,
-    mvcc::KeyRange,
+    mvcc::{KeyRange, KeySet},
     pb::etcdserverpb::{WatchRequest, WatchResponse},
 };
 
@@ -30,9 +31,15 @@ use crate::{
 /// a quarter of a second.
 pub const QUEUED_VIEWS_MAX: usize = 256;
 
+/// A message with more changes or bytes always wakes the hub. To search the keys would delay the applier, and the values
+/// would stay in memory while the hub sleeps.
+const UNWATCHED_CHANGES_MAX: usize = 16;
+const UNWATCHED_BYTES_MAX: usize = 64 << 10;
+
 #[derive(Clone, Debug)]
 pub struct PublishedViewSender {
     active: Arc<AtomicBool>,
+    watched_keys: Arc<ArcSwapOption<KeySet>>,
     published: LaneSender<PublishedView>,
     /// Number of messages that the applier has dropped because the queue was full.
     pub dropped_messages: Arc<AtomicU64>,
@@ -46,14 +53,36 @@ impl apply::Hub for PublishedViewSender {
         self.active.load(Ordering::SeqCst)
     }
 
-    fn publish(&self, published: PublishedView) {
-        if let Err(rejected) = self.published.try_send(published) {
+    fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool {
+        let changes = published.changes.clone();
+        let may_wait = has_only_key_changes
+            && changes.len() <= UNWATCHED_CHANGES_MAX
+            && changes.iter().map(|change| change.kv.0.len()).sum::<usize>() <= UNWATCHED_BYTES_MAX;
+        let is_unwatched = || {
+            let watched_keys = self.watched_keys.load();
+            watched_keys.as_ref().is_some_and(|keys| !changes.iter().any(|change| keys.contains(&change.key)))
+        };
+        let published = match may_wait && is_unwatched() {
+            true => match self.published.try_queue_for_later(published) {
+                // The hub may have got a new watcher since the first check. It changes the watched keys, and then reads
+                // its queue. So either it finds this message, or the second check sees the change.
+                Ok(()) => return !is_unwatched(),
+                Err(published) => published,
+            },
+            false => published,
+        };
+        if let Err(rejected) = self.published.try_queue(published) {
             // The hub checks this counter when its queue is empty, and then reads the newest view.
             self.dropped_messages.fetch_add(1, Ordering::SeqCst);
             // The hub may have emptied its queue before the counter changed. In that case the queue has free space now.
             // Send the message again, so that the hub checks the counter once more.
-            let _ = self.published.try_send(rejected);
+            let _ = self.published.try_queue(rejected);
         }
+        true
+    }
+
+    fn wake(&self) {
+        self.published.wake();
     }
 }
 
@@ -138,6 +167,8 @@ pub struct HubInbox {
     pub stats: Arc<Stats>,
     pub(super) lag: Arc<Lag>,
     pub(super) active: Arc<AtomicBool>,
+    /// Only changes of these keys wake the hub. `None` if all changes do.
+    pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
     pub(super) dropped_messages: Arc<AtomicU64>,
     pub(super) published: LaneReceiver<PublishedView>,
     pub(super) requests: flume::Receiver<HubRequest>,
@@ -172,6 +203,7 @@ pub fn create_hub_queues(
     queued_views_max: usize,
 ) -> (PublishedViewSender, HubClient, HubInbox) {
     let active = Arc::new(AtomicBool::new(false));
+    let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
     let stats = Arc::new(Stats::new(name, &["changes"], queued_views_max, usize::MAX));
     let (published_tx, published) = lane(&stats, 0);
@@ -180,6 +212,7 @@ pub fn create_hub_queues(
     (
         PublishedViewSender {
             active: active.clone(),
+            watched_keys: watched_keys.clone(),
             published: published_tx,
             dropped_messages: dropped_messages.clone(),
         },
@@ -187,6 +220,6 @@ pub fn create_hub_queues(
         // each response would cost too many messages. Until the hub receives the report, it counts these responses as
         // queued.
         HubClient { requests: requests_tx, report_threshold_bytes: stream_budget_bytes / 4, lag: lag.clone() },
-        HubInbox { stats, lag, active, dropped_messages, published, requests },
+        HubInbox { stats, lag, active, watched_keys, dropped_messages, published, requests },
     )
 }

@@ -33,6 +33,10 @@ const WORK_MAX: usize = 128;
 /// Units of work for one catch-up step. A step takes longer than a message, because it may read from disk.
 const CATCH_UP_WORK: usize = 32;
 
+/// When all watchers have caught up, changes of this size stay cached until the next write or tick. Clients that reconnect
+/// create one watcher after the other, and these often need the same changes.
+const IDLE_CACHE_BYTES_MAX: usize = 1 << 20;
+
 /// Maximum number of streams to which responses are sent at once. For each of them, up to two tasks of its connection
 /// are woken. If a change were sent to 50,000 streams at once, a short request would wait until all these tasks have
 /// run, which takes a second.
@@ -61,6 +65,8 @@ struct Shell {
     /// Number of times that the hub still yields before it sends more of `unsent`.
     pause_turns: usize,
     inbox: HubInbox,
+    /// Whether [`HubInbox::watched_keys`] is set, so that messages may be queued although they have not woken the hub.
+    has_watched_keys: bool,
     /// Value of [`HubInbox::dropped_messages`] at the last check.
     dropped_messages_seen: u64,
     start: Instant,
@@ -97,6 +103,7 @@ pub async fn run(
         unsent_streams: VecDeque::new(),
         pause_turns: 0,
         inbox,
+        has_watched_keys: false,
         dropped_messages_seen: 0,
         start: Instant::now(),
         lag_updated_ms: 0,
@@ -117,20 +124,15 @@ pub async fn run(
         tokio::select! {
             message = published.recv(), if batch_max > 0 => {
                 let Some(message) = message else { return };
-                let (began, queued) = (Instant::now(), published.len().min(batch_max - 1));
-                shell.on_published(message).await;
-                let mut handled = 1;
-                while handled <= queued && let Some(message) = published.try_recv() {
-                    shell.on_published(message).await;
-                    handled += 1;
-                }
-                published.record_handled(handled, began.elapsed());
-                if published.is_empty() {
-                    shell.skip_dropped_messages();
+                let events_sent = shell.hub.stats().events_sent;
+                shell.on_batch(message, batch_max).await;
+                if shell.hub.stats().events_sent == events_sent {
+                    shell.wake_only_for_watched_keys();
                 }
             }
             request = requests.recv_async() => {
                 let Ok(request) = request else { return };
+                shell.read_unwatched_changes().await;
                 let queued = requests.len();
                 shell.on_request(request);
                 for request in requests.try_iter().take(queued) {
@@ -139,6 +141,8 @@ pub async fn run(
                 }
             }
             () = sleep_until(next_tick), if next_tick.is_some() => {
+                shell.read_unwatched_changes().await;
+                shell.release_cached_changes();
                 let now = shell.now_ms();
                 shell.hub.on_tick(now, &mut shell.out);
                 shell.forward();
@@ -207,6 +211,61 @@ impl Shell {
         (!is_allowed).then(|| PERMISSION_DENIED.to_owned())
     }
 
+    /// Handles a message from the applier, and those that are queued behind it: at most `batch_max` in total.
+    async fn on_batch(&mut self, first: PublishedView, batch_max: usize) {
+        let (began, queued) = (Instant::now(), self.inbox.published.len().min(batch_max - 1));
+        self.on_published(first).await;
+        let mut handled = 1;
+        while handled <= queued
+            && let Some(message) = self.inbox.published.try_recv()
+        {
+            self.on_published(message).await;
+            handled += 1;
+        }
+        self.inbox.published.record_handled(handled, began.elapsed());
+        if self.inbox.published.is_empty() {
+            self.skip_dropped_messages();
+        }
+        self.release_cached_changes();
+    }
+
+    /// Tells the applier which keys are watched. Called after a wake-up without events, so a hub that needs all changes never
+    /// spends time on this.
+    fn wake_only_for_watched_keys(&mut self) {
+        // The applier would never wake a hub without streams, so its queue would keep old views in memory.
+        if !self.has_watched_keys
+            && !self.streams.is_empty()
+            && let Some(keys) = self.hub.watched_keys()
+        {
+            self.inbox.watched_keys.store(Some(Arc::new(keys)));
+            self.has_watched_keys = true;
+        }
+    }
+
+    fn wake_for_all_changes(&mut self) {
+        if std::mem::take(&mut self.has_watched_keys) {
+            self.inbox.watched_keys.store(None);
+        }
+    }
+
+    /// Handles the messages that were queued without a wake-up, so that the hub reports the newest revision.
+    async fn read_unwatched_changes(&mut self) {
+        let batch_max = self.inbox.stats.controls.next_batch_max();
+        if self.has_watched_keys
+            && batch_max > 0
+            && let Some(message) = self.inbox.published.try_recv()
+        {
+            self.on_batch(message, batch_max).await;
+        }
+    }
+
+    /// Frees the changes that were read from the store, unless watchers still catch up.
+    fn release_cached_changes(&mut self) {
+        if !self.hub.can_catch_up() {
+            self.history.clear_cache();
+        }
+    }
+
     /// Passes a message from the applier to the hub, one revision at a time.
     async fn on_published(&mut self, message: PublishedView) {
         self.refresh();
@@ -249,7 +308,12 @@ impl Shell {
                 // The permission may have changed since the RPC handler checked it.
                 let permission_error = permission_error.or_else(|| self.permission_error(stream, &request));
                 let view = self.history.current_view().clone();
+                let is_progress_request = matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)));
                 self.hub.on_request(stream, request, permission_error, &view, &mut self.out);
+                // Kubernetes often requests the progress. Usually the hub has answered at once.
+                if !is_progress_request || self.hub.has_progress_requests() {
+                    self.wake_for_all_changes();
+                }
                 self.forward();
                 if self.hub.accepts_requests(stream) {
                     let _ = continue_tx.send(self.hub.watchers_of(stream));
@@ -308,6 +372,7 @@ impl Shell {
 
     fn close_stream(&mut self, stream: StreamId) {
         self.hub.close_stream(stream);
+        self.wake_for_all_changes();
         self.streams.remove(&stream);
         self.blocked_requests.remove(&stream);
         if self.streams.is_empty() {
@@ -360,7 +425,8 @@ impl Shell {
 
     /// Executes one catch-up step.
     fn catch_up(&mut self) {
-        if !self.hub.catch_up(1, &mut self.history, &mut self.out) {
+        if !self.hub.catch_up(1, &mut self.history, &mut self.out) && self.history.cached_bytes() > IDLE_CACHE_BYTES_MAX
+        {
             self.history.clear_cache();
         }
         self.work += CATCH_UP_WORK;
@@ -457,13 +523,17 @@ mod tests {
 
     use super::*;
     use crate::{
+        actor::{
+            Stats,
+            lane::{LATER_MESSAGES_MAX, LaneReceiver},
+        },
         apply::{Core, Hub as _, Settings, View},
         cluster::Version,
         pb::etcdserverpb::WatchCreateRequest,
         storage::MemStorage,
         watch::{
-            QUEUED_VIEWS_MAX, create_hub_queues,
-            model::{Model, create_watch_request},
+            PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
+            model::{Model, create_watch_request, events, progress_request},
         },
     };
 
@@ -538,6 +608,123 @@ mod tests {
         let tasks = tokio::task::LocalSet::new();
         tasks.spawn_local(hub);
         tasks.run_until(test).await;
+    }
+
+    /// A hub with one watcher of the key `a`. It has seen a change of another key, so it wakes only for `a`.
+    struct SleepingHub {
+        model: Model,
+        cell: ViewCell,
+        sender: PublishedViewSender,
+        queue: LaneReceiver<PublishedView>,
+        stats: Arc<Stats>,
+        requests: Requests,
+        responses: Responses,
+    }
+
+    impl SleepingHub {
+        async fn test(config: HubConfig, test: impl AsyncFnOnce(&mut Self)) {
+            let storage = Arc::new(MemStorage::default());
+            let cell = open_view_cell(&storage);
+            let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+            let (queue, stats) = (inbox.published.clone(), inbox.stats.clone());
+            let tasks = tokio::task::LocalSet::new();
+            tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, |_| {}));
+            let test = async {
+                let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
+                let mut hub = Self { model: Model::new(), cell, sender, queue, stats, requests, responses };
+                hub.watch("a").await;
+                hub.put("other").await;
+                test(&mut hub).await;
+            };
+            tokio::time::timeout(Duration::from_secs(10), tasks.run_until(test)).await.expect("the hub responds");
+        }
+
+        async fn watch(&mut self, key: &'static str) {
+            let create = WatchCreateRequest { key: key.into(), progress_notify: true, ..Default::default() };
+            self.requests.send(create_watch_request(create), None).await.expect("the stream is open");
+            assert!(self.next().await.created);
+        }
+
+        /// Makes a change visible to readers. Returns the message for the hub.
+        fn apply(&mut self, key: &str) -> PublishedView {
+            self.model.put(key, "");
+            let published = self.model.published_view(self.model.view.revision - 1);
+            self.cell.publish(Arc::new(View { kv: published.view.clone(), ..View::clone(&self.cell.load()) }));
+            published
+        }
+
+        fn publish(&self, published: PublishedView) {
+            if self.sender.queue(published, true) {
+                self.sender.wake();
+            }
+        }
+
+        /// Publishes a change, and lets the hub run if it was woken.
+        async fn put(&mut self, key: &str) {
+            let published = self.apply(key);
+            self.publish(published);
+            for _ in 0..10 {
+                tokio::task::yield_now().await;
+            }
+        }
+
+        async fn next(&mut self) -> WatchResponse {
+            self.responses.next().await.expect("the stream is open").unwrap()
+        }
+
+        async fn expect_progress(&mut self) {
+            let response = self.next().await;
+            assert_eq!((response.header.unwrap().revision, response.events.len()), (self.model.view.revision, 0));
+        }
+    }
+
+    #[tokio::test]
+    async fn only_watched_keys_wake_the_hub() {
+        SleepingHub::test(HubConfig::default(), async |hub| {
+            hub.put("b").await;
+            assert_eq!((hub.queue.len(), hub.stats.depth()), (1, 0), "the message is queued, but is no waiting work");
+            hub.put("a").await;
+            assert_eq!(events(&hub.next().await)[0].kv.key, "a");
+            for _ in 0..LATER_MESSAGES_MAX {
+                hub.put("b").await;
+            }
+            assert_eq!(hub.queue.len(), LATER_MESSAGES_MAX);
+            hub.put("b").await;
+            assert!(hub.queue.is_empty(), "many messages wake the hub");
+
+            hub.put("b").await;
+            hub.watch("b").await;
+            hub.put("b").await;
+            assert_eq!(events(&hub.next().await)[0].kv.mod_revision, hub.model.view.revision);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn progress_requests_do_not_wait_for_a_watched_key() {
+        SleepingHub::test(HubConfig::default(), async |hub| {
+            hub.put("b").await;
+            hub.requests.send(progress_request(), None).await.expect("the stream is open");
+            hub.expect_progress().await;
+
+            // The request arrives after a change has become visible, but before the applier sends it.
+            let published = hub.apply("b");
+            hub.requests.send(progress_request(), None).await.expect("the stream is open");
+            hub.publish(published);
+            hub.expect_progress().await;
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn periodic_reports_have_the_revision_of_unwatched_changes() {
+        SleepingHub::test(HubConfig { progress_interval_ms: 300, ..HubConfig::default() }, async |hub| {
+            hub.put("b").await;
+            // On a slow machine, there may be earlier reports.
+            while let Some(Some(_)) = hub.responses.next().now_or_never() {}
+            hub.expect_progress().await;
+        })
+        .await;
     }
 
     #[tokio::test]

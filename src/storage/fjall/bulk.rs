@@ -1,4 +1,4 @@
-//! Reads and writes all rows of a store at once, for backups.
+//! Reads and writes all rows of a store at once, for backups and for stores from other members.
 
 use std::{collections::BTreeMap, sync::Arc, sync::PoisonError};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lsm_tree::{Guard, IterGuardImpl};
 
 use super::{
-    super::{Bucket, Error, deleted_rows::DeletedRows},
+    super::{Bucket, Error, RowWriter, deleted_rows::DeletedRows},
     FjallStorage, KEY_DUMMY, bucket_prefix, scan,
 };
 
@@ -61,10 +61,7 @@ impl FjallStorage {
     /// Fills `Bucket::Key` of a new store. `fill` passes the rows in ascending order to its argument. They are written
     /// directly to tables, which takes half as long as commits. A commit must follow, because a store whose tables are
     /// newer than its journal counts as damaged.
-    pub fn load_key_rows<T, E: From<Error>>(
-        &self,
-        fill: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> Result<(), Error>) -> Result<T, E>,
-    ) -> Result<T, E> {
+    pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
         let failed = |e| Error::Fatal(format!("cannot write a table: {e}"));
         let mut tables = self.key.start_ingestion().map_err(failed)?;
         let result = fill(&mut |key, value| tables.write(key, value).map_err(failed))?;

@@ -1,0 +1,103 @@
+//! Combines the writes to an HTTP/2 connection.
+//!
+//! The HTTP/2 library writes a message of more than 1 KiB in two parts, and flushes the socket before the next frame. So a
+//! typical Kubernetes object would need two or three system calls, each with a TCP packet and a TLS record of its own. This
+//! module ignores those flushes. Instead, the task of the connection flushes once, when it has nothing else to do.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::http_socket::HttpSocket;
+
+/// A buffer of at least this size is written before it takes more data.
+const FULL_BYTES: usize = 16 << 10;
+/// A larger buffer is freed when it is empty, because a server has many idle connections.
+const KEPT_CAPACITY_MAX: usize = 1 << 10;
+
+/// A socket with a buffer for writes. The HTTP library owns one clone, and the task of the connection another one. Only this
+/// task uses them, so it never waits for the lock.
+pub struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
+    socket: HttpSocket<S>,
+    unsent: Vec<u8>,
+}
+
+impl<S> Clone for BufferedSocket<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
+    pub fn new(socket: HttpSocket<S>) -> Self {
+        Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new() })))
+    }
+
+    /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library. Does nothing for
+    /// HTTP/1.1, which has no buffer here: its socket moves to another task if it becomes a WebSocket.
+    pub fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let state = &mut *self.state();
+        if !state.socket.is_http2() {
+            return Poll::Ready(Ok(()));
+        }
+        ready!(state.poll_write_unsent(cx))?;
+        Pin::new(&mut state.socket).poll_flush(cx)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State<S>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
+    fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => _ = self.unsent.drain(..written),
+            }
+        }
+        if self.unsent.capacity() > KEPT_CAPACITY_MAX {
+            self.unsent = Vec::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedSocket<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.state().socket).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let state = &mut *self.state();
+        if !state.socket.is_http2() {
+            return Pin::new(&mut state.socket).poll_write(cx, buf);
+        }
+        if state.unsent.len() >= FULL_BYTES {
+            ready!(state.poll_write_unsent(cx))?;
+        }
+        let taken = buf.len().min(FULL_BYTES);
+        state.unsent.extend_from_slice(&buf[..taken]);
+        Poll::Ready(Ok(taken))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let socket = &mut self.state().socket;
+        if socket.is_http2() { Poll::Ready(Ok(())) } else { Pin::new(socket).poll_flush(cx) }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send(cx))?;
+        Pin::new(&mut self.state().socket).poll_shutdown(cx)
+    }
+}
