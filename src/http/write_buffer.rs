@@ -20,8 +20,8 @@ const FULL_BYTES: usize = 16 << 10;
 /// A larger buffer is freed when it is empty, because a server has many idle connections.
 const KEPT_CAPACITY_MAX: usize = 1 << 10;
 
-/// A socket with a buffer for writes. The HTTP library owns one clone, and the task of the connection another one. Only this
-/// task uses them, so it never waits for the lock.
+/// A socket with a buffer for writes. The HTTP library and the task of the connection each have a clone. Both run in the
+/// same task, so neither ever waits for the lock.
 pub struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
@@ -40,8 +40,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
         Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new() })))
     }
 
-    /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library. Does nothing for
-    /// HTTP/1.1, which has no buffer here: its socket moves to another task if it becomes a WebSocket.
+    /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library.
+    ///
+    /// HTTP/1.1 is not buffered, because a WebSocket moves to another task, which would not call this function.
     pub fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
         if !state.socket.is_http2() {

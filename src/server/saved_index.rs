@@ -14,8 +14,8 @@ const QUIET_BYTES_MAX: u64 = 1 << 20;
 /// The index is saved again if it lacks at least this many bytes of rows, and at least a certain part of all rows.
 const MISSING_BYTES_MIN: u64 = 16 << 20;
 const MISSING_PART: u64 = 16;
-/// A busy member saves the index only after it has written this part of all rows. To save a row of the index takes about a
-/// hundredth of the time that it took to write the row, so the member spends only a few percent of its time on it.
+/// A busy member saves the index again only when a quarter of its rows are new. Saving is much faster than writing these
+/// rows, so it takes only a small part of the member's time.
 const BUSY_WRITTEN_PART: u64 = 4;
 
 /// Saves the index whenever the saved one is too old.

@@ -27,8 +27,8 @@ const NO_WATCHER: i64 = -1;
 /// Maximum number of revisions in one response while a watcher catches up. The same as in etcd.
 const CATCH_UP_REVISIONS_MAX: usize = 1000;
 
-/// If the watchers need more memory, it would take too long to collect their keys each time that one of them is added. This is
-/// enough for about 500 watchers.
+/// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
+/// collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
 
 const REFUSED_COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

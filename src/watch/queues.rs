@@ -64,8 +64,8 @@ impl apply::Hub for PublishedViewSender {
         };
         let published = match may_wait && is_unwatched() {
             true => match self.published.try_queue_for_later(published) {
-                // The hub may have got a new watcher since the first check. It changes the watched keys, and then reads
-                // its queue. So either it finds this message, or the second check sees the change.
+                // Check again, because the hub may have a new watcher by now. The hub first clears `watched_keys` and then
+                // reads its queue. So either the hub finds this message, or this check makes the caller wake it.
                 Ok(()) => return !is_unwatched(),
                 Err(published) => published,
             },
