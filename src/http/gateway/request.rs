@@ -1,6 +1,6 @@
 //! Converts request bodies from JSON to gRPC messages, and HTTP headers to metadata.
 
-use std::{fmt, mem};
+use std::{fmt, mem, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Body;
 use http_body_util::BodyExt;
 use prost_reflect::MessageDescriptor;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::json_reader;
@@ -20,6 +21,14 @@ pub const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; HEAD_BYTES]);
 /// Headers with this prefix are converted to metadata. The prefix is removed.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const TIMEOUT_HEADER: &str = "grpc-timeout";
+
+/// Longer JSON is converted on another thread, because it would delay the other requests of this thread by milliseconds.
+const SHORT_JSON_BYTES: usize = 64 << 10;
+
+thread_local! {
+    /// Each runtime converts one long object at a time. The other requests wait in their tasks, where their memory is counted.
+    static LONG_JSON_PERMIT: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+}
 
 /// Converts the headers of an HTTP request to the metadata of a gRPC call.
 pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
@@ -71,9 +80,14 @@ where
     stream::try_unfold(state, |(mut body, mut objects, memory, message_type)| async move {
         loop {
             let next = objects.next()?;
-            memory.resize(objects.pending.capacity());
+            memory.resize(objects.pending.capacity() + next.as_ref().map_or(0, BytesMut::len));
             if let Some(json) = next {
-                return Ok(Some((encode(&message_type, &json)?, (body, objects, memory, message_type))));
+                let message = match json.len() <= SHORT_JSON_BYTES {
+                    true => encode(&message_type, &json)?,
+                    false => encode_on_other_thread(message_type.clone(), json).await?,
+                };
+                memory.resize(objects.pending.capacity());
+                return Ok(Some((message, (body, objects, memory, message_type))));
             }
             match body.frame().await {
                 Some(Ok(frame)) => objects.pending.extend_from_slice(&frame.into_data().unwrap_or_default()),
@@ -109,28 +123,46 @@ impl ObjectSplitter {
                 return Err(Status::invalid_argument("invalid JSON: the request body is not an object"));
             }
         }
-        while let Some(byte) = self.pending.get(self.searched_bytes) {
-            self.searched_bytes += 1;
-            if self.searched_bytes > self.json_bytes_max {
-                let text = format!("the JSON of the request is longer than {} bytes", self.json_bytes_max);
-                return Err(Status::resource_exhausted(text));
+        let json = &self.pending[..self.pending.len().min(self.json_bytes_max)];
+        while self.searched_bytes < json.len() {
+            let rest = &json[self.searched_bytes..];
+            if mem::take(&mut self.is_escaped) {
+                self.searched_bytes += 1;
+                continue;
             }
-            match byte {
-                _ if mem::take(&mut self.is_escaped) => {}
-                b'\\' if self.is_in_string => self.is_escaped = true,
-                b'"' => self.is_in_string = !self.is_in_string,
-                _ if self.is_in_string => {}
-                b'{' | b'[' => self.depth += 1,
-                b'}' | b']' if self.depth == 1 => {
-                    self.depth = 0;
-                    return Ok(Some(self.pending.split_to(mem::take(&mut self.searched_bytes))));
+            let found = match self.is_in_string {
+                true => rest.iter().position(|byte| matches!(byte, b'"' | b'\\')),
+                false => rest.iter().position(|byte| matches!(byte, b'"' | b'{' | b'}' | b'[' | b']')),
+            };
+            self.searched_bytes += found.map_or(rest.len(), |position| position + 1);
+            match found.map(|position| rest[position]) {
+                None => {}
+                Some(b'\\') => self.is_escaped = true,
+                Some(b'"') => self.is_in_string = !self.is_in_string,
+                Some(b'{' | b'[') => self.depth += 1,
+                Some(_) => {
+                    self.depth -= 1;
+                    if self.depth == 0 {
+                        return Ok(Some(self.pending.split_to(mem::take(&mut self.searched_bytes))));
+                    }
                 }
-                b'}' | b']' => self.depth -= 1,
-                _ => {}
             }
+        }
+        if self.pending.len() > self.json_bytes_max {
+            let text = format!("the JSON of the request is longer than {} bytes", self.json_bytes_max);
+            return Err(Status::resource_exhausted(text));
         }
         Ok(None)
     }
+}
+
+async fn encode_on_other_thread(message_type: MessageDescriptor, json: BytesMut) -> Result<Bytes, Status> {
+    let permit = LONG_JSON_PERMIT.with(Arc::clone).acquire_owned().await;
+    let convert = move || {
+        let _permit = permit;
+        encode(&message_type, &json)
+    };
+    tokio::task::spawn_blocking(convert).await.map_err(|e| Status::internal(e.to_string()))?
 }
 
 /// Converts a JSON object to a gRPC message with its head.
