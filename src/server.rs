@@ -43,6 +43,7 @@ use std::sync::{
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use futures_util::{FutureExt, future::LocalBoxFuture};
 use rustix::fs::Mode;
 
 use crate::{
@@ -106,7 +107,14 @@ pub struct RunningMember {
 }
 
 /// Opens the data directory and starts everything. Returns when this member serves clients.
-pub async fn start(config: &Config) -> anyhow::Result<RunningMember> {
+///
+/// The future is boxed, so that its code is compiled with the library and not with `main.rs`, which the fast build
+/// optimises without profile data.
+pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<RunningMember>> {
+    start_member(config).boxed_local()
+}
+
+async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
     let logins = Arc::new(wiring::logins(config)?);

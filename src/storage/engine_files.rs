@@ -75,6 +75,17 @@ pub(super) fn read_error(keyspace: &Keyspace, from: &[u8], error: &::fjall::Erro
     Error::Fatal(format!("cannot read {}: {error}. If the disk works: {REMEDY}", paths.join(" or ")))
 }
 
+/// Syncs all directories of the store, because fjall syncs only its files and some directories.
+pub(super) fn sync_directories(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            sync_directories(&entry.path())?;
+        }
+    }
+    File::open(dir)?.sync_all()
+}
+
 fn check_exists(path: &Path) -> Result<(), Error> {
     match path.try_exists() {
         Ok(true) => Ok(()),

@@ -43,6 +43,8 @@ use std::time::{Duration, Instant};
 
 mod bulk;
 mod reclaim;
+#[cfg(test)]
+mod trim_tests;
 
 pub use bulk::AllRows;
 
@@ -147,7 +149,7 @@ impl FjallStorage {
             file.sync_all()
         };
         write().map_err(|e| access_error(&format, e))?;
-        sync_directories(dir).map_err(|e| access_error(dir, e))?;
+        engine_files::sync_directories(dir).map_err(|e| access_error(dir, e))?;
         Self::open(dir, options)
     }
 
@@ -158,9 +160,10 @@ impl FjallStorage {
         let rows_dir = dir.join("rows");
         check_lock(&rows_dir)?;
         engine_files::check_all_exist(&rows_dir)?;
-        let (sync_point_file, recorded) = SyncPointFile::open(&dir.join("synced"))?;
-        let checked = journal::check(&rows_dir, recorded, dir)?;
-        if let Some(repair) = &checked.journal_repair {
+        let (mut sync_point_file, mut recorded) = SyncPointFile::open(&dir.join("synced"))?;
+        let mut checked = journal::check(&rows_dir, recorded, dir)?;
+        let journal_repair = checked.journal_repair.take();
+        if let Some(repair) = &journal_repair {
             tracing::warn!(
                 journal = %repair.journal.display(),
                 kept_bytes = repair.kept_bytes,
@@ -168,6 +171,10 @@ impl FjallStorage {
                 copy = repair.copy.as_ref().map(|copy| tracing::field::display(copy.display())),
                 "truncated the torn end of the store's journal; the write-ahead log restores lost writes"
             );
+        }
+        let removed_bytes_min = options.memtable_bytes / 4;
+        if journal::trim::trim_all(&rows_dir, &checked, removed_bytes_min, &mut sync_point_file, &mut recorded)? {
+            checked = journal::check(&rows_dir, recorded, dir)?;
         }
         let merge_control = Arc::<MergeControl>::default();
         let (db, key, rest) = open_engine(&rows_dir, options, &merge_control)?;
@@ -192,7 +199,7 @@ impl FjallStorage {
             has_flushed_while_idle: AtomicBool::default(),
             blocked_micros: AtomicU64::new(0),
             first_failure: OnceLock::new(),
-            journal_repair: checked.journal_repair,
+            journal_repair,
             index_file: dir.join("index").into(),
         })
     }
@@ -672,17 +679,6 @@ fn load_deleted_rows(db: &Database, rest: &Keyspace) -> Result<DeletedRows, Erro
             .map_err(|e| Error::Fatal(format!("a list of deleted rows is damaged: {e}; restore a backup")))?;
     }
     Ok(deleted_rows)
-}
-
-/// Syncs all directories of the store, because fjall syncs only its files and some directories.
-fn sync_directories(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_directories(&entry.path())?;
-        }
-    }
-    File::open(dir)?.sync_all()
 }
 
 fn check_format(dir: &Path) -> Result<(), Error> {

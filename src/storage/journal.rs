@@ -34,6 +34,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
+pub(super) mod trim;
+
 const BATCH_START: u8 = 1;
 const BATCH_ITEM: u8 = 2;
 const BATCH_END: u8 = 3;
@@ -104,6 +106,31 @@ struct BatchSummary {
     writes_to: [bool; 2],
 }
 
+/// The part of an item before its key.
+struct ItemHead {
+    /// 0 for `key`, 1 for `rest`.
+    keyspace: usize,
+    /// False for a deletion.
+    has_value: bool,
+    /// Length of the key and the value.
+    body_len: u64,
+}
+
+impl ItemHead {
+    fn parse(bytes: &[u8; 21]) -> Option<Self> {
+        let [BATCH_ITEM, value_type, 0, id, _, _, _, _, _, _, _, k0, k1, v0, v1, v2, v3, s0, s1, s2, s3] = *bytes
+        else {
+            return None;
+        };
+        let (value_len, stored_len) = (u32::from_le_bytes([v0, v1, v2, v3]), u32::from_le_bytes([s0, s1, s2, s3]));
+        (value_type <= 2 && value_len == stored_len).then(|| Self {
+            keyspace: usize::from(id.wrapping_sub(1)),
+            has_value: value_type == 0,
+            body_len: u64::from(u16::from_le_bytes([k0, k1])) + u64::from(stored_len),
+        })
+    }
+}
+
 /// Reads a batch. Returns `None` if the bytes are not a valid batch.
 fn read_batch(input: &mut impl BufRead, file_len: u64) -> io::Result<Option<BatchSummary>> {
     let [BATCH_START] = read_array(input)? else { return Ok(None) };
@@ -116,22 +143,16 @@ fn read_batch(input: &mut impl BufRead, file_len: u64) -> io::Result<Option<Batc
         return Ok(None);
     }
     for _ in 0..item_count {
-        let head: [u8; 21] = read_array(input)?;
-        let [BATCH_ITEM, value_type, 0, id, _, _, _, _, _, _, _, k0, k1, v0, v1, v2, v3, s0, s1, s2, s3] = head else {
+        let encoded_head = read_array(input)?;
+        let Some(head) = ItemHead::parse(&encoded_head).filter(|head| head.body_len <= file_len) else {
             return Ok(None);
         };
-        let value_len = u32::from_le_bytes([v0, v1, v2, v3]);
-        let stored_len = u32::from_le_bytes([s0, s1, s2, s3]);
-        let body_len = u64::from(u16::from_le_bytes([k0, k1])) + u64::from(stored_len);
-        if value_type > 2 || value_len != stored_len || body_len > file_len {
-            return Ok(None);
+        if let Some(writes_to) = writes_to.get_mut(head.keyspace) {
+            *writes_to |= head.has_value;
         }
-        if let (0, 1 | 2) = (value_type, id) {
-            writes_to[usize::from(id) - 1] = true;
-        }
-        checksum.update(&head);
-        add_to_checksum(input, body_len, &mut checksum)?;
-        bytes += 21 + body_len;
+        checksum.update(&encoded_head);
+        add_to_checksum(input, head.body_len, &mut checksum)?;
+        bytes += encoded_head.len() as u64 + head.body_len;
     }
     let [BATCH_END] = read_array(input)? else { return Ok(None) };
     let expected = u64::from_le_bytes(read_array(input)?);
