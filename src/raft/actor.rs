@@ -239,6 +239,10 @@ impl Actor for RaftActor {
                 self.core.send_commit();
             }
         }
+        if let Some(delay) = self.core.collect_proposals(turn.now) {
+            sim::count_branch("a leader collects proposals");
+            (self.wiring.wake_after)(delay);
+        }
         self.core.poll(applied, room, &mut self.output);
         if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
             self.send_commit_at = Some(turn.now + COMMIT_DELAY);

@@ -11,6 +11,7 @@ use raft::{
 use super::{
     Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Progress, Proposal, convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
+    group_commit::GroupCommit,
     log::MemLog,
     logger::TracingDrain,
     membership::{self, Membership},
@@ -98,6 +99,7 @@ pub struct Core {
     node: RawNode<MemLog>,
     options: Options,
     proposals: Proposals,
+    group_commit: GroupCommit,
     reads: PendingReads,
     writes: LogWrites,
     dispatch: DispatchQueue,
@@ -176,6 +178,7 @@ impl Core {
         Ok(Self {
             node,
             proposals: Proposals::default(),
+            group_commit: GroupCommit::default(),
             reads: PendingReads::new(options.seed),
             writes: LogWrites::new(last_index),
             dispatch: DispatchQueue::new(recovered.applied),
@@ -551,11 +554,14 @@ impl Core {
     pub fn poll(&mut self, applied: u64, room: InboxRoom, output: &mut Output) {
         self.send_heartbeats(output);
         if room.log {
-            if !self.has_backlog() {
+            if !self.has_backlog() && !self.group_commit.is_collecting() {
                 if room.apply > 0 {
                     self.propose_queued(applied);
                 }
                 self.propose_forwarded();
+                if !self.proposals.has_waiting() {
+                    self.group_commit.end_batch();
+                }
             }
             self.step_forwarded_reads();
             self.start_read_round();
@@ -620,7 +626,17 @@ impl Core {
 
     /// Whether there are queued proposals that raft can propose now.
     pub fn can_propose(&self) -> bool {
-        self.proposals.has_queued() && self.has_leader() && !self.has_backlog()
+        self.proposals.has_queued() && self.has_leader() && !self.has_backlog() && !self.group_commit.is_collecting()
+    }
+
+    /// Decides whether the next [`Core::poll`] lets proposals wait for others. If they begin to wait, returns the time after
+    /// which both functions must be called again.
+    pub fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
+        let raft = &self.node.raft;
+        // Without other voters, the log writer combines the entries by itself.
+        let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
+        let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
+        self.group_commit.update(now, self.proposals.has_waiting(), uncommitted)
     }
 
     /// Whether committed entries can be sent to the applier as soon as its inbox has room.

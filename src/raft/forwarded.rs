@@ -35,6 +35,10 @@ impl ForwardedRequests {
         true
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Drops the requests that arrived before `tick`.
     pub fn drop_before(&mut self, tick: u64) {
         while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)

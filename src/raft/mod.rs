@@ -13,6 +13,7 @@
 //! | `actor` | the shell: passes messages to the core and carries out the core's effects |
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
 //! | `proposals` | proposals that are not committed yet |
+//! | `group_commit` | lets a busy leader collect proposals |
 //! | `reads` | linearizable reads |
 //! | `forwarded` | queues requests of other members until this member can process them |
 //! | `writes` | log writes that are not durable yet, and the messages that wait for them |
@@ -57,6 +58,7 @@ mod convert;
 mod core;
 mod dispatch;
 mod forwarded;
+mod group_commit;
 mod log;
 mod logger;
 mod membership;

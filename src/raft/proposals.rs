@@ -147,6 +147,11 @@ impl Proposals {
         self.forwarded.push(message, bytes, tick);
     }
 
+    /// Whether proposals of this member or of others were not passed to raft-rs yet.
+    pub fn has_waiting(&self) -> bool {
+        self.has_queued() || !self.forwarded.is_empty()
+    }
+
     /// Drops forwarded proposals that arrived before `tick`.
     pub fn expire_forwarded(&mut self, tick: u64) {
         self.forwarded.drop_before(tick);

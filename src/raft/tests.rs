@@ -167,6 +167,16 @@ impl TestMember {
 }
 
 #[test]
+fn only_voter_does_not_collect_proposals() {
+    let mut member = TestMember::restarted(Vec::new());
+    (0..100).for_each(|_| member.propose(b"a"));
+    member.poll();
+    member.propose(b"b");
+    assert_eq!(member.core.collect_proposals(member.now), None);
+    assert!(member.core.can_propose());
+}
+
+#[test]
 fn single_member_leads_after_its_membership_takes_effect() {
     let mut member = TestMember::new();
     member.poll();
