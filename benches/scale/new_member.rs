@@ -8,10 +8,10 @@ use std::{
 use actd::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
 
 use crate::{
-    Goal::{Any, AtLeast},
+    Goal::{Any, AtLeast, AtMost},
     NO_QUOTA, START_TIMEOUT,
     client::{Connections, within_timeout},
-    cluster::Cluster,
+    cluster::{Cluster, read_status},
     common::{
         Client, Server,
         calls::{block_on, get_all},
@@ -38,7 +38,8 @@ pub fn measure(options: &Options) {
     let measure = |work: &dyn Fn()| Measurement::of(&cluster, || closed_loop(&connections, CLIENTS, &puts, work));
     let mut before = measure(&|| sleep(options.args.round_time * options.args.rounds as u32));
     let new_member = std::cell::OnceCell::new();
-    let start = Instant::now();
+    let term = || read_status(&cluster.members[0]).expect("the server responds").raft_term;
+    let (term_before, start) = (term(), Instant::now());
     let mut during = measure(&|| _ = new_member.set(join(options, &cluster)));
     let name = |result: &str| format!("new member, {data_mib} MiB: {result}");
     report(&name("time until it can vote"), start.elapsed().as_secs_f64(), "s", Any);
@@ -47,6 +48,7 @@ pub fn measure(options: &Options) {
     report(&name("p99 of puts before"), before.latency_millis(99), "ms", Any);
     report(&name("p99 of puts meanwhile"), during.latency_millis(99), "ms", Any);
     report(&name("longest put meanwhile"), during.latency_millis(100), "ms", Any);
+    report(&name("elections meanwhile"), (term() - term_before) as f64, "", AtMost(0.0));
 
     let count = RangeRequest { count_only: true, ..get_all() };
     let new_member = new_member.get().expect("the member has joined");

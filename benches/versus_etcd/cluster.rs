@@ -98,7 +98,7 @@ fn is_leader(server: &Server) -> bool {
 }
 
 /// Tries for up to [`START_TIMEOUT`], because etcd 3.4 can close a connection shortly after its start.
-fn read_status(server: &Server) -> Option<StatusResponse> {
+pub fn read_status(server: &Server) -> Option<StatusResponse> {
     let deadline = Instant::now() + START_TIMEOUT;
     while Instant::now() < deadline {
         let response = block_on(async { Client::connect(server).await.maintenance.status(StatusRequest {}).await });
