@@ -169,7 +169,14 @@ impl ActorThreads {
         if let Some((_, arbiter)) = self.running.iter().find(|(t, _)| *t == thread) {
             return arbiter.handle();
         }
-        let arbiter = actix_rt::Arbiter::new();
+        let arbiter = actix_rt::Arbiter::with_tokio_rt(move || {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            // A thread without sockets waits on a futex, which is cheaper to wake than `epoll`.
+            if !matches!(thread, Thread::Wal | Thread::Apply) {
+                runtime.enable_io();
+            }
+            runtime.enable_time().build().expect("cannot start a runtime")
+        });
         let (handle, registry) = (arbiter.handle(), self.registry.clone());
         arbiter.spawn(async move { threads::observe_thread(&registry, &format!("{thread:?}").to_lowercase()) });
         self.running.push((thread, arbiter));
