@@ -42,7 +42,8 @@ fn only_rows_in_tables_are_removed() {
         let store = open_and_trim(&path).unwrap();
         let after = scan_journal(&path);
         assert_eq!((after.batches, after.last_seqno), (batches_left, before.last_seqno));
-        assert!(after.end < before.end / 10);
+        // A batch has 772 bytes, or 50 bytes without its row in `key`.
+        assert_eq!((before.end, after.end), (210 * 772, 10 * 772 + (batches_left - 10) * 50));
         assert_eq!(last_batch(&store), 210);
         commit_and_flush(&store, 211..=220, false, false);
         drop(store);
