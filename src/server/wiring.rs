@@ -44,7 +44,7 @@ use crate::{
     peer::{self, MemberReport, Transport, client::Client},
     raft::{self, RaftInbox, RaftSender, Recovered},
     request::AnswerReceiver,
-    snapshot::{Snapshotter, StoreTransfers, checkpoints, pacing::TransferPacing},
+    snapshot::{Snapshotter, StoreTransfers, checkpoints},
     storage::{CurrentStore, Defragmenter, StoreDir},
     telemetry::{
         Metrics, Tracing,
@@ -212,7 +212,6 @@ pub fn transport(
         metrics: shared.metrics.clone(),
         current_store: shared.storage.clone(),
         is_disk_full: shared.is_disk_full.clone(),
-        pacing: Arc::new(TransferPacing::new(shared.log_bytes.clone(), 2 * CATCH_UP_BYTES_MAX as u64)),
         dir: stores.clone(),
         incoming_file: config.member_path().join("incoming.db"),
         runtime: tokio::runtime::Handle::current(),

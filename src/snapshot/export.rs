@@ -32,6 +32,9 @@ pub const CONF_STATE: &[u8] = b"confState";
 /// Key in the bucket `meta`: version of the storage format.
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 
+/// Number of rows after which the export checks again whether the receiver is still connected.
+const ROWS_BETWEEN_CHECKS: u32 = 1 << 12;
+
 /// A consistent snapshot of the state. While it exists, the disk space of deleted rows cannot be freed, so drop it as
 /// soon as possible.
 pub struct Export {
@@ -79,10 +82,13 @@ impl Export {
         self.members.storage_version().map_or_else(String::new, |version| version.to_string())
     }
 
-    /// Reads all rows to compute the layout and length of the file. Calls `is_connected` for each row, and fails if it returns
-    /// false.
+    /// Reads all rows to compute the layout and length of the file. Fails if `is_connected` returns false.
     pub fn measure(&self, is_connected: &mut dyn FnMut() -> bool) -> Result<Layout, Error> {
-        self.write_rows(Writer::measure(), is_connected)
+        let mut rows = 0;
+        self.write_rows(Writer::measure(), &mut || {
+            rows += 1;
+            rows % ROWS_BETWEEN_CHECKS != 0 || is_connected()
+        })
     }
 
     /// Passes the file to `sink` in chunks of [`super::bbolt::CHUNK_BYTES`] bytes. Stops at the first error of `sink`.

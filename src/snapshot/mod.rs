@@ -4,7 +4,7 @@
 //!
 //! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
 //! * [`checkpoints`] syncs the store in the background, so that old log entries can be deleted.
-//! * [`transfer`] sends, receives and installs a store, if a follower is too far behind. [`pacing`] slows this down.
+//! * [`transfer`] sends, receives and installs a store, if a follower is too far behind.
 //! * [`backup`] sends the store to a client.
 //! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one.
 
@@ -17,7 +17,6 @@ mod error;
 pub mod export;
 pub mod import;
 pub mod jobs;
-pub mod pacing;
 pub mod rewrite;
 #[cfg(test)]
 mod tests;

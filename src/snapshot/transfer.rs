@@ -32,7 +32,6 @@ use super::{
     export::Export,
     import::{self, ExpectedSnapshot},
     jobs::JobKind,
-    pacing::TransferPacing,
     v2_member_tree,
 };
 use crate::{
@@ -72,7 +71,6 @@ pub struct StoreTransfers {
     pub current_store: Arc<CurrentStore>,
     /// Whether so little disk space is left that this member accepts no new data.
     pub is_disk_full: Arc<AtomicBool>,
-    pub pacing: Arc<TransferPacing>,
     /// The directory in which the store of a received snapshot is built.
     pub dir: Arc<StoreDir>,
     /// The file for a database that is being received.
@@ -88,17 +86,13 @@ const CHUNKS_MAX: usize = 8;
 impl DatabaseSnapshots for StoreTransfers {
     fn open(&self, message: Message) -> BoxFuture<'static, io::Result<(Message, Database)>> {
         let (view, storage, snapshotter) = (self.view.clone(), self.current_store.clone(), self.snapshotter.clone());
-        let pacing = self.pacing.clone();
         async move {
             let index = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).and_then(|m| m.index).unwrap_or(0);
             let applied = view.until(|view| view.applied_index >= index);
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let (prepared_sender, prepared) = oneshot::channel();
             let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-            let is_learner = view.load().members.get(message.to()).is_some_and(|member| member.is_learner);
-            let mut pacer = pacing.start(message.to(), is_learner, view.load().applied_index);
-            let pace = move || pacer.step(|| view.load().applied_index);
-            snapshotter.run(JobKind::Send, move || send_database(&*storage, message, prepared_sender, &chunks, pace));
+            snapshotter.run(JobKind::Send, move || send_database(&*storage, message, prepared_sender, &chunks));
             let no_answer = |_| io::Error::other("the snapshotter could not read the store");
             let (message, length) = prepared.await.map_err(no_answer)??;
             Ok((message, Database { length: Some(length), chunks: receiver }))
@@ -125,20 +119,15 @@ impl DatabaseSnapshots for StoreTransfers {
 
 /// Sends the store to `chunks`, as pieces of a database file. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
-/// Calls `pace` for each row that it measures, and for each chunk.
 fn send_database(
     storage: &dyn Storage,
     mut message: Message,
     prepared_sender: oneshot::Sender<io::Result<(Message, u64)>>,
     chunks: &mpsc::Sender<io::Result<Bytes>>,
-    mut pace: impl FnMut(),
 ) {
-    let mut prepare = || -> Result<_, Error> {
+    let prepare = || -> Result<_, Error> {
         let export = Export::take(storage)?;
-        let layout = export.measure(&mut || {
-            pace();
-            !prepared_sender.is_closed()
-        })?;
+        let layout = export.measure(&mut || !prepared_sender.is_closed())?;
         Ok((export, layout))
     };
     let (export, layout) = match prepare() {
@@ -159,10 +148,7 @@ fn send_database(
     if prepared_sender.send(Ok((message, layout.file_len()))).is_err() {
         return;
     }
-    let sent = export.send(&layout, &mut |chunk| {
-        pace();
-        chunks.blocking_send(Ok(chunk)).map_err(|_| Error::Disconnected)
-    });
+    let sent = export.send(&layout, &mut |chunk| chunks.blocking_send(Ok(chunk)).map_err(|_| Error::Disconnected));
     match sent {
         Ok(()) | Err(Error::Disconnected) => {}
         Err(e) => {
