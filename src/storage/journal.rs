@@ -106,7 +106,7 @@ struct BatchSummary {
     writes_to: [bool; 2],
 }
 
-/// The part of an item before its key.
+/// The header of an item in a batch. The key and the value follow it.
 struct ItemHead {
     /// 0 for `key`, 1 for `rest`.
     keyspace: usize,

@@ -25,7 +25,7 @@ use super::{
 const NEW_JOURNAL: &str = "trimmed.tmp";
 
 /// Trims the journals if this removes at least half of their bytes, and at least `removed_bytes_min`. Updates `recorded`.
-/// If it returns true, the journals may have changed and must be checked again.
+/// Returns true if the journals may have changed. The caller must then check them again.
 pub fn trim_all(
     rows_dir: &Path,
     checked: &CheckedJournals,
@@ -107,14 +107,14 @@ fn read_trimmed(path: &Path, flushed: NewestRows, last_seqno: Option<u64>) -> io
 #[derive(Default)]
 struct Batch {
     seqno: u64,
-    /// The items as they are in the journal.
+    /// The bytes of all items, as read from the journal.
     encoded_items: Vec<u8>,
     /// The keyspace and the length of each item.
     items: Vec<(usize, usize)>,
 }
 
 impl Batch {
-    /// Length of the start and the end of a batch together.
+    /// Bytes of a batch besides its items: its header and its trailer.
     const FRAME_BYTES: u64 = 26;
 
     /// Reads the next batch. Returns false at the end of the journal.
