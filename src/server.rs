@@ -202,7 +202,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         } => joined?,
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
-        () = node.removed.wait() => bail!(after_removal(config, &node).await?),
+        () = node.removed.wait() => bail!(after_removal(config, &node, &transport).await?),
         () = recovery::requested(config, &node) => bail!(End::Restart),
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
@@ -251,10 +251,10 @@ async fn open_data(
 }
 
 /// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
-async fn after_removal(config: &Config, node: &Node) -> anyhow::Result<End> {
+async fn after_removal(config: &Config, node: &Node, transport: &Transport) -> anyhow::Result<End> {
     let (replica, members) = (&node.replica, node.replica.view.load().members.clone());
     let ids = data::Ids { member: replica.settings.member_id, cluster: replica.settings.cluster_id };
-    standby::after_removal(config, &replica.peer_client, ids, &members).await
+    standby::after_removal(config, &replica.peer_client, ids, &members, transport.known_urls()).await
 }
 
 fn ticks(period: Duration) -> tokio::time::Interval {
@@ -310,7 +310,10 @@ impl RunningMember {
             () = recovery::requested(config, &self.node) => return Ok(End::Restart),
         }
         // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
-        let (end, ()) = tokio::join!(after_removal(config, &self.node), tokio::time::sleep(Duration::from_secs(1)));
+        let (end, ()) = tokio::join!(
+            after_removal(config, &self.node, &self.transport),
+            tokio::time::sleep(Duration::from_secs(1))
+        );
         end
     }
 

@@ -208,7 +208,7 @@ impl Transport {
     }
 
     /// Returns the URLs of all peers.
-    pub(super) fn known_urls(&self) -> Vec<String> {
+    pub fn known_urls(&self) -> Vec<String> {
         self.peers.load().values().flat_map(|peer| peer.urls.all()).map(|url| url.to_string()).collect()
     }
 

@@ -129,7 +129,7 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
     let members = apply_core.members();
     if members.is_removed(ids.member) {
         // A removed member must not start again with this data (C-17).
-        bail!(standby::after_removal(config, client, ids, members).await?);
+        bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
     }
     members.check_release(apply_settings.release)?;
     let (mut log, mut recovered_log) = Wal::open_read(log)?;

@@ -110,10 +110,19 @@ pub fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Decides how a removed member goes on. If an operator has removed it, it stops. If the cluster has replaced it, it starts
-/// again as a standby. `members` is this member's own list, which may be older than the removal.
-pub async fn after_removal(config: &Config, client: &Client, ids: Ids, members: &Members) -> anyhow::Result<End> {
+/// again as a standby. `members` is this member's own list, which may be older than the removal. At a first start it may
+/// even be empty, so `peer_urls` are those of all members that this one has tried to connect to.
+pub async fn after_removal(
+    config: &Config,
+    client: &Client,
+    ids: Ids,
+    members: &Members,
+    mut peer_urls: Vec<String>,
+) -> anyhow::Result<End> {
     let others = members.iter().filter(|member| member.id != ids.member);
-    let peer_urls: Vec<String> = others.flat_map(|member| member.peer_urls.clone()).collect();
+    peer_urls.extend(others.flat_map(|member| member.peer_urls.clone()));
+    peer_urls.sort_unstable();
+    peer_urls.dedup();
     let replacements = match members.is_removed(ids.member) {
         true => members.replacements().cloned().collect(),
         false => fetch_replacements(client, &peer_urls, ids.member).await,

@@ -80,6 +80,13 @@ async fn wait_for_members(client: &Client, expected: &str) {
     .await;
 }
 
+/// Like [`wait_for_members`], but asks each of `servers`.
+async fn wait_until_applied(servers: &[Server], expected: &str) {
+    for server in servers {
+        wait_for_members(&client([server]), expected).await;
+    }
+}
+
 /// Waits until the list of problems at `server` contains `text`.
 async fn wait_for_problem(server: &Server, text: &str) {
     eventually(async || {
@@ -208,7 +215,7 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
         servers.push(standby("s", &servers[0], &[REPLACE_SOON]));
         servers[3].spawn();
         let all = client(&servers);
-        wait_for_members(&all, "n0 n1 s").await;
+        wait_until_applied(&servers[..2], "n0 n1 s").await;
 
         // This member returns without its data, so it begins with the id of its first start.
         std::fs::remove_dir_all(servers[2].data_dir()).expect("delete the data");
@@ -226,6 +233,25 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
         assert!(servers[1].run_to_end().success(), "{}", servers[1].stderr_tail());
         assert!(servers[1].log().contains("permanently removed"), "{}", servers[1].stderr_tail());
         wait_for_members(&all, "n0 n2? s").await;
+    });
+}
+
+/// The others tell such a member that it was removed before it has applied its first list of members.
+#[test]
+fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow() {
+    let Some(strace) = common::require_tool("strace") else { return };
+    run(|| async {
+        let mut servers = start_voters(&[Path::new(ACTD); 3], &[REPLACE_SOON]);
+        servers[2].kill();
+        servers.push(standby("s", &servers[0], &[REPLACE_SOON]));
+        servers[3].spawn();
+        wait_until_applied(&servers[..2], "n0 n1 s").await;
+
+        std::fs::remove_dir_all(servers[2].data_dir()).expect("delete the data");
+        let journal = servers[2].data_dir().join("member/store/0/rows/0.jnl");
+        servers[2].delay_writes(&strace, &journal, Duration::from_millis(300));
+        servers[2].spawn();
+        wait_for_members(&client(&servers[..2]), "n0 n1 n2? s").await;
     });
 }
 
