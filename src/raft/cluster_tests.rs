@@ -349,7 +349,7 @@ fn followers_learn_the_commit_index_with_the_next_entries() {
 }
 
 #[test]
-fn busy_leader_collects_proposals_until_its_entries_are_committed() {
+fn busy_leader_collects_proposals_until_its_entries_are_committed_and_enough_have_arrived() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     (0..20).for_each(|_| _ = cluster.propose(leader, "a"));
     cluster.run_member(leader);
@@ -359,6 +359,13 @@ fn busy_leader_collects_proposals_until_its_entries_are_committed() {
     cluster.run_until_idle();
     assert_eq!(cluster.node(leader).core.current_state().last_index, last_index);
     assert!(!cluster.node(leader).core.can_propose(), "otherwise the actor would spin");
+    let core = &mut cluster.node(leader).core;
+    assert!(core.collect_proposals(now).is_none() && !core.can_propose(), "more proposals are expected");
+
+    // Proposals of other members count, too.
+    let follower = find_other_member(&cluster, leader);
+    (0..10).for_each(|_| _ = cluster.propose(follower, "c"));
+    cluster.run_until_idle();
     cluster.node(leader).core.collect_proposals(now);
     cluster.run_until_idle();
     assert!(cluster.outcome(id).is_some_and(|outcome| outcome.is_ok()));

@@ -632,11 +632,9 @@ impl Core {
     /// Decides whether the next [`Core::poll`] lets proposals wait for others. If they begin to wait, returns the time after
     /// which both functions must be called again.
     pub fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
-        let raft = &self.node.raft;
-        // Without other voters, the log writer combines the entries by itself.
-        let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
-        let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
-        self.group_commit.update(now, self.proposals.has_waiting(), uncommitted)
+        let log = &self.node.raft.raft_log;
+        let uncommitted = if self.is_leader() { log.last_index() - log.committed } else { 0 };
+        self.group_commit.update(now, self.proposals.waiting_count() as u64, uncommitted)
     }
 
     /// Whether committed entries can be sent to the applier as soon as its inbox has room.

@@ -14,6 +14,7 @@ const BYTES_MAX: usize = 64 << 20;
 pub struct ForwardedRequests {
     queue: VecDeque<ForwardedRequest>,
     bytes: usize,
+    entry_count: usize,
 }
 
 struct ForwardedRequest {
@@ -31,6 +32,7 @@ impl ForwardedRequests {
             return false;
         }
         self.bytes += bytes;
+        self.entry_count += message.entries.len();
         self.queue.push_back(ForwardedRequest { message, bytes, arrival_tick: tick });
         true
     }
@@ -39,12 +41,18 @@ impl ForwardedRequests {
         self.queue.is_empty()
     }
 
+    /// Returns the number of entries in all messages.
+    pub fn entry_count(&self) -> usize {
+        self.entry_count
+    }
+
     /// Drops the requests that arrived before `tick`.
     pub fn drop_before(&mut self, tick: u64) {
         while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)
             && let Some(oldest) = self.queue.pop_front()
         {
             self.bytes -= oldest.bytes;
+            self.entry_count -= oldest.message.entries.len();
         }
     }
 

@@ -1,7 +1,9 @@
 //! Lets a busy leader collect proposals, so that all members sync their logs less often.
 //!
-//! While a leader is busy, new proposals wait until the earlier entries are committed. The disks are still working on those
-//! entries, so the wait costs little time. With few clients a leader is never busy, and nothing waits.
+//! While a leader is busy, new proposals wait until the earlier entries are committed, because the disks are still working
+//! on those. They also wait until half as many have arrived as were recently in progress at once, because clients that
+//! got a response usually send their next request. With half, one batch is written while the other one is applied and
+//! answered. With few clients a leader is never busy, and nothing waits.
 
 use std::time::{Duration, Instant};
 
@@ -11,26 +13,33 @@ const BUSY_ENTRIES: u64 = 16;
 const BUSY_TIME: Duration = Duration::from_millis(100);
 /// The longest wait. It limits the additional latency if commits take long, for example between distant members.
 const DELAY_MAX: Duration = Duration::from_millis(3);
+/// After this many batches, a peak has shrunk to about a third.
+const PEAK_BATCHES: u64 = 16;
 
 #[derive(Default)]
 pub struct GroupCommit {
     busy_until: Option<Instant>,
     /// The end of the wait for the queued proposals. `None` if none of them has waited yet.
     deadline: Option<Instant>,
+    /// The highest recent number of proposals that were waiting or uncommitted at once.
+    peak: u64,
     is_collecting: bool,
 }
 
 impl GroupCommit {
-    /// Decides whether the queued proposals wait. `uncommitted` is the number of entries that this leader has not committed
-    /// yet. If the proposals begin to wait, returns the time after which this function must be called again.
-    pub fn update(&mut self, now: Instant, has_proposals: bool, uncommitted: u64) -> Option<Duration> {
+    /// Decides whether the `waiting` proposals wait longer. `uncommitted` is the number of entries that this leader has not
+    /// committed yet. If the proposals begin to wait, returns the time after which this function must be called again.
+    pub fn update(&mut self, now: Instant, waiting: u64, uncommitted: u64) -> Option<Duration> {
+        let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if uncommitted >= BUSY_ENTRIES {
             self.busy_until = Some(now + BUSY_TIME);
+        } else if is_overdue && waiting + uncommitted == 1 {
+            // The other clients are gone.
+            self.busy_until = None;
         }
-        self.is_collecting = has_proposals
-            && uncommitted > 0
-            && self.busy_until.is_some_and(|until| now < until)
-            && self.deadline.is_none_or(|deadline| now < deadline);
+        let is_busy = self.busy_until.is_some_and(|until| now < until);
+        self.peak = if is_busy { self.peak.max(waiting + uncommitted) } else { 0 };
+        self.is_collecting = is_busy && waiting > 0 && !is_overdue && (uncommitted > 0 || waiting < self.peak / 2);
         if self.is_collecting && self.deadline.is_none() {
             self.deadline = Some(now + DELAY_MAX);
             return Some(DELAY_MAX);
@@ -44,7 +53,9 @@ impl GroupCommit {
 
     /// Called when all queued proposals are in the log.
     pub fn end_batch(&mut self) {
-        self.deadline = None;
+        if self.deadline.take().is_some() {
+            self.peak -= self.peak / PEAK_BATCHES;
+        }
     }
 }
 
@@ -52,32 +63,60 @@ impl GroupCommit {
 mod tests {
     use super::*;
 
+    /// Returns whether the proposals wait, and lets the next call decide about a new batch.
+    fn waits(group: &mut GroupCommit, now: Instant, waiting: u64, uncommitted: u64) -> bool {
+        group.update(now, waiting, uncommitted);
+        group.end_batch();
+        group.is_collecting()
+    }
+
     #[test]
-    fn proposals_wait_only_while_the_leader_is_busy_and_has_uncommitted_entries() {
-        let (mut group, start) = (GroupCommit::default(), Instant::now());
-        let mut waits = |time: Duration, uncommitted| {
-            group.update(start + time, true, uncommitted);
-            group.end_batch();
-            group.is_collecting()
-        };
-        assert!(!waits(Duration::ZERO, BUSY_ENTRIES - 1));
-        assert!(waits(Duration::ZERO, BUSY_ENTRIES));
-        assert!(!waits(BUSY_TIME / 2, 0));
-        assert!(waits(BUSY_TIME / 2, 1));
-        assert!(!waits(BUSY_TIME, 1));
+    fn proposals_wait_for_uncommitted_entries_only_while_the_leader_is_busy() {
+        let (group, start) = (&mut GroupCommit::default(), Instant::now());
+        assert!(!waits(group, start, 50, BUSY_ENTRIES - 1));
+        assert!(waits(group, start, 50, BUSY_ENTRIES));
+        assert!(!waits(group, start + BUSY_TIME / 2, 50, 0));
+        assert!(waits(group, start + BUSY_TIME / 2, 50, 1));
+        assert!(!waits(group, start + BUSY_TIME, 50, 1));
+    }
+
+    #[test]
+    fn proposals_wait_until_they_are_half_of_the_recent_peak() {
+        let (group, start) = (&mut GroupCommit::default(), Instant::now());
+        group.update(start, 0, 100);
+        assert_eq!(group.update(start, 49, 0), Some(DELAY_MAX));
+        assert!(!waits(group, start, 50, 0));
+        // Fewer clients are left.
+        let waiting_batches = (0..100).take_while(|_| waits(group, start, 20, 0)).count();
+        assert!((10..20).contains(&waiting_batches), "{waiting_batches}");
+
+        // An earlier peak does not count when the leader becomes busy again.
+        group.update(start, 0, 1000);
+        group.update(start + BUSY_TIME, 0, 0);
+        group.update(start + BUSY_TIME, 0, 20);
+        assert!(!waits(group, start + BUSY_TIME, 10, 0));
+    }
+
+    #[test]
+    fn a_client_that_is_left_alone_waits_only_once() {
+        let (group, start) = (&mut GroupCommit::default(), Instant::now());
+        group.update(start, 0, 100);
+        assert_eq!(group.update(start, 1, 0), Some(DELAY_MAX));
+        assert!(!waits(group, start + DELAY_MAX, 1, 0));
+        assert!(!waits(group, start + DELAY_MAX, 1, 0));
     }
 
     #[test]
     fn each_batch_waits_only_once() {
         let (mut group, start) = (GroupCommit::default(), Instant::now());
-        assert_eq!(group.update(start, false, 100), None);
-        assert_eq!(group.update(start, true, 100), Some(DELAY_MAX));
-        assert_eq!((group.update(start + DELAY_MAX / 2, true, 100), group.is_collecting()), (None, true));
+        assert_eq!(group.update(start, 0, 100), None);
+        assert_eq!(group.update(start, 1, 100), Some(DELAY_MAX));
+        assert_eq!((group.update(start + DELAY_MAX / 2, 1, 100), group.is_collecting()), (None, true));
         // The log writer has no room, so the proposals stay queued.
         for time in [DELAY_MAX, 2 * DELAY_MAX] {
-            assert_eq!((group.update(start + time, true, 100), group.is_collecting()), (None, false));
+            assert_eq!((group.update(start + time, 1, 100), group.is_collecting()), (None, false));
         }
         group.end_batch();
-        assert_eq!(group.update(start + 2 * DELAY_MAX, true, 100), Some(DELAY_MAX));
+        assert_eq!(group.update(start + 2 * DELAY_MAX, 1, 100), Some(DELAY_MAX));
     }
 }

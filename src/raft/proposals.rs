@@ -152,6 +152,11 @@ impl Proposals {
         self.has_queued() || !self.forwarded.is_empty()
     }
 
+    /// Returns the number of these proposals.
+    pub fn waiting_count(&self) -> usize {
+        self.queued.len() + self.forwarded.entry_count()
+    }
+
     /// Drops forwarded proposals that arrived before `tick`.
     pub fn expire_forwarded(&mut self, tick: u64) {
         self.forwarded.drop_before(tick);
