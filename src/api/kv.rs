@@ -74,11 +74,14 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     {
         caller.note_list(&request.key, &request.range_end);
     }
+    // The rare cases are boxed, so that the future of a short read is small. It is copied several times.
     let result = match short_read {
         Err(mvcc::Error::TooLong) if range::RangeCursor::supports(&request) => {
-            long_response::send_in_pieces(replica, caller, view, request).await
+            Box::pin(long_response::send_in_pieces(replica, caller, view, request)).await
         }
-        Err(mvcc::Error::TooLong) => send_whole_range(replica, caller, view, request, |response| response).await,
+        Err(mvcc::Error::TooLong) => {
+            Box::pin(send_whole_range(replica, caller, view, request, |response| response)).await
+        }
         result => result.map_err(Status::from).and_then(|(view, response)| {
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from)?;
             caller.count_rows(response.kvs.len());
@@ -86,8 +89,9 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
             Ok(Response::new(RangeResponse { header, ..response }))
         }),
     };
-    replica.metrics.range_times_by_success[usize::from(result.is_ok())].record(read_began.elapsed());
-    replica.metrics.record_request(RequestKind::Range, result.is_ok(), began.elapsed());
+    let ended = Instant::now();
+    replica.metrics.range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
+    replica.metrics.record_request(RequestKind::Range, result.is_ok(), ended - began);
     result
 }
 
@@ -160,7 +164,7 @@ async fn read_only_txn(
                 Ok(complete(&replica_clone, view, response))
             };
             let rows = txn::count_visited_keys(&view.kv, &request, u32::MAX.into()) as usize;
-            long_response::send_whole(replica, caller, view, rows, estimate, read).await
+            Box::pin(long_response::send_whole(replica, caller, view, rows, estimate, read)).await
         }
         result => result.map_err(Status::from).and_then(|(view, response)| {
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from)?;

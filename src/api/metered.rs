@@ -108,9 +108,9 @@ pub struct Call {
 
 impl Call {
     /// Counts a call as started. `method_index` is the position of its method in `metrics.rpcs`.
-    pub fn start(metrics: &Metrics, method_index: usize, span: Span) -> Self {
+    pub fn start(metrics: &Metrics, method_index: usize, began: Instant, span: Span) -> Self {
         metrics.rpcs.method_metrics(method_index).started.increment(1);
-        Self { metrics: metrics.clone(), method_index, began: Instant::now(), span }
+        Self { metrics: metrics.clone(), method_index, began, span }
     }
 
     pub fn method(&self) -> &MethodMetrics {
@@ -504,7 +504,7 @@ mod tests {
     fn start_call(path: &str) -> Call {
         let metrics = Metrics::default();
         let method_index = metrics.rpcs.method_index(path).expect("the method exists");
-        Call::start(&metrics, method_index, Span::NONE)
+        Call::start(&metrics, method_index, Instant::now(), Span::NONE)
     }
 
     /// Begins a request with `data` and sends nothing more. Returns the status if the call is refused, or `None` if the

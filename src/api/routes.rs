@@ -139,7 +139,7 @@ impl Routes {
         let began = Instant::now();
         self.handler.node.load.count_call();
         let owner = self.handler.owner_of(request.headers());
-        let call = method_index.map(|index| Call::start(metrics, index, span));
+        let call = method_index.map(|index| Call::start(metrics, index, began, span));
         let pending_call = call.clone().map(PendingCall::new);
         let is_stream = call.as_ref().is_some_and(|call| call.method().is_stream());
         // Register for the notification about a lost leader before the handler runs, so that no notification is missed.
