@@ -19,6 +19,7 @@ use crate::{
         self,
         change::Change,
         hash::{CompactionHashJob, HashKv},
+        saved_index::SavedIndex,
         store::{OperationCounts, Store},
     },
     pb::{
@@ -111,8 +112,17 @@ pub struct Core {
 impl Core {
     /// Loads the state of the member from storage. This can take long, because it reads all rows.
     pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Self, mvcc::Error> {
+        Self::open_with_index(storage, settings, None)
+    }
+
+    /// Like [`Self::open`]. `index` is the saved key index of `storage`, if the caller has read it already.
+    pub fn open_with_index(
+        storage: Arc<dyn Storage>,
+        settings: Settings,
+        index: Option<SavedIndex>,
+    ) -> Result<Self, mvcc::Error> {
         let mut leases = Leases::load(&*storage, settings.min_lease_ttl)?;
-        let store = Store::open(storage.clone(), &mut leases)?;
+        let store = Store::open_with_index(storage.clone(), &mut leases, index)?;
         let alarms = Alarms::load(&*storage)?;
         let members = Members::load(&*storage)?;
         let mut auth = Auth::load(&*storage)?;

@@ -71,8 +71,14 @@ fn write(view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>, output
     blocks.result
 }
 
-/// Reads a saved index. Also returns the compact revision at the time when the index was saved.
-pub(super) fn load(input: &mut dyn Read) -> io::Result<(LoadedState, i64)> {
+/// An index that was read, but not yet compared with the rows of the store.
+pub struct SavedIndex {
+    pub(super) state: LoadedState,
+    /// The compact revision at the time when the index was saved.
+    pub(super) compact_revision: i64,
+}
+
+pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
     let (mut state, mut compact_revision) = (LoadedState::new(), None);
     read_section(input, |rest| {
         *rest = rest.strip_prefix(FORMAT).ok_or(io::ErrorKind::InvalidData)?;
@@ -106,7 +112,7 @@ pub(super) fn load(input: &mut dyn Read) -> io::Result<(LoadedState, i64)> {
         state.lease_by_key.insert(Bytes::copy_from_slice(read_key(rest)?), lease);
         Ok(())
     })?;
-    Ok((state, compact_revision))
+    Ok(SavedIndex { state, compact_revision })
 }
 
 /// Calls `read_item` until it has read all items of a section.
@@ -235,6 +241,33 @@ mod tests {
     }
 
     #[test]
+    fn index_that_the_caller_has_read_is_checked_and_used_once() {
+        let mut db = TestStore::new();
+        let saved_index = |db: &TestStore| {
+            db.save_index();
+            load(&mut db.storage.take_saved_index().unwrap()).unwrap()
+        };
+        let open = |db: &TestStore, index| {
+            db.storage.save_index(&mut |file| file.write_all(b"not read again")).unwrap();
+            let store = Store::open_with_index(db.storage.clone(), &mut TestLeases::default(), Some(index)).unwrap();
+            assert!(db.storage.take_saved_index().is_none());
+            store.view().index.len()
+        };
+        // Each index is emptied, so the number of keys shows whether it was used.
+        let emptied = |mut index: SavedIndex| {
+            index.state.index = Default::default();
+            index
+        };
+        db.put("a", "1");
+        let (first, second) = (emptied(saved_index(&db)), emptied(saved_index(&db)));
+        let revision = db.put("b", "1");
+        assert_eq!(open(&db, first), 1);
+        db.compact(revision);
+        db.finish_clean_up();
+        assert_eq!(open(&db, second), 2);
+    }
+
+    #[test]
     fn newer_rows_are_added_to_the_saved_index() {
         let mut db = TestStore::with_leases(&[7, 8]);
         let put_with_lease = |db: &mut TestStore, key, lease| {
@@ -292,7 +325,7 @@ mod tests {
         db.save_index();
         let mut saved = Vec::new();
         db.storage.take_saved_index().unwrap().read_to_end(&mut saved).unwrap();
-        let (state, compact_revision) = load(&mut &saved[..]).unwrap();
+        let SavedIndex { state, compact_revision } = load(&mut &saved[..]).unwrap();
         assert_eq!((state.index.len(), state.newest_revision, compact_revision), (3, 7, -1));
         for i in 0..saved.len() {
             assert!(load(&mut &saved[..i]).is_err(), "only {i} bytes");

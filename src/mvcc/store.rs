@@ -18,7 +18,7 @@ use super::{
     index::{Index, KeyMeta},
     load::{IndexLoader, LoadedState},
     range::{KeySpaceState, RowReader, decode_key_value, header},
-    saved_index,
+    saved_index::{self, SavedIndex},
     view::{Sizes, View},
 };
 use crate::{
@@ -188,11 +188,20 @@ impl RowReader for WriterRows<'_> {
 impl Store {
     /// Loads the store from storage. Attaches each key to its lease, if the lease still exists.
     pub fn open(storage: Arc<dyn Storage>, leases: &mut dyn Leases) -> Result<Self, Error> {
+        Self::open_with_index(storage, leases, None)
+    }
+
+    /// Like [`Self::open`]. `index` is the saved index of `storage`, if the caller has read it already.
+    pub fn open_with_index(
+        storage: Arc<dyn Storage>,
+        leases: &mut dyn Leases,
+        index: Option<SavedIndex>,
+    ) -> Result<Self, Error> {
         let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
         // A saved index never contains the obsolete rows that an unfinished clean-up must find.
-        let saved = load_saved_index(&*storage, compact_revision)?.filter(|_| scheduled <= finished);
+        let saved = load_saved_index(&*storage, index, compact_revision)?.filter(|_| scheduled <= finished);
         let loaded = load_rows(&*storage, saved)?;
         for (key, lease) in &loaded.lease_by_key {
             if leases.exists(*lease) {
@@ -617,9 +626,14 @@ fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<Loaded
 /// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
 /// match if there was a compaction after the index was saved, or if the store lacks the newest rows of the index, for example
 /// after a power loss.
-fn load_saved_index(storage: &dyn Storage, compact_revision: i64) -> Result<Option<LoadedState>, Error> {
-    let saved = storage.take_saved_index().map(|mut input| saved_index::load(&mut input));
-    let Some(Ok((state, saved_compact_revision))) = saved else { return Ok(None) };
+fn load_saved_index(
+    storage: &dyn Storage,
+    index: Option<SavedIndex>,
+    compact_revision: i64,
+) -> Result<Option<LoadedState>, Error> {
+    // The saved index is always taken, because it may not match the rows that are written from now on.
+    let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
+    let Some(SavedIndex { state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
     // A compaction may have deleted the newest rows.
     let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
     let from = Revision::new(state.newest_revision, 0).to_row_key(false);

@@ -1,6 +1,6 @@
 //! Opens the data directory: checks that the log and the store match, and recovers the state that raft starts with.
 
-use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
+use std::{fs, os::unix::fs::DirBuilderExt, panic::resume_unwind, sync::Arc, thread};
 
 use anyhow::{Context, bail};
 use prost::Message;
@@ -10,6 +10,7 @@ use crate::{
     cluster::{Change, Member, Members, bootstrap, ids::hex},
     config::{Config, ETCD_VERSION},
     lease,
+    mvcc::saved_index::{self, SavedIndex},
     pb::{
         etcdserverpb::Metadata,
         raftpb::{ConfChange, Entry, EntryType},
@@ -18,7 +19,7 @@ use crate::{
     raft::Recovered,
     snapshot::import,
     storage::{
-        CurrentStore, WriteBatch,
+        CurrentStore, FjallStorage, WriteBatch,
         fjall::Options,
         layout::{Progress, StoreDir},
     },
@@ -85,7 +86,7 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
     // The log is changed only after all checks have passed.
-    let log = ReadLog::new(options)?;
+    let (log, store, saved_index) = read_in_parallel(options, &stores, store_options)?;
     let recovered_log = log.recovered();
     let ids = Ids {
         member: recovered_log.metadata.node_id.unwrap_or(0),
@@ -102,8 +103,14 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
             member_dir.display()
         );
     }
-    import::finish_install(&stores, last_compacted.0)?;
-    let storage = Arc::new(CurrentStore::new(stores.open_current(store_options)?));
+    let store = match store {
+        Some(store) => store,
+        None => {
+            import::finish_install(&stores, last_compacted.0)?;
+            stores.open_current(store_options)?
+        }
+    };
+    let storage = Arc::new(CurrentStore::new(store));
     let learners_max = config.learners_max();
     let apply_settings = apply::Settings {
         member_id: ids.member,
@@ -113,7 +120,8 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
         quota_bytes: config.quota(),
     };
-    let apply_core = apply::Core::open(storage.clone(), apply_settings.clone()).context("cannot read the store")?;
+    let apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
+        .context("cannot read the store")?;
     let applied = apply_core.applied_index();
     stores.check_progress(progress(&apply_core.view()))?;
     log.check_contains(applied)?;
@@ -168,6 +176,26 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         applied,
     };
     Ok(OpenedData { ids, wal: log, recovered, storage, apply_core, apply_settings, stores, initial_members })
+}
+
+/// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
+/// Reads only the log if there is no store yet, or if the log decides which of two stores is used.
+fn read_in_parallel(
+    options: wal::Options,
+    stores: &StoreDir,
+    store_options: &Options,
+) -> anyhow::Result<(ReadLog, Option<FjallStorage>, Option<SavedIndex>)> {
+    if !stores.has_only_current()? {
+        return Ok((ReadLog::new(options)?, None, None));
+    }
+    thread::scope(|scope| {
+        let log = scope.spawn(|| ReadLog::new(options));
+        let index = scope.spawn(|| saved_index::load(&mut stores.open_saved_index()?).ok());
+        let store = stores.open_current(store_options);
+        let log = log.join().unwrap_or_else(|panic| resume_unwind(panic));
+        let index = index.join().unwrap_or_else(|panic| resume_unwind(panic));
+        Ok((log?, Some(store?), index))
+    })
 }
 
 /// Returns how far the store has applied the log.

@@ -51,6 +51,7 @@ pub use bulk::AllRows;
 /// Content of the file `format`. The number is the version of the layout on disk.
 const FORMAT: &str = "actd store 1\n";
 const FORMAT_MAGIC: &str = "actd store ";
+pub(super) const INDEX_FILE: &str = "index";
 
 /// Maximum length of a key. fjall stores the length in 16 bits, and one byte of the key identifies the bucket.
 const KEY_BYTES_MAX: usize = u16::MAX as usize - 1;
@@ -92,7 +93,7 @@ impl Default for Options {
             block_cache_bytes: 32 << 20,
             open_tables: 32,
             memtable_bytes: 32 << 20,
-            journal_bytes: 128 << 20,
+            journal_bytes: 64 << 20,
         }
     }
 }
@@ -200,7 +201,7 @@ impl FjallStorage {
             blocked_micros: AtomicU64::new(0),
             first_failure: OnceLock::new(),
             journal_repair,
-            index_file: dir.join("index").into(),
+            index_file: dir.join(INDEX_FILE).into(),
         })
     }
 

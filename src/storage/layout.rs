@@ -16,7 +16,7 @@
 //! The file APPLIED shows the next start whether the store has lost data. It is written after the store was synced, but
 //! is not synced itself. So after a power loss it may be old or incomplete, but is never ahead of the store.
 
-use super::{Error, FjallStorage, Options, REMEDY};
+use super::{Error, FjallStorage, Options, REMEDY, fjall::INDEX_FILE};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -110,6 +110,17 @@ impl StoreDir {
         }
         self.delete_leftovers(&[&name])?;
         FjallStorage::open(&dir, options)
+    }
+
+    /// Returns whether the current store exists, and no other one that could replace it.
+    pub fn has_only_current(&self) -> Result<bool, Error> {
+        let current = self.current_name()?;
+        Ok(current.is_some() && self.list_complete_stores()? == current.as_slice())
+    }
+
+    /// Opens the saved key index of the current store. The store itself need not be open.
+    pub fn open_saved_index(&self) -> Option<File> {
+        File::open(self.path(&self.current_name().ok()??).join(INDEX_FILE)).ok()
     }
 
     /// Returns the name of the current store, or `None` before the first start of the member.
@@ -368,6 +379,27 @@ mod tests {
         let mut remaining_files: Vec<_> = stores.entries().unwrap();
         remaining_files.sort();
         assert_eq!(remaining_files, ["7", "CURRENT", "LOCK"]);
+    }
+
+    #[test]
+    fn only_a_complete_store_could_replace_the_current_one() {
+        let (dir, options) = (tempfile::tempdir().unwrap(), Options::default());
+        let stores = StoreDir::open(dir.path()).unwrap();
+        assert!(!stores.has_only_current().unwrap());
+        drop(stores.open_current(&options).unwrap());
+        drop(stores.create_incomplete("7", &options).unwrap());
+        assert!(stores.has_only_current().unwrap());
+        stores.complete("7").unwrap();
+        assert!(!stores.has_only_current().unwrap());
+    }
+
+    #[test]
+    fn saved_index_can_be_read_while_the_store_is_closed() {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = StoreDir::open(dir.path()).unwrap();
+        assert!(stores.open_saved_index().is_none());
+        stores.open_current(&Options::default()).unwrap().save_index(&mut |file| file.write_all(b"keys")).unwrap();
+        assert_eq!(io::read_to_string(stores.open_saved_index().unwrap()).unwrap(), "keys");
     }
 
     #[test]

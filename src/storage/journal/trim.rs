@@ -1,6 +1,6 @@
 //! Removes rows that are in tables already from the journals, before fjall reads them at startup.
 //!
-//! fjall skips these rows, too, but needs a system call and a lookup for each of them. The journals can have 200 MB of
+//! fjall skips these rows, too, but needs a system call and a lookup for each of them. The journals can have 150 MB of
 //! such rows, which would take half of the time of a restart.
 //!
 //! The journals are replaced by renames, from the oldest on. So after a crash, only the oldest rows of each keyspace are
@@ -12,6 +12,7 @@ use std::{
     io::{self, BufReader, Read, Write},
     os::unix::fs::{MetadataExt, fchown},
     path::Path,
+    thread,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -70,8 +71,11 @@ pub fn trim_all(
             sync_point_file.write(*recorded)?;
             sync_point_file.write(*recorded)?;
         }
+        let old = File::open(&path);
         let replaced = fs::rename(&new_path, &path).and_then(|()| File::open(rows_dir)?.sync_all());
         replaced.map_err(|e| access_error(&path, e))?;
+        // The old journal is deleted when it is closed, which takes up to 50 ms. If no thread starts, it is closed here.
+        let _ = thread::Builder::new().spawn(move || drop(old));
     }
     Ok(true)
 }
