@@ -3,7 +3,7 @@
 //! While a leader is busy, new proposals wait until the earlier entries are committed, because the disks are still working
 //! on those. They also wait until half as many have arrived as were recently in progress at once, because clients that
 //! got a response usually send their next request. With half, one batch is written while the other one is applied and
-//! answered. With few clients a leader is never busy, and nothing waits.
+//! answered. With few clients a leader is not busy, and nothing waits, except once after a burst.
 
 use std::time::{Duration, Instant};
 
@@ -33,8 +33,8 @@ impl GroupCommit {
         let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if uncommitted >= BUSY_ENTRIES {
             self.busy_until = Some(now + BUSY_TIME);
-        } else if is_overdue && waiting + uncommitted == 1 {
-            // The other clients are gone.
+        } else if is_overdue && waiting + uncommitted < BUSY_ENTRIES {
+            // Most clients are gone.
             self.busy_until = None;
         }
         let is_busy = self.busy_until.is_some_and(|until| now < until);
@@ -98,12 +98,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_is_left_alone_waits_only_once() {
-        let (group, start) = (&mut GroupCommit::default(), Instant::now());
-        group.update(start, 0, 100);
-        assert_eq!(group.update(start, 1, 0), Some(DELAY_MAX));
-        assert!(!waits(group, start + DELAY_MAX, 1, 0));
-        assert!(!waits(group, start + DELAY_MAX, 1, 0));
+    fn few_clients_wait_only_once_after_a_burst() {
+        for clients in 1..BUSY_ENTRIES {
+            let (group, start) = (&mut GroupCommit::default(), Instant::now());
+            group.update(start, 0, 100);
+            assert_eq!(group.update(start, clients, 0), Some(DELAY_MAX));
+            assert!(!waits(group, start + DELAY_MAX, clients, 0));
+            assert!(!waits(group, start + DELAY_MAX, clients, 0), "{clients} clients");
+        }
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl Proposals {
         self.has_queued() || !self.forwarded.is_empty()
     }
 
-    /// Returns the number of these proposals.
+    /// Returns the number of proposals of all members that were not passed to raft-rs yet.
     pub fn waiting_count(&self) -> usize {
         self.queued.len() + self.forwarded.entry_count()
     }

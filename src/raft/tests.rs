@@ -167,12 +167,14 @@ impl TestMember {
 }
 
 #[test]
-fn only_voter_does_not_collect_proposals() {
+fn only_voter_collects_proposals_too() {
     let mut member = TestMember::restarted(Vec::new());
     (0..100).for_each(|_| member.propose(b"a"));
     member.poll();
     member.propose(b"b");
-    assert_eq!(member.core.collect_proposals(member.now), None);
+    let delay = member.core.collect_proposals(member.now).expect("the proposal waits");
+    assert!(!member.core.can_propose());
+    member.core.collect_proposals(member.now + delay);
     assert!(member.core.can_propose());
 }
 

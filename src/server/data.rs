@@ -179,7 +179,8 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
 }
 
 /// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
-/// Reads only the log if there is no store yet, or if the log decides which of two stores is used.
+/// Reads only the log if there is no store yet, or if the log decides which of two stores is used. Opening a store may repair
+/// or trim its journals, even if the log is refused afterwards. This removes no data.
 fn read_in_parallel(
     options: wal::Options,
     stores: &StoreDir,

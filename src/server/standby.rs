@@ -111,7 +111,7 @@ pub fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
 
 /// Decides how a removed member goes on. If an operator has removed it, it stops. If the cluster has replaced it, it starts
 /// again as a standby. `members` is this member's own list, which may be older than the removal. At a first start it may
-/// even be empty, so `peer_urls` are those of all members that this one has tried to connect to.
+/// even be empty, so the members at `peer_urls` are asked, too.
 pub async fn after_removal(
     config: &Config,
     client: &Client,

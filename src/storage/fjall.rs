@@ -81,8 +81,8 @@ pub struct Options {
     /// Size at which a memtable of the keyspace `key` is full and is written to disk as a table. Commits block while
     /// four full memtables wait for the disk.
     pub memtable_bytes: u64,
-    /// Maximum total size of the journals. If they get larger, fjall writes memtables to disk so that it can delete old
-    /// journals. So this setting limits the disk usage and the startup time.
+    /// If the completed journals reach this size, fjall writes memtables to disk so that it can delete them. So this
+    /// setting limits the disk usage and the startup time. fjall accepts no less than 64 MiB.
     pub journal_bytes: u64,
 }
 

@@ -79,7 +79,7 @@ pub enum Error {
     Locked { path: PathBuf },
 
     #[error(
-        "the write-ahead log is damaged: segment {}, offset {offset}: {reason}. No file was changed. \
+        "the write-ahead log is damaged: segment {}, offset {offset}: {reason}. The log was not changed. \
          Restore the segment or the whole data directory from a copy, or remove this member from the cluster, \
          delete its data directory and add it again",
         segment.display()
