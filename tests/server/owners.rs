@@ -270,7 +270,7 @@ fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
                 assert!(lister.range(list.clone()).await.expect("a list").kvs.is_empty());
             }
             let text = doctor(&server, "");
-            if text.contains(" lists ") || Instant::now() > deadline {
+            if text.contains("127.0.0.2 lists ") || Instant::now() > deadline {
                 break text;
             }
         };
