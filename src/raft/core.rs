@@ -632,8 +632,10 @@ impl Core {
     /// Decides whether the next [`Core::poll`] lets proposals wait for others. If they begin to wait, returns the time after
     /// which both functions must be called again.
     pub fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
-        let log = &self.node.raft.raft_log;
-        let uncommitted = if self.is_leader() { log.last_index() - log.committed } else { 0 };
+        let raft = &self.node.raft;
+        // Without other voters, the log writer combines the entries by itself. Waiting would raise the p99 on slow disks.
+        let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
+        let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
         self.group_commit.update(now, self.proposals.waiting_count() as u64, uncommitted)
     }
 

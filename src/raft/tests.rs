@@ -167,14 +167,12 @@ impl TestMember {
 }
 
 #[test]
-fn only_voter_collects_proposals_too() {
+fn only_voter_does_not_collect_proposals() {
     let mut member = TestMember::restarted(Vec::new());
     (0..100).for_each(|_| member.propose(b"a"));
     member.poll();
     member.propose(b"b");
-    let delay = member.core.collect_proposals(member.now).expect("the proposal waits");
-    assert!(!member.core.can_propose());
-    member.core.collect_proposals(member.now + delay);
+    assert_eq!(member.core.collect_proposals(member.now), None);
     assert!(member.core.can_propose());
 }
 
