@@ -74,7 +74,7 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     {
         caller.note_list(&request.key, &request.range_end);
     }
-    // The rare cases are boxed, so that the future of a short read is small. It is copied several times.
+    // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
     let result = match short_read {
         Err(mvcc::Error::TooLong) if range::RangeCursor::supports(&request) => {
             Box::pin(long_response::send_in_pieces(replica, caller, view, request)).await

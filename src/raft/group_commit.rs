@@ -1,9 +1,12 @@
 //! Lets a busy leader collect proposals, so that all members sync their logs less often.
 //!
-//! While a leader is busy, new proposals wait until the earlier entries are committed, because the disks are still working
-//! on those. They also wait until half as many have arrived as were recently in progress at once, because clients that
-//! got a response usually send their next request. With half, one batch is written while the other one is applied and
-//! answered. With few clients a leader is not busy, and nothing waits, except once after a burst.
+//! While a leader is busy, new proposals wait for two things, but at most for `DELAY_MAX`:
+//!
+//! 1. The earlier entries are committed. Until then, the disks are working on those anyway.
+//! 2. Half of the recently active clients have sent a proposal. A client that got a response usually sends its next request
+//!    soon. The other half is not waited for, so that one batch is written while the other one is applied.
+//!
+//! With few clients a leader is not busy, and nothing waits. Only the first batch after a burst may still wait.
 
 use std::time::{Duration, Instant};
 

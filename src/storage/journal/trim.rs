@@ -74,7 +74,7 @@ pub fn trim_all(
         let old = File::open(&path);
         let replaced = fs::rename(&new_path, &path).and_then(|()| File::open(rows_dir)?.sync_all());
         replaced.map_err(|e| access_error(&path, e))?;
-        // The old journal is deleted when it is closed, which takes up to 50 ms. If no thread starts, it is closed here.
+        // Closing the old journal frees its disk space, which takes up to 50 ms. So another thread does it, if possible.
         let _ = thread::Builder::new().spawn(move || drop(old));
     }
     Ok(true)
