@@ -47,7 +47,7 @@ impl FromStr for SeriesId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     pub series: SeriesId,
-    /// A base contains the whole state at `to`. Its `from_index` is 0, and its two seconds are equal.
+    /// A base contains the whole state at `to`. Its `from_index` is 0. Both its seconds are the one after it was taken.
     pub is_base: bool,
     /// The object contains the changes after this log index.
     pub from_index: u64,
@@ -93,6 +93,11 @@ impl Object {
         self.from_second < second && second <= self.to_second
     }
 
+    /// Returns the second in which the newest state of the object was taken.
+    pub fn last_second(&self) -> u64 {
+        self.to_second.saturating_sub(u64::from(self.is_base))
+    }
+
     /// Sorts objects from old to new.
     pub fn order(&self) -> (u64, u64) {
         (self.to.index, self.to_second)
@@ -115,6 +120,12 @@ pub struct Span {
     pub last: u64,
 }
 
+impl Span {
+    pub fn contains(self, second: u64) -> bool {
+        (self.first..=self.last).contains(&second)
+    }
+}
+
 /// A base, and all changes that follow it without a missing log entry.
 #[derive(Clone, Debug)]
 pub struct Chain<'a> {
@@ -122,6 +133,9 @@ pub struct Chain<'a> {
     /// Also contains objects that others make unnecessary, and empty ones.
     pub changes: Vec<&'a Object>,
     pub end: Position,
+    /// Whether the changes from the time of the base were deleted, because they are too old. Only then is the base alone
+    /// used for its second: it lacks the writes between the moment it was taken and the beginning of that second.
+    is_thinned: bool,
 }
 
 impl Chain<'_> {
@@ -130,7 +144,8 @@ impl Chain<'_> {
         let start = self.base.to_second;
         let spans =
             self.changes.iter().map(|object| Span { first: start.max(object.from_second + 1), last: object.to_second });
-        merge_spans(spans.filter(|span| span.first <= span.last).chain([Span { first: start, last: start }]).collect())
+        let base_alone = self.is_thinned.then_some(Span { first: start, last: start });
+        merge_spans(spans.filter(|span| span.first <= span.last).chain(base_alone).collect())
     }
 
     fn plan(&self, goal: Goal) -> Plan {
@@ -155,9 +170,11 @@ impl Chain<'_> {
             Goal::Revision(revision) => {
                 objects.iter().find(|object| object.to.revision >= revision).map_or(0, |object| object.to_second)
             }
-            Goal::Newest => self.spans().last().map_or(0, |span| span.last),
+            Goal::Newest => self.spans().last().map_or(self.base.last_second(), |span| span.last),
         };
-        Plan { objects, with_marks, goal, second, warnings: Vec::new() }
+        let warning = (matches!(goal, Goal::Second(_)) && with_marks.is_empty())
+            .then(|| "only a base is left of this time; it may lack the writes of the second before".to_owned());
+        Plan { objects, with_marks, goal, second, warnings: warning.into_iter().collect() }
     }
 }
 
@@ -200,7 +217,7 @@ impl Series {
     }
 
     pub fn last_second(&self) -> u64 {
-        self.newest().map_or(0, |object| object.to_second)
+        self.newest().map_or(0, Object::last_second)
     }
 
     pub fn last_revision(&self) -> i64 {
@@ -213,7 +230,8 @@ impl Series {
     }
 
     pub fn chain(&self, base: &Object) -> Chain<'_> {
-        let mut chain = Chain { base: *base, changes: Vec::new(), end: base.to };
+        let is_thinned = self.changes.iter().all(|object| object.to_second >= base.to_second);
+        let mut chain = Chain { base: *base, changes: Vec::new(), end: base.to, is_thinned };
         for object in &self.changes[self.changes.partition_point(|object| object.to.index < base.to.index)..] {
             if object.from_index <= chain.end.index {
                 chain.end = object.to;
@@ -253,7 +271,7 @@ impl Series {
         let contains_goal = |chain: &Chain<'_>| match goal {
             Goal::Newest => self.objects().all(|object| object.to.index <= chain.end.index),
             Goal::Revision(revision) => (chain.base.to.revision..=chain.end.revision).contains(&revision),
-            Goal::Second(second) => chain.spans().iter().any(|span| (span.first..=span.last).contains(&second)),
+            Goal::Second(second) => chain.spans().iter().any(|span| span.contains(second)),
         };
         self.bases.iter().rev().map(|base| self.chain(base)).find(contains_goal).map(|chain| chain.plan(goal))
     }
@@ -280,7 +298,8 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
         with_base().next().ok_or_else(|| Error::Failed("there is no complete backup at this URL".to_owned()))?;
     // An idle cluster confirms only now and then that nothing has changed.
     let end = newest.last_second();
-    if matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second)) {
+    let is_after_end = matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second));
+    if is_after_end && newest.plan(goal).is_none() {
         goal = Goal::Newest;
     }
     let found = match goal {
@@ -326,11 +345,15 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
 
 fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
     match goal {
-        Goal::Newest => format!(
-            "the newest changes cannot be restored, because an object before them is missing or damaged; the last good \
-             time is {}",
-            format_second(newest.spans().last().map_or(0, |span| span.last))
-        ),
+        Goal::Newest => {
+            let advice = match newest.spans().last() {
+                Some(span) => format!("the last good time is {}", format_second(span.last)),
+                None => "`actdctl backup list` shows the revisions of the bases".to_owned(),
+            };
+            format!(
+                "the newest changes cannot be restored, because an object before them is missing or damaged; {advice}"
+            )
+        }
         Goal::Revision(revision) => {
             format!("the backup does not contain revision {revision}; `actdctl backup list` shows what it contains")
         }
@@ -339,11 +362,13 @@ fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
             let before = spans.iter().map(|span| span.last).filter(|last| *last < second).max();
             let after = spans.iter().map(|span| span.first).filter(|first| *first > second).min();
             let nearest: Vec<_> = before.into_iter().chain(after).map(format_second).collect();
-            format!(
-                "the backup does not contain {}; the nearest available time is {}",
-                format_second(second),
-                nearest.join(" or ")
-            )
+            let advice = match nearest.is_empty() {
+                true => {
+                    format!("it has no complete second yet, but you can restore --revision={}", newest.last_revision())
+                }
+                false => format!("the nearest available time is {}", nearest.join(" or ")),
+            };
+            format!("the backup does not contain {}; {advice}", format_second(second))
         }
     }
 }

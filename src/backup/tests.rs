@@ -61,6 +61,24 @@ fn a_plan_begins_at_the_last_base_before_its_goal() {
 }
 
 #[test]
+fn the_second_after_a_base_needs_the_changes_since_the_base() {
+    // Returns the last log index and the second of the result, and the number of warnings.
+    let read = |objects: &[Object]| {
+        let plan = catalog::plan(&Series::group(objects.to_vec()), Goal::Second(11)).unwrap();
+        (plan.objects.last().unwrap().to.index, plan.second, plan.warnings.len())
+    };
+    // The base was taken during second 10, and the entries up to 8 were applied later in that second.
+    let mut objects = vec![changes((5, 5), (10, 10)), base(5, 11)];
+    assert_eq!(Series::group(objects.clone())[0].spans(), []);
+    assert_eq!(read(&objects), (5, 10, 0), "the backup ends at second 10");
+    objects.push(changes((5, 8), (10, 11)));
+    assert_eq!(read(&objects), (8, 11, 0));
+    let thinned = [base(5, 11), base(9, 90), changes((9, 9), (89, 95))];
+    assert_eq!(read(&thinned), (5, 11, 1));
+    assert_eq!(read(&thinned[..1]), (5, 11, 1), "all changes of an old series are deleted");
+}
+
+#[test]
 fn a_missing_object_is_a_gap_unless_another_member_has_its_changes() {
     let mut objects = vec![base(5, 11), changes((5, 8), (10, 12)), changes((9, 12), (14, 17))];
     assert!(planned(&objects, Goal::Newest).unwrap_err().ends_with("the last good time is 1970-01-01T00:00:12Z"));
@@ -75,6 +93,13 @@ fn a_missing_object_is_a_gap_unless_another_member_has_its_changes() {
 fn a_member_that_was_cut_off_does_not_hide_changes() {
     let objects = [base(5, 11), changes((5, 5), (10, 20)), changes((5, 8), (10, 12)), changes((8, 9), (12, 21))];
     assert_eq!(planned(&objects, Goal::Second(20)), Ok(vec![5, 8, 9]));
+}
+
+#[test]
+fn the_newest_changes_with_an_old_time_do_not_replace_known_seconds() {
+    // A member that was paused has uploaded the last object before it had confirmed the time again.
+    let objects = [base(5, 11), changes((5, 8), (10, 15)), changes((8, 9), (12, 12))];
+    assert_eq!(planned(&objects, Goal::Second(14)), Ok(vec![5, 8]));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::backup::{
     self,
-    catalog::{self, Goal, Object, Plan, Series},
+    catalog::{self, Goal, Object, Plan, Series, Span},
     current_second, format_second,
     object::{Key, Reader},
     target::Target,
@@ -107,6 +107,8 @@ impl Backup {
                 return Err(Exit::failed(format!("{error}, and no other object replaces it; {advice}")));
             };
             eprintln!("Warning: {error}; using other objects instead");
+            let new_warnings = other.warnings.iter().filter(|warning| !plan.warnings.contains(warning));
+            new_warnings.for_each(|warning| eprintln!("Warning: {warning}"));
             plan = other;
         }
     }
@@ -204,8 +206,16 @@ fn timeline(catalog: &[Series], now: u64) -> String {
         if series.bases.is_empty() {
             text += "  no complete base, so nothing can be restored\n";
         }
-        for span in series.spans() {
-            let is_inside = |object: &&Object| (span.first..=span.last).contains(&object.to_second);
+        // A base is also shown if its second cannot be restored, or not yet.
+        let seconds_of_bases = series.bases.iter().map(|base| Span { first: base.to_second, last: base.to_second });
+        let mut spans = series.spans();
+        let outside: Vec<_> =
+            seconds_of_bases.filter(|base| !spans.iter().any(|span| span.contains(base.first))).collect();
+        spans.extend(outside);
+        spans.sort_by_key(|span| span.first);
+        spans.dedup();
+        for span in spans {
+            let is_inside = |object: &&Object| span.contains(object.to_second);
             let changes: Vec<_> = series.changes.iter().filter(is_inside).collect();
             // Between old bases, everything else was deleted on purpose.
             if let Some(end) = previous_end.filter(|end| end + 1 < span.first) {
@@ -224,7 +234,10 @@ fn timeline(catalog: &[Series], now: u64) -> String {
         }
     }
     let total = format_size(total_bytes(catalog.iter().flat_map(Series::objects)));
-    match catalog.iter().filter_map(|series| series.spans().last().map(|span| span.last)).max() {
+    let newest_second = |series: &Series| {
+        series.spans().last().map(|span| span.last).or_else(|| series.bases.last().map(Object::last_second))
+    };
+    match catalog.iter().filter_map(newest_second).max() {
         Some(last) => {
             text + &format!(
                 "Newest second: {} ({} ago). Size: {total}.\n",
@@ -313,5 +326,17 @@ Series 99-c1-1 (cluster c1)
 Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
 ";
         assert_eq!(timeline(&Series::group(objects.into()), 7503), expected);
+    }
+
+    #[test]
+    fn the_timeline_shows_a_base_before_its_second_is_uploaded() {
+        let names = ["changes/0/5-5-4-99-99-1", "bases/0-5-4-100-100-1"];
+        let objects = names.map(|name| Object::parse(&format!("99-c1-1/{name}"), 2_000).unwrap());
+        let expected = "\
+Series 99-c1-1 (cluster c1)
+  1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
+Newest second: 1970-01-01T00:01:39Z (1 s ago). Size: 4.0 kB.
+";
+        assert_eq!(timeline(&Series::group(objects.into()), 100), expected);
     }
 }

@@ -164,8 +164,9 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
     let store_name = new_cluster.entries().len().to_string();
     let (plan, (stores, store, replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
         if settings.is_one_of_several && plan.goal != settings.goal {
-            let end = format_second(plan.second);
-            return Err(backup::Error::Failed(format!("the backup ends at {end}; use --at={end} for all members")));
+            let (end, revision) = (format_second(plan.second), plan.objects.last().map_or(0, |last| last.to.revision));
+            let text = format!("the backup ends at {end}; use --revision={revision} for all members");
+            return Err(backup::Error::Failed(text));
         }
         let _ = fs::remove_dir_all(&temp_dirs[0]);
         let stores = StoreDir::open(&temp_dirs[0])?;

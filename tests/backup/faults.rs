@@ -5,7 +5,10 @@ use std::{fs, path::Path};
 use actd::backup::current_second;
 #[cfg(feature = "cloud")]
 use rand::RngExt;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    fs::{CWD, RenameFlags, renameat_with},
+    process::{Pid, Signal, kill_process},
+};
 
 use crate::{
     common::{self, Server},
@@ -33,10 +36,10 @@ fn the_backup_catches_up_after_its_target_was_away() {
     let server = place.start_server(&[]);
     // Nothing can be created below a file.
     let moved = place.dir.path().join("moved");
-    wait_until("the directory is replaced", || {
-        let _ = fs::remove_dir_all(&moved);
-        fs::rename(place.path(), &moved).and_then(|()| fs::File::create_new(place.path())).is_ok()
-    });
+    fs::File::create_new(&moved).expect("create a file");
+    // Exchange both at once. Otherwise the server could create a new directory in between.
+    let exchange = || renameat_with(CWD, &moved, CWD, place.path(), RenameFlags::EXCHANGE).expect("exchange the paths");
+    exchange();
     let overwritten = put(&server, "key", "first");
     let newest = put(&server, "key", "second");
     run_on(&server, "compaction --physical now");
@@ -45,9 +48,7 @@ fn the_backup_catches_up_after_its_target_was_away() {
     });
     assert_eq!(server.metric(r#"actd_problem{problem="backup_late",severity="warning"}"#), Some(1.0));
 
-    // Exchange both at once. Otherwise the server could create a new directory in between.
-    let (cwd, exchange) = (rustix::fs::CWD, rustix::fs::RenameFlags::EXCHANGE);
-    rustix::fs::renameat_with(cwd, &moved, cwd, place.path(), exchange).expect("put the directory back");
+    exchange();
     place.wait_for_revision(newest);
     wait_until("the problem ends", || !problems(&server).contains("backup"));
     assert_eq!(value(&place.restore(&format!("--revision={overwritten}")), "key"), "first");
