@@ -222,9 +222,11 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
         servers[2].spawn();
         wait_for_members(&all, "n0 n1 n2? s").await;
 
-        let id = id_of(&servers[1]).await;
+        // If n1 led, the removal would be lost with it, and the cluster would replace n1 before the next attempt.
+        make_leader(&servers, 0).await;
+        let (id, leader) = (id_of(&servers[1]).await, client(&servers[..1]));
         servers[1].kill();
-        let remove = async || match all.member_remove(MemberRemoveRequest { id }).await {
+        let remove = async || match leader.member_remove(MemberRemoveRequest { id }).await {
             // An earlier attempt can have succeeded although it timed out.
             Err(e) if e.message() != "etcdserver: member not found" => Err(e),
             _ => Ok(()),
