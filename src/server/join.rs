@@ -140,7 +140,8 @@ pub async fn create_cluster(config: &Config, client: &Client, initial: &InitialC
     }
     let cluster = initial.new_cluster(&config.initial_cluster_token);
     let own_id = cluster.member_id(&config.name).context("--initial-cluster does not contain this member")?;
-    if let Some((_, members)) = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT).await {
+    if let Some((_, members)) = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await
+    {
         let own_member = members.iter().find(|member| member.id == own_id);
         if own_member.is_some_and(|member| !member.client_urls.is_empty()) {
             bail!("member {} has already been bootstrapped", ids::hex(own_id));
@@ -162,7 +163,9 @@ fn initial_log(cluster: NewCluster, own_id: u64) -> InitialLog {
 async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
     initial.check_name_and_urls(&config.name)?;
     let other_urls = initial.other_urls(&config.name);
-    let (cluster_id, members) = fetch_members(client, &other_urls, FETCH_TIMEOUT).await.context(
+    // Right after this member was added, some of the others may not list it yet.
+    let is_complete = |members: &[Member]| members.len() == initial.names().count();
+    let (cluster_id, members) = fetch_members(client, &other_urls, FETCH_TIMEOUT, is_complete).await.context(
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
     )?;
     let own_id = match initial.id_in_running_cluster(&config.name, &members, str::to_owned) {
@@ -217,18 +220,25 @@ pub async fn check_versions(client: &Client, own_id: u64, members: &[Member]) ->
     Ok(bootstrap::check_versions(own_release, &cluster_versions, downgrading.unwrap_or(false))?)
 }
 
-/// Returns the cluster id and member list from the first URL that responds.
-async fn fetch_members(client: &Client, urls: &[&str], timeout: Duration) -> Option<(u64, Vec<Member>)> {
+/// Returns the cluster id and member list of the first response that `is_expected`, or else of the first response.
+async fn fetch_members(
+    client: &Client,
+    urls: &[&str],
+    timeout: Duration,
+    is_expected: impl Fn(&[Member]) -> bool,
+) -> Option<(u64, Vec<Member>)> {
     // Ask all members at once. Some of them may still be starting and do not respond yet. If they were asked one after
     // the other, their timeouts would add up.
     let mut responses: FuturesUnordered<_> = urls.iter().map(|url| client.members(url, timeout)).collect();
+    let mut first = None;
     while let Some(response) = responses.next().await {
         match response {
-            Ok(answer) => return Some(answer),
+            Ok(answer) if is_expected(&answer.1) => return Some(answer),
+            Ok(answer) => first = first.or(Some(answer)),
             Err(e) => tracing::info!("cannot get the member list: {e}"),
         }
     }
-    None
+    first
 }
 
 /// Maps each URL with a host name to the same URL with an IP address. Names that do not resolve in time are left out.

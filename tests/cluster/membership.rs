@@ -20,6 +20,7 @@ use tonic::{Code, Request, Status};
 use crate::{
     common::Client,
     members::{Cluster, Member, TIMEOUT},
+    problems::set_state,
     run,
 };
 
@@ -180,7 +181,9 @@ fn unsafe_membership_changes_are_refused() {
     run(|| async {
         let began = Instant::now();
         let cluster = Cluster::start(2, &[]).await;
-        let mut members = cluster.members[0].client().cluster;
+        // A leader drops a change from a follower if it has not yet applied the previous change.
+        let leader = cluster.wait_for_leader().await;
+        let mut members = cluster.members[leader].client().cluster;
         let (deadline, mut refusal) = (Instant::now() + TIMEOUT, None);
         let third = loop {
             match members.member_add(new_add_request(&["http://127.0.0.1:7001"], false)).await {
@@ -198,7 +201,7 @@ fn unsafe_membership_changes_are_refused() {
         // There are three voters, but one of them has never started.
         let fourth = members.member_add(new_add_request(&["http://127.0.0.1:7002"], false)).await;
         assert_refused(fourth, Code::Unknown, NOT_ENOUGH_STARTED);
-        let started = MemberRemoveRequest { id: cluster.members[1].id };
+        let started = MemberRemoveRequest { id: cluster.members[1 - leader].id };
         assert_refused(members.member_remove(started).await, Code::Unknown, NOT_ENOUGH_STARTED);
         members.member_remove(MemberRemoveRequest { id: third.id }).await.expect("a member that never started");
     });
@@ -220,6 +223,46 @@ fn every_member_forwards_promotions_to_the_leader() {
                 let error = promote(id).await.expect_err("the promotion is refused");
                 assert!(matches!(&error, Error::Refused(request::Error::Member(e)) if *e == refusal), "{error}");
             }
+        }
+    });
+}
+
+#[test]
+fn a_voter_that_lags_cannot_be_promoted_because_it_is_no_learner() {
+    // Reference: semantics.md C-21
+    run(|| async {
+        let mut cluster = Cluster::start(3, &[]).await;
+        let leader = cluster.wait_for_leader().await;
+        let lagging = (leader + 1) % 3;
+        cluster.members[lagging].kill();
+        let mut client = cluster.members[leader].client();
+        for _ in 0..10 {
+            client.kv.put(PutRequest { key: "k".into(), ..Default::default() }).await.expect("the put succeeds");
+        }
+        let promoted = client.cluster.member_promote(MemberPromoteRequest { id: cluster.members[lagging].id }).await;
+        assert_refused(promoted, Code::FailedPrecondition, "etcdserver: can only promote a learner member");
+    });
+}
+
+#[test]
+fn a_new_member_joins_although_some_members_do_not_list_it_yet() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]).await;
+        cluster.wait_until_equal().await;
+        let leader = cluster.wait_for_leader().await;
+        let ports = [leader + 1, leader + 2].map(|i| cluster.members[i % 3].client_port);
+        let set_appliers = |state| ports.iter().for_each(|port| assert!(set_state(*port, "apply", state)));
+        set_appliers("paused");
+        let new = cluster.add(leader, true).await;
+        let (member, deadline) = (&mut cluster.members[new], Instant::now() + TIMEOUT);
+        while !member.log().contains("serving peers") {
+            assert!(!member.has_ended() && Instant::now() < deadline, "the member has not joined");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        set_appliers("running");
+        while member.status().await.is_none() {
+            assert!(Instant::now() < deadline, "the member does not serve clients");
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
 }
