@@ -178,6 +178,8 @@ fn members_that_were_removed_or_lost_their_data_join_again() {
         servers[1].restart_without_health_check();
         wait_for_voters(&all, &names).await;
         assert_ne!(id_of("n1").await, old_id);
+        // The member refuses reads until it has applied its promotion.
+        wait_for_voters(&client(&servers[1..2]), &names).await;
         let found = client(&servers[1..2]).get("k").await.expect("the member responds");
         assert!(found.is_some());
     });

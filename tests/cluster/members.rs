@@ -305,7 +305,8 @@ impl Cluster {
         }
     }
 
-    /// The leader of the highest term, if a majority knows it.
+    /// The leader of the highest term, if a majority knows it. A killed one does not count: the others still report it
+    /// until their election timeout.
     pub async fn leader(&self) -> Option<usize> {
         let mut reports: Vec<(u64, u64)> = Vec::new();
         for member in self.members.iter().filter(|m| m.is_running()) {
@@ -319,7 +320,7 @@ impl Cluster {
         if reported_leaders.len() * 2 <= self.members.len() {
             return None;
         }
-        self.members.iter().position(|member| member.id == reported_leaders[0])
+        self.members.iter().position(|member| member.id == reported_leaders[0] && member.is_running())
     }
 
     /// Waits until all running members report the same leader and term. Returns the leader's position in `members`, and
@@ -371,9 +372,9 @@ impl Cluster {
         new
     }
 
-    /// Promotes a learner through the member `via`, and waits until the promoted member responds. Until then, the
-    /// cluster counts it as not started. The call includes `token`. For etcd before 3.7, `token` must be `None`,
-    /// because these releases refuse tokens while authentication is disabled.
+    /// Promotes a learner through the member `via`, and waits until the promoted member has applied this.
+    /// The call includes `token`. For etcd before 3.7, `token` must be `None`, because these releases refuse
+    /// tokens while authentication is disabled.
     pub async fn promote(&self, via: usize, learner: usize, token: Option<&str>) {
         // Reference: semantics.md C-15
         let id = self.members[learner].id;
@@ -391,7 +392,7 @@ impl Cluster {
                 Err(e) => panic!("a learner cannot be promoted: {e}"),
             }
         }
-        while self.members[learner].status().await.is_none() {
+        while self.members[learner].status().await.is_none_or(|status| status.is_learner) {
             assert!(Instant::now() < deadline, "timed out waiting for the promoted member");
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -58,7 +58,9 @@ fn the_history_shows_a_bottleneck_and_survives_restarts() {
     let deadline = Instant::now() + TIMEOUT;
     let before = loop {
         let points = points(&server);
-        if is_saved() && points.values().any(|point| point["bottleneck"] == "apply") {
+        // If a period ends while the applier is paused, the slow writes belong to the next one.
+        let has_slow_writes = points.values().any(|point| point["write_p99_seconds"].as_f64() >= Some(0.01));
+        if is_saved() && has_slow_writes && points.values().any(|point| point["bottleneck"] == "apply") {
             break points;
         }
         assert!(Instant::now() < deadline, "{points:#?}\n{}", server.stderr_tail());

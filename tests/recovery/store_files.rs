@@ -85,7 +85,9 @@ fn every_lost_file_of_a_store_is_noticed() {
         let tables = files.iter().filter(|path| path.parent().is_some_and(|dir| dir.ends_with("tables"))).count();
         assert!(tables >= 3 && files.len() >= 16, "{files:?}");
         for file in files {
-            if is_old_list(&store, file) {
+            // The process may have ended while the engine was replacing a small file.
+            let is_temporary = file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(".tmp"));
+            if is_temporary || is_old_list(&store, file) {
                 continue;
             }
             let (path, kept) = (store.join(file), data.join("kept"));

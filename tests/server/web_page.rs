@@ -161,6 +161,8 @@ fn keys_can_be_browsed_watched_and_changed() {
         browser.wait_for("!document.querySelector('dialog').open");
         assert_eq!(client.record("/app/web/1").await.expect("the key").value, "edited");
 
+        // Until the page shows the saved version, its button would delete the previous one, and fail.
+        browser.wait_for("document.querySelector('#detail').innerText.includes('version 4')");
         browser.wait_for("document.querySelector('textarea')?.value === 'edited'");
         browser.click("#detail .danger");
         browser.click("dialog .main");
