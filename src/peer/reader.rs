@@ -76,8 +76,14 @@ impl StreamReader {
                         }
                     }
                     StreamFailure::OwnRemoval => {
-                        tracing::warn!(peer, stream, "a peer says that this member has been removed from the cluster");
-                        return self.shared.on_own_removal(self.id);
+                        const TEXT: &str = "a peer says that this member has been removed from the cluster";
+                        if self.shared.on_own_removal(self.id) {
+                            return tracing::warn!(peer, stream, "{TEXT}");
+                        }
+                        // Ask again: at a first start, the list grows member by member, and may contain this peer soon.
+                        if log_filter.should_log_failure(TEXT, Instant::now().into_std()) {
+                            tracing::warn!(peer, stream, "{TEXT}, but that peer is not in the member list");
+                        }
                     }
                     StreamFailure::Other(reason) => {
                         if log_filter.should_log_failure(&reason, Instant::now().into_std()) {

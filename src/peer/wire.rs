@@ -150,11 +150,13 @@ impl TransportState {
     }
 
     /// Called when the member `reporter` says that this member was removed from the cluster, which ends the process.
-    /// Only members in the list are trusted, unless this member has no list yet.
-    pub fn on_own_removal(&self, reporter: u64) {
-        if self.events.is_listed(reporter) || !self.events.is_listed(self.member_id) {
+    /// Only members in the list are trusted, unless this member has no list yet. Returns whether `reporter` is trusted.
+    pub fn on_own_removal(&self, reporter: u64) -> bool {
+        let is_trusted = self.events.is_listed(reporter) || !self.events.is_listed(self.member_id);
+        if is_trusted {
             self.events.on_own_removal();
         }
+        is_trusted
     }
 
     /// Passes a message from the member `sender` to raft. Rejects messages that are addressed to another member or were

@@ -44,6 +44,8 @@ pub struct RecordedEvents {
     pub snapshots_sent: Mutex<Vec<(u64, bool)>>,
     /// The members that this node considers removed. Tests set this list.
     pub removed: Mutex<Vec<u64>>,
+    /// How often this node has found a member in `removed`.
+    pub removed_found: Mutex<u32>,
     /// The member list that this node returns to others.
     pub listed: Mutex<Vec<Member>>,
     /// How often another member has reported that this node was removed.
@@ -78,7 +80,9 @@ impl PeerEvents for RecordedEvents {
     }
 
     fn is_removed(&self, id: u64) -> bool {
-        self.removed.lock().unwrap().contains(&id)
+        let is_removed = self.removed.lock().unwrap().contains(&id);
+        *self.removed_found.lock().unwrap() += u32::from(is_removed);
+        is_removed
     }
 
     fn on_own_removal(&self) {

@@ -389,6 +389,21 @@ fn a_removed_member_is_notified_and_disconnected() {
 }
 
 #[test]
+fn a_removal_is_noticed_when_the_peer_that_reports_it_is_listed_later() {
+    run_test(async {
+        let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
+        a.events.removed.lock().unwrap().push(2);
+        // Node `b` has applied only the first entry of its log.
+        *b.events.listed.lock().unwrap() = vec![b.member()];
+        b.transport.set_members(&[a.member(), b.member()]);
+        wait_until("both streams are refused several times", || *a.events.removed_found.lock().unwrap() >= 6).await;
+        assert_eq!(*b.events.own_removals.lock().unwrap(), 0);
+        b.events.listed.lock().unwrap().push(a.member());
+        wait_until("node b knows that it was removed", || *b.events.own_removals.lock().unwrap() > 0).await;
+    });
+}
+
+#[test]
 fn a_member_that_is_missing_from_the_list_is_connected() {
     run_test(async {
         let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
