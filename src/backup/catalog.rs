@@ -93,7 +93,7 @@ impl Object {
         self.from_second < second && second <= self.to_second
     }
 
-    /// Returns the second in which the newest state of the object was taken.
+    /// Returns the last second that the object covers. A base is taken in the second before the one in its name.
     pub fn last_second(&self) -> u64 {
         self.to_second.saturating_sub(u64::from(self.is_base))
     }
@@ -133,8 +133,8 @@ pub struct Chain<'a> {
     /// Also contains objects that others make unnecessary, and empty ones.
     pub changes: Vec<&'a Object>,
     pub end: Position,
-    /// Whether the changes from the time of the base were deleted, because they are too old. Only then is the base alone
-    /// used for its second: it lacks the writes between the moment it was taken and the beginning of that second.
+    /// Whether the changes before the base were deleted as too old. A base lacks up to a second of writes before the time
+    /// in its name. So it is used for that time without changes only if they were deleted.
     is_thinned: bool,
 }
 

@@ -97,7 +97,7 @@ fn a_member_that_was_cut_off_does_not_hide_changes() {
 
 #[test]
 fn the_newest_changes_with_an_old_time_do_not_replace_known_seconds() {
-    // A member that was paused has uploaded the last object before it had confirmed the time again.
+    // The last object comes from a member that was paused, so it has the newest changes but an old time.
     let objects = [base(5, 11), changes((5, 8), (10, 15)), changes((8, 9), (12, 12))];
     assert_eq!(planned(&objects, Goal::Second(14)), Ok(vec![5, 8]));
 }

@@ -206,7 +206,7 @@ fn timeline(catalog: &[Series], now: u64) -> String {
         if series.bases.is_empty() {
             text += "  no complete base, so nothing can be restored\n";
         }
-        // A base is also shown if its second cannot be restored, or not yet.
+        // Show every base, even if its time is in none of the spans.
         let seconds_of_bases = series.bases.iter().map(|base| Span { first: base.to_second, last: base.to_second });
         let mut spans = series.spans();
         let outside: Vec<_> =

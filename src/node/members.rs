@@ -156,7 +156,7 @@ impl Membership {
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
         let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
-        // The applier refuses a voter with the right error, however far it lags.
+        // A voter must get the error `NotLearner` from the applier, even if it lags.
         let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
         if !is_voter && learner_index * 10 < own_index * IN_SYNC_TENTHS {
             return Err(request::Error::LearnerNotReady.into());

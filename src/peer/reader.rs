@@ -80,7 +80,7 @@ impl StreamReader {
                         if self.shared.on_own_removal(self.id) {
                             return tracing::warn!(peer, stream, "{TEXT}");
                         }
-                        // Ask again: at a first start, the list grows member by member, and may contain this peer soon.
+                        // This peer is not in the member list. Retry, because the list is incomplete during a first start.
                         if log_filter.should_log_failure(TEXT, Instant::now().into_std()) {
                             tracing::warn!(peer, stream, "{TEXT}, but that peer is not in the member list");
                         }

@@ -220,7 +220,8 @@ pub async fn check_versions(client: &Client, own_id: u64, members: &[Member]) ->
     Ok(bootstrap::check_versions(own_release, &cluster_versions, downgrading.unwrap_or(false))?)
 }
 
-/// Returns the cluster id and member list of the first response that `is_expected`, or else of the first response.
+/// Returns the cluster id and the member list from one of `urls`. Prefers a list that `is_expected` accepts. If there is
+/// none, returns the first response.
 async fn fetch_members(
     client: &Client,
     urls: &[&str],
