@@ -20,6 +20,7 @@ mod membership;
 mod mixed_clusters;
 mod problems;
 mod relay;
+mod site;
 mod snapshots;
 mod sockets;
 mod standbys;

@@ -36,7 +36,7 @@ pub struct Member {
     dir: TempDir,
     pub client_port: u16,
     /// The peer port of the process. Other members connect to `relay_port`, and the relay forwards to this port.
-    peer_port: u16,
+    pub peer_port: u16,
     relay_port: u16,
     child: Option<Child>,
     initial_cluster: String,
@@ -56,7 +56,7 @@ pub struct Cluster {
 }
 
 impl Member {
-    fn new(name: String, network: &Network, program: PathBuf, flags: Vec<String>) -> Self {
+    pub fn new(name: String, network: &Network, program: PathBuf, flags: Vec<String>) -> Self {
         let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a free port");
         relay.set_nonblocking(true).expect("configure the socket");
         let relay_port = relay.local_addr().expect("a bound socket").port();
@@ -85,7 +85,13 @@ impl Member {
         format!("http://127.0.0.1:{}", self.relay_port)
     }
 
-    fn name_and_url(&self) -> String {
+    /// Sets the ID by which the relay knows this member.
+    pub fn set_id(&mut self, id: u64) {
+        self.id = id;
+        self.id_sender.send_replace(id);
+    }
+
+    pub fn name_and_url(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
     }
 
@@ -273,8 +279,7 @@ impl Cluster {
             InitialCluster::parse(&urls.join(","), |url| Ok(url.to_owned())).expect("a list of members");
         let new_cluster = initial_cluster.new_cluster("etcd-cluster");
         for member in &mut cluster.members {
-            member.id = new_cluster.member_id(&member.name).expect("an initial member");
-            member.id_sender.send_replace(member.id);
+            member.set_id(new_cluster.member_id(&member.name).expect("an initial member"));
             member.initial_cluster = urls.join(",");
             member.start();
         }
@@ -364,8 +369,7 @@ impl Cluster {
         };
         let urls: Vec<String> = self.members.iter().map(Member::name_and_url).collect();
         let member = &mut self.members[new];
-        member.id = added.member.expect("the member").id;
-        member.id_sender.send_replace(member.id);
+        member.set_id(added.member.expect("the member").id);
         member.initial_cluster = urls.join(",");
         member.initial_cluster_state = "existing";
         member.start();
