@@ -168,6 +168,13 @@ groups:
         annotations:
           summary: "Requests on the thread {{ $labels.thread }} of {{ $labels.instance }} wait up to {{ $value | humanizeDuration }} for others"
           description: The machine has too little CPU, or clients send very large requests. Compare with process_cpu_seconds_total.
+      - alert: actdClusterSplit
+        expr: actd_problem{problem="cluster_split"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: Two clusters with different data have the same ID"
+          description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m

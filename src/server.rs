@@ -10,9 +10,12 @@ mod default_host;
 mod descriptors;
 mod discovery;
 mod dns;
+mod earlier_backup;
 mod etcd_files;
 mod history;
+mod identity;
 mod join;
+mod json_file;
 pub mod kubernetes;
 mod lease_expiry;
 mod peers;
@@ -69,6 +72,7 @@ use crate::{
 use backup::{PreparedBackup, RunningBackup};
 use descriptors::Descriptors;
 use history::HistoryFile;
+use identity::OwnIdentity;
 use pipeline::{Pipeline, StartedPipeline};
 use security::Security;
 use timeline::TimelineChecker;
@@ -104,6 +108,7 @@ pub struct RunningMember {
     transport: Arc<Transport>,
     peer_port: ListenerGuard,
     backup: Option<RunningBackup>,
+    identity: OwnIdentity,
 }
 
 /// Opens the data directory and starts everything. Returns when this member serves clients.
@@ -169,7 +174,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (expirer, clock_start) = (wiring::expirer(config), node.leases.clock_start);
     let (view, raft_status) = (shared.view.clone(), shared.raft_status.clone());
     let busy_applier = move || Some(view.load().applied_index).filter(|applied| *applied < raft_status.read().commit);
-    let lease_inbox = (shared.leases, lease_inbox);
+    let (lease_inbox, identity) = ((shared.leases, lease_inbox), shared.identity);
     lease::actor::start(&mut actor_threads, lease_inbox, expirer, proposer, load_leases, busy_applier, clock_start);
     compactor::start(&mut actor_threads, config, &node)?;
     let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
@@ -204,6 +209,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         // never finish.
         () = node.removed.wait() => bail!(after_removal(config, &node, &transport).await?),
         () = recovery::requested(config, &node) => bail!(End::Restart),
+        () = identity.watch(&node) => bail!(End::Restart),
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
         corruption::check_at_start(&node).await?;
@@ -227,11 +233,22 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // Nothing else sets this value.
     let _ = node.has_joined.set(());
     ports::log_addresses(&client_urls);
-    Ok(RunningMember { node, runtimes, actor_threads, wal, history, listeners, clients, transport, peer_port, backup })
+    Ok(RunningMember {
+        node,
+        runtimes,
+        actor_threads,
+        wal,
+        history,
+        listeners,
+        clients,
+        transport,
+        peer_port,
+        backup,
+        identity,
+    })
 }
 
-/// Opens the data directory. On the first start, a member that joins or creates its cluster by itself tells others
-/// meanwhile that it has no data.
+/// Opens the data directory. If it belongs to a removed member that may join again, moves the data aside first.
 async fn open_data(
     config: &Config,
     store_options: &fjall::Options,
@@ -240,14 +257,12 @@ async fn open_data(
 ) -> anyhow::Result<data::OpenedData> {
     standby::set_old_data_aside(config)?;
     if config.joins_by_itself() && join::has_log(config)? {
-        match data::open(config, store_options, client).await {
+        match data::open(config, store_options, client, peer_port).await {
             Err(e) if e.downcast_ref() == Some(&End::Removed) => auto_join::set_data_aside(config)?,
             opened => return opened,
         }
     }
-    let joins = config.joins_by_itself() || standby::is_standby(config) && !join::has_log(config)?;
-    let _answers = if joins { Some(peer_port.answer_without_data()?) } else { None };
-    data::open(config, store_options, client).await
+    data::open(config, store_options, client, peer_port).await
 }
 
 /// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
@@ -308,6 +323,7 @@ impl RunningMember {
         tokio::select! {
             _ = self.node.removed.wait() => {}
             () = recovery::requested(config, &self.node) => return Ok(End::Restart),
+            () = self.identity.watch(&self.node) => return Ok(End::Restart),
         }
         // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
         let (end, ()) = tokio::join!(

@@ -80,6 +80,10 @@ resources:
 #     value: 1h
 extraEnvVars: []
 
+# If all volumes are empty and ETCD_BACKUP_URL has a backup of this cluster, the pods wait for a restore. To begin without this
+# data, name the series of the backup that their log shows.
+abandonedBackup: ""
+
 # Where pods run. soft: preferably on different nodes. hard: only on different nodes. Zones are always soft.
 podAntiAffinityPreset: soft
 # Replaces the preset.

@@ -54,6 +54,8 @@ pub struct Wiring {
     pub clean_up: CleanUpSettings,
     /// Called with the new member list after each membership change, before raft is notified.
     pub on_members_changed: Box<dyn Fn(&Members) + Send>,
+    /// Called with [`Effects::first_request_id`], which becomes the identity of the cluster.
+    pub on_first_request: Box<dyn Fn(u64) + Send>,
 }
 
 /// Minimum pause between two clean-up steps while entries are applied. With the default size of a step, the clean-up
@@ -289,6 +291,9 @@ impl ApplyActor {
         };
         self.wiring.metrics.store_commit_times.record(began.elapsed());
         self.update_metrics(&effects);
+        if let Some(id) = effects.first_request_id {
+            (self.wiring.on_first_request)(id);
+        }
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
         let old_view = self.wiring.view.load_full();

@@ -69,6 +69,8 @@ pub struct Effects {
     /// Tells the lease expirer which leases were granted or revoked.
     pub lease_notices: Vec<LeaseNotice>,
     pub conf_changed: Option<ConfChanged>,
+    /// The id of the request with which the first member of a new or restored cluster has published its name.
+    pub first_request_id: Option<u64>,
     /// Whether the store is nearly full, so that a NOSPACE alarm must be requested.
     pub needs_space_alarm: bool,
     /// Numbers of operations in the batch, for metrics.
@@ -273,6 +275,9 @@ impl Core {
                 set.outcome(DONE)
             }
             Request::ClusterMemberAttrSet(set) => {
+                if self.members.is_new() {
+                    self.effects.first_request_id.get_or_insert(header.id);
+                }
                 self.members.set_attributes(&set, batch).unwrap_or_else(|e| cannot_apply(index, &e));
                 set.outcome(DONE)
             }

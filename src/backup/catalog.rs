@@ -4,7 +4,7 @@
 //! SERIES/bases/OBJECT
 //! SERIES/changes/TEN_MINUTES/OBJECT
 //!
-//! SERIES = START_SECOND-CLUSTER_ID-MEMBER_ID
+//! SERIES = START_SECOND-CLUSTER_ID-MEMBER_ID[-IDENTITY]
 //! OBJECT = FROM_INDEX-TO_INDEX-REVISION-FROM_SECOND-TO_SECOND-MEMBER_ID
 //! ```
 //!
@@ -25,11 +25,14 @@ pub struct SeriesId {
     pub cluster_id: u64,
     /// The member that has started the series.
     pub member_id: u64,
+    /// The random part of the cluster's identity (`cluster::identity`). 0 if it is unknown.
+    pub identity: u64,
 }
 
 impl fmt::Display for SeriesId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:x}-{:x}", self.start, self.cluster_id, self.member_id)
+        write!(f, "{}-{:x}-{:x}", self.start, self.cluster_id, self.member_id)?;
+        if self.identity == 0 { Ok(()) } else { write!(f, "-{:x}", self.identity) }
     }
 }
 
@@ -37,9 +40,18 @@ impl FromStr for SeriesId {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let [start, cluster_id, member_id] = text.split('-').collect::<Vec<_>>()[..] else { return Err(()) };
+        let (start, cluster_id, member_id, identity) = match text.split('-').collect::<Vec<_>>()[..] {
+            [start, cluster_id, member_id] => (start, cluster_id, member_id, "0"),
+            [start, cluster_id, member_id, identity] => (start, cluster_id, member_id, identity),
+            _ => return Err(()),
+        };
         let hex = |text| u64::from_str_radix(text, 16).map_err(drop);
-        Ok(Self { start: start.parse().map_err(drop)?, cluster_id: hex(cluster_id)?, member_id: hex(member_id)? })
+        Ok(Self {
+            start: start.parse().map_err(drop)?,
+            cluster_id: hex(cluster_id)?,
+            member_id: hex(member_id)?,
+            identity: hex(identity)?,
+        })
     }
 }
 

@@ -24,7 +24,7 @@ use crate::{
     storage::{Bucket, WriteBatch},
 };
 
-const SERIES: SeriesId = SeriesId { start: 1, cluster_id: 0xc1, member_id: 1 };
+const SERIES: SeriesId = SeriesId { start: 1, cluster_id: 0xc1, member_id: 1, identity: 0 };
 
 /// In these tests, each log entry has one revision with the same number.
 fn at(index: u64) -> Position {
@@ -104,7 +104,7 @@ fn the_newest_changes_with_an_old_time_do_not_replace_known_seconds() {
 
 #[test]
 fn two_clusters_in_one_backup_are_not_confused() {
-    let other = |start, object| Object { series: SeriesId { start, cluster_id: 0xc2, member_id: 1 }, ..object };
+    let other = |start, object| Object { series: SeriesId { start, cluster_id: 0xc2, ..SERIES }, ..object };
     let first = [base(5, 2), changes((5, 8), (1, 100))];
     let successor = [other(101, base(1, 102)), other(101, changes((1, 2), (101, 105)))];
     assert_eq!(planned(&[first, successor].concat(), Goal::Newest), Ok(vec![1, 2]));

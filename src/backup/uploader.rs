@@ -54,6 +54,8 @@ pub struct Wiring {
     pub rule: KeepRule,
     pub cluster_id: u64,
     pub member_id: u64,
+    /// Returns the random part of the cluster's identity, or 0 while it is unknown.
+    pub identity: Box<dyn Fn() -> u64 + Send + Sync>,
     pub storage: Arc<CurrentStore>,
     pub view: ViewCell,
     pub timeline: Arc<Timeline>,
@@ -164,7 +166,9 @@ impl Uploader {
     fn catch_up(&mut self, changes: &Changes) -> Result<(), Error> {
         let member = self.member.clone();
         member.target.create_directory()?;
-        let newest = member.newest_changes()?;
+        let mut same_id = member.target.series_ids()?;
+        same_id.retain(|series| series.cluster_id == member.cluster_id);
+        let newest = member.newest_changes(&same_id)?;
         if newest.is_some_and(|newest| newest.to.index > member.view.load().applied_index) {
             // Either another member is a little ahead, or the backup belongs to an earlier cluster with the same ID.
             if changes.is_last {
@@ -185,9 +189,10 @@ impl Uploader {
             Some((_, Err(e))) => return Err(e),
         };
         let state = StoreState::read(&member.storage, 0)?;
-        // The new series must sort after the old one, even if that ended in this second.
-        let start = current_second().max(newest.map_or(0, |newest| newest.series.start + 1));
-        let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id };
+        // The new series must sort after the old ones, even if one of them began in this second.
+        let start = same_id.iter().map(|series| series.start + 1).fold(current_second(), u64::max);
+        let (cluster_id, member_id, identity) = (member.cluster_id, member.member_id, (member.identity)());
+        let series = SeriesId { start, cluster_id, member_id, identity };
         let (from_index, to, to_second) = (state.position.index, state.position, changes.second);
         let object = Object { series, from_index, to, to_second, ..Object::default() };
         let (object, writer) = self.begin_changes(object, &object)?;
@@ -282,11 +287,11 @@ impl Uploader {
 }
 
 impl Wiring {
-    /// Returns the newest changes of this cluster in the backup.
-    fn newest_changes(&self) -> Result<Option<Object>, Error> {
-        let mut newest = Vec::new();
-        for series in self.target.series_ids()?.into_iter().filter(|series| series.cluster_id == self.cluster_id) {
-            newest.extend(self.target.newest_changes(series)?);
+    /// Returns the newest changes in these series. Skips those that are known to belong to another cluster.
+    fn newest_changes(&self, all: &[SeriesId]) -> Result<Option<Object>, Error> {
+        let (mut newest, own) = (Vec::new(), (self.identity)());
+        for series in all.iter().filter(|series| own == 0 || [0, own].contains(&series.identity)) {
+            newest.extend(self.target.newest_changes(*series)?);
         }
         Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
     }

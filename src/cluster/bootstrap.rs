@@ -12,7 +12,7 @@ use crate::pb::{
 };
 
 /// The term of the first log entries. The first election begins a new term.
-const FIRST_TERM: u64 = 1;
+pub const FIRST_TERM: u64 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -68,28 +68,6 @@ pub fn force_new_cluster_changes(members: &Members, own_member: Member) -> Vec<C
     }
     changes.extend(members.iter().filter(|member| member.id != own_member.id).map(|member| Change::Remove(member.id)));
     changes
-}
-
-/// The response of another initial member to a member without data, which asks whether the cluster runs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// The other member has no data either.
-    NoData,
-    /// The other member belongs to a cluster with these members. It was reached at `url`.
-    Running { url: String, cluster_id: u64, members: Vec<Member> },
-    /// The other member did not respond.
-    None,
-}
-
-/// How a member without data begins with `--initial-cluster-state=auto`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FirstStart {
-    /// It is one of the first members of a new cluster.
-    Create,
-    /// The cluster runs. The member at `url` can add this one.
-    Join { url: String },
-    /// There is no way to know yet.
-    Wait,
 }
 
 /// Names and peer URLs of the initial members of a cluster.
@@ -200,28 +178,6 @@ impl InitialCluster {
             }
         }
         found_id.ok_or(Error::MemberCount)
-    }
-
-    /// Decides how the member `name`, which has no data, begins. `answers` contains one entry for each other initial member.
-    pub fn first_start(&self, name: &str, token: &str, answers: &[Answer]) -> FirstStart {
-        let new = self.new_cluster(token);
-        let own_id = new.member_id(name);
-        for answer in answers {
-            if let Answer::Running { url, cluster_id, members } = answer {
-                // The others may have created the cluster a moment ago. This member is one of its first members then, and
-                // has never published its client URLs.
-                let own = members.iter().find(|member| Some(member.id) == own_id);
-                return match own {
-                    Some(own) if *cluster_id == new.cluster_id && own.client_urls.is_empty() => FirstStart::Create,
-                    _ => FirstStart::Join { url: url.clone() },
-                };
-            }
-        }
-        // A single member may have all data, because others have left its cluster or have not joined it yet.
-        match own_id.is_some() && answers.iter().all(|answer| *answer == Answer::NoData) {
-            true => FirstStart::Create,
-            false => FirstStart::Wait,
-        }
     }
 
     /// Returns the peer URLs of all members except `name`, sorted.

@@ -3,6 +3,8 @@
 //! * [`Members`] is the replicated member list. The module `apply` owns it, and only log entries change it.
 //! * [`conf_change`] is the log format of membership changes.
 //! * [`bootstrap`] checks `--initial-cluster` and builds the first log entries of a new cluster.
+//! * [`first_start`] decides whether a member without data creates a cluster, joins one, or waits.
+//! * [`identity`] tells apart clusters with the same cluster id.
 //! * [`discovery`] and [`srv`] find the initial members in the key space of another cluster, or in DNS.
 //! * [`reconfig`] contains the rules of `--strict-reconfig-check`.
 //! * [`repair`] decides when a standby replaces a voter.
@@ -15,6 +17,8 @@ pub mod bootstrap;
 pub mod conf_change;
 pub mod consistency;
 pub mod discovery;
+pub mod first_start;
+pub mod identity;
 pub mod ids;
 pub mod json;
 mod members;

@@ -130,8 +130,8 @@ impl Repair {
 /// The next step for a member without data that asks to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The member is listed and has never started. An operator has added it, or the response to an earlier request was
-    /// lost.
+    /// The member is listed as a learner that has never started. An operator has added it, or the response to an earlier
+    /// request was lost.
     Listed,
     /// A member with the same URL has lost its data, and must be removed first.
     Remove(Change),
@@ -150,10 +150,14 @@ pub fn admit(
     unix_secs: u64,
 ) -> Admission {
     match members.with_any_url(peer_urls) {
-        Some(listed) if listed.client_urls.is_empty() => Admission::Listed,
-        Some(listed) if listed.is_learner && !as_standby => Admission::Remove(Change::Remove(listed.id)),
+        // The id of a voter is never given out, because a member votes before it publishes its client URLs.
+        Some(listed) if listed.is_learner && listed.client_urls.is_empty() => Admission::Listed,
+        Some(listed) if (listed.is_learner || !listed.is_started()) && !as_standby => {
+            Admission::Remove(Change::Remove(listed.id))
+        }
         Some(listed) => {
-            let replacement = Replacement::of(listed, members, "lost its data".to_owned(), unix_secs);
+            let reason = if listed.client_urls.is_empty() { "had no data" } else { "lost its data" };
+            let replacement = Replacement::of(listed, members, reason.to_owned(), unix_secs);
             Admission::Remove(Change::Replace(replacement))
         }
         None if !as_standby && was_replaced(members.replacements(), peer_urls) => Admission::OnlyAsStandby,

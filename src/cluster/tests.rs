@@ -9,7 +9,7 @@ use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
-    bootstrap::{self, Answer, FirstStart, InitialCluster},
+    bootstrap::{self, InitialCluster},
     ids::{self, RequestIds},
     *,
 };
@@ -563,18 +563,4 @@ fn a_joining_member_is_found_by_its_resolved_urls() {
     assert_eq!(list.id_in_running_cluster("b", &running, resolve), Ok(9));
     assert!(matches!(list.id_in_running_cluster("a", &running, str::to_owned), Err(bootstrap::Error::NoMatch { .. })));
     assert_eq!(list.id_in_running_cluster("a", &running[..1], resolve), Err(bootstrap::Error::MemberCount));
-}
-
-#[test]
-fn a_member_without_data_creates_a_cluster_only_if_none_can_exist() {
-    let initial = initial_cluster("a=http://a,b=http://b,c=http://c");
-    let first_start = |name: &str, answers: [Answer; 2]| initial.first_start(name, "token", &answers);
-    let (no_data, silent) = (Answer::NoData, Answer::None);
-    assert_eq!(first_start("a", [no_data.clone(), no_data.clone()]), FirstStart::Create);
-    // The silent member may have all data, because `b` and `c` are added to its cluster just now.
-    assert_eq!(first_start("b", [silent, no_data.clone()]), FirstStart::Wait);
-    // A member that is not listed only joins.
-    assert_eq!(first_start("d", [no_data.clone(), no_data.clone()]), FirstStart::Wait);
-    let running = Answer::Running { url: "http://c".to_owned(), cluster_id: 1, members: vec![voter(1, "http://c")] };
-    assert_eq!(first_start("a", [no_data, running]), FirstStart::Join { url: "http://c".to_owned() });
 }

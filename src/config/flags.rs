@@ -541,6 +541,9 @@ pub static TABLE: &[Group] = &[
                 "file with a secret of at least 32 bytes that encrypts the backup; keep a copy, because a restore needs it"),
             flag("backup-keep", Text(|c| &mut c.backup_keep), super::KeepRule::DEFAULT,
                 "which times can be restored; older parts of the backup are deleted"),
+            flag("backup-abandoned", Text(|c| &mut c.backup_abandoned), "",
+                "newest series of a backup that you do not want to restore; with --initial-cluster-state=auto, members \
+                 without data then create a new cluster instead of waiting"),
         ],
     },
     Group {

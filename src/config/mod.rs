@@ -187,6 +187,7 @@ with_empty! {
         pub backup_url: String,
         pub backup_key_file: String,
         pub backup_keep: String,
+        pub backup_abandoned: String,
 
         pub tracing: Tracing,
 

@@ -127,7 +127,11 @@ impl Remains {
         let line = |member: &MemberStatus| {
             let role = if member.is_voter() { "voter" } else { &member.role };
             let state = match member.answers {
-                false => "does not answer".to_owned(),
+                // The error begins with the URL.
+                false => match member.error.as_deref().and_then(|error| error.split_once(": the member has ")) {
+                    Some((_, data)) => format!("has {data}"),
+                    None => "does not answer".to_owned(),
+                },
                 true if runs_etcd(member) && member.last_index == 0 => {
                     "runs etcd, and does not tell its state".to_owned()
                 }
@@ -151,6 +155,24 @@ impl Remains {
             text += &format!(": those just before {}, and all that they have accepted since", problem.since);
         }
         text + ".\n"
+    }
+}
+
+/// Iterates over the known identities of the members in an answer.
+fn identities(answer: &[MemberStatus]) -> impl Iterator<Item = &String> {
+    answer.iter().map(|member| &member.identity).filter(|identity| !identity.is_empty())
+}
+
+/// Returns the identity of the cluster that has given these answers. Fails if they come from several clusters.
+fn only_identity(answers: &[Vec<MemberStatus>]) -> Result<Option<String>, Exit> {
+    let mut known = answers.iter().flatten().filter(|member| !member.identity.is_empty());
+    let Some(first) = known.next() else { return Ok(None) };
+    match known.find(|member| member.identity != first.identity) {
+        None => Ok(Some(first.identity.clone())),
+        Some(other) => Err(Exit::failed(format!(
+            "{} and {} have the data of different clusters; name only the members of one in --endpoints",
+            first.name, other.name
+        ))),
     }
 }
 
@@ -191,7 +213,12 @@ impl Survey {
         let has_answered = |id: &str| answers.iter().flatten().any(|member| member.is_self && member.id == id);
         let others = answers.iter().flatten().filter(|member| !has_answered(&member.id));
         let more = ask_all(others.flat_map(|member| &member.client_urls).collect()).await;
-        answers.extend(more);
+        let identity = only_identity(&answers)?;
+        // The client URL of a lost member may now belong to a member of another cluster.
+        answers.extend(
+            more.into_iter()
+                .filter(|answer| identities(answer).all(|other| identity.as_ref().is_none_or(|own| own == other))),
+        );
         Remains::of(&answers).ok_or_else(|| {
             Exit::failed(
                 "no member answers; start those that still have their data, and check --endpoints, and with TLS also \

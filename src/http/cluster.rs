@@ -50,6 +50,8 @@ pub struct MemberStatus {
     pub last_index: u64,
     /// The term of the entry at `last_index`.
     pub last_term: u64,
+    /// Tells apart clusters with the same cluster id. Empty if it is unknown.
+    pub identity: String,
 }
 
 impl MemberStatus {
@@ -82,6 +84,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
         problems: node.problems.current().to_vec(),
         last_index: raft.last_index,
         last_term: raft.last_term,
+        identity: Some(node.replica.peer_client.identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
         ..listed_status(node, own.unwrap_or(&unlisted))
     }
 }

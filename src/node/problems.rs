@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
 use history::{IndexHistory, LeaderChanges};
 
@@ -66,6 +66,7 @@ pub struct WatchedFiles {
 pub struct Problems {
     current: ArcSwap<Vec<Problem>>,
     detector: Mutex<Detector>,
+    split: ArcSwapOption<String>,
     started_at: Instant,
     replica: Arc<Replica>,
     registry: Registry,
@@ -95,6 +96,7 @@ impl Problems {
         Self {
             current: ArcSwap::default(),
             detector: Mutex::default(),
+            split: ArcSwapOption::default(),
             started_at: Instant::now(),
             replica,
             registry,
@@ -109,6 +111,11 @@ impl Problems {
     /// Returns all problems that exist now, the worst first.
     pub fn current(&self) -> Arc<Vec<Problem>> {
         self.current.load_full()
+    }
+
+    /// Sets the description of another cluster that has the id of this one.
+    pub fn set_split(&self, split: Option<String>) {
+        self.split.store(split.map(Arc::new));
     }
 
     /// Returns the free space of the fullest disk. `None` if no disk could be read.
@@ -217,6 +224,7 @@ impl Problems {
             }),
             refusals: refusals::counts(),
             certificates: files.certificates,
+            split: self.split.load().as_deref().cloned(),
             backup_problem: replica.backup.problem.load().as_deref().cloned(),
         }
     }

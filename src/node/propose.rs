@@ -12,7 +12,7 @@ use super::{Caller, Error, Replica, audit, pending_write::PendingWrite};
 use crate::{
     apply,
     auth::{ROOT, User},
-    cluster::{Change, Members, Version},
+    cluster::{Change, Members, Version, ids},
     pb::etcdserverpb::{AlarmRequest, AlarmType, RequestHeader, alarm_request::AlarmAction},
     raft::{Input, Proposal},
     request::{self, LoggedRequest, Replicated, Request, Response, Ticket},
@@ -133,7 +133,11 @@ impl Replica {
     fn logged_request(&self, user: &User, request: Request) -> LoggedRequest {
         let view = self.view.load();
         let (username, auth_revision) = user.header_fields(&view.auth);
-        let id = self.request_ids.next_id();
+        let id = match request {
+            // The id of the first such request becomes the identity of the cluster.
+            Request::ClusterMemberAttrSet(_) => ids::random(),
+            _ => self.request_ids.next_id(),
+        };
         LoggedRequest { header: RequestHeader { id, username: username.to_owned(), auth_revision }, request }
     }
 

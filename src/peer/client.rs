@@ -22,10 +22,18 @@ use super::{
     CLUSTER_ID_HEADER, MemberReport,
     dial::{self, DialOptions},
     errors::{self, ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
-    probe,
+    identity::{self, IdentityCell},
+    probe, wire,
+    without_data::{NO_DATA, consent_in},
 };
 use crate::{
-    cluster::{Member, ids, members_from_json, repair::Replacement},
+    cluster::{
+        Member,
+        first_start::{Consent, RunningCluster},
+        identity::Identity,
+        ids, members_from_json,
+        repair::Replacement,
+    },
     config::Url,
     pb::{
         etcdserverpb::{
@@ -47,7 +55,10 @@ pub enum Error {
     Unsupported { url: String },
     /// The member has no data yet, and waits to find out how to begin.
     #[error("{url}: the member has no data yet")]
-    NoData { url: String },
+    NoData { url: String, consent: Option<Consent> },
+    /// The member has refused the request, because the identity of its cluster is another one.
+    #[error("{url}: the member has the data of another cluster")]
+    OtherCluster { url: String, identity: Identity },
     /// No usable response: the connection failed, the timeout expired, the body was invalid, or the member has failed.
     #[error("{url}: {reason}")]
     NoValidResponse { url: String, reason: String },
@@ -139,8 +150,6 @@ pub const BUDGETS_PATH: &str = "/members/budgets";
 pub const JOIN_PATH: &str = "/members/join";
 /// HTTP path with the records of replaced members. It does not exist on members that run etcd.
 pub const REPLACEMENTS_PATH: &str = "/members/replacements";
-/// The response of a member without data to all requests.
-pub const NO_DATA: &str = "this member has no data yet";
 /// HTTP path that exists only on members that support v2 keys.
 pub const V2_KEYS_PATH: &str = "/v2-keys";
 
@@ -149,6 +158,8 @@ pub const V2_KEYS_PATH: &str = "/v2-keys";
 pub struct Client {
     /// Opens the connections to URLs that use TLS.
     tls: Option<Connector>,
+    /// Sent with each call, so that members of other clusters refuse it.
+    identity: IdentityCell,
     /// The connections to each URL.
     connections: Mutex<HashMap<String, Arc<Connections>>>,
 }
@@ -169,9 +180,32 @@ impl Client {
         Self { tls, ..Self::default() }
     }
 
-    /// Returns the cluster ID and the member list.
-    pub async fn members(&self, url: &str, timeout: Duration) -> Result<(u64, Vec<Member>), Error> {
+    #[must_use]
+    pub fn with_identity(self, identity: IdentityCell) -> Self {
+        Self { identity, ..self }
+    }
+
+    /// Returns the identity of the caller's cluster.
+    pub fn identity(&self) -> Arc<Identity> {
+        self.identity.load_full()
+    }
+
+    /// Returns the cluster as the member sees it now. Its view may be old.
+    pub async fn members(&self, url: &str, timeout: Duration) -> Result<RunningCluster, Error> {
         cluster_from_response(url, &self.call(url, get("/members"), timeout).await?)
+    }
+
+    /// Like [`Self::members`], but also tells that `caller` runs as a member of this cluster.
+    pub async fn announce(
+        &self,
+        url: &str,
+        cluster_id: u64,
+        caller: &Member,
+        timeout: Duration,
+    ) -> Result<RunningCluster, Error> {
+        let call =
+            Call { cluster_id: Some(cluster_id), peer_urls: Some(caller.peer_urls.join(",")), ..get("/members") };
+        cluster_from_response(url, &self.call(url, call, timeout).await?)
     }
 
     pub async fn versions(&self, url: &str, timeout: Duration) -> Result<Versions, Error> {
@@ -253,9 +287,8 @@ impl Client {
         members_from_json(&body).map_err(|e| no_valid_response(url, format!("invalid member list: {e}")))
     }
 
-    /// Asks a member to add the caller to its cluster, or to make it a voter. Returns the cluster ID and the new member
-    /// list.
-    pub async fn join(&self, url: &str, request: &JoinRequest, timeout: Duration) -> Result<(u64, Vec<Member>), Error> {
+    /// Asks a member to add the caller to its cluster, or to make it a voter. Returns the cluster after this change.
+    pub async fn join(&self, url: &str, request: &JoinRequest, timeout: Duration) -> Result<RunningCluster, Error> {
         let body = serde_json::to_vec(request).map_err(|e| no_valid_response(url, e))?.into();
         let content_type = Some("application/json");
         let call = Call { method: Method::POST, content_type, body, errors: JOIN_ERRORS, ..get(JOIN_PATH) };
@@ -329,7 +362,8 @@ impl Client {
     async fn send_call(&self, url_text: &str, call: Call, timeout: Duration) -> Result<(HeaderMap, Bytes), Error> {
         let url = Url::parse(url_text).map_err(|e| no_valid_response(url_text, e))?;
         let (limit, is_idempotent, errors) = (call.response_bytes_max, call.is_idempotent, call.errors);
-        let request = call.into_request(dial::host_header(&url)).map_err(|e| no_valid_response(url_text, e))?;
+        let mut request = call.into_request(dial::host_header(&url)).map_err(|e| no_valid_response(url_text, e))?;
+        request.headers_mut().insert(identity::HEADER, identity::to_header(&self.identity.load()));
         let connections = self.connections_to(url_text);
         let _permit = connections.calls.acquire().await.expect("the semaphore is never closed");
         // The other member may close an idle connection at any moment. An idempotent call is then sent again on a new
@@ -372,7 +406,10 @@ impl Client {
         Err(match errors::from_response(errors, head.status, &text) {
             Some(refusal) => Error::Refused(refusal),
             None if head.status == StatusCode::SERVICE_UNAVAILABLE && text == NO_DATA => {
-                Error::NoData { url: url_text.to_owned() }
+                Error::NoData { url: url_text.to_owned(), consent: consent_in(&head.headers) }
+            }
+            None if head.status == StatusCode::PRECONDITION_FAILED && text == identity::MISMATCH => {
+                Error::OtherCluster { url: url_text.to_owned(), identity: identity::from_headers(&head.headers) }
             }
             None if head.status == StatusCode::NOT_FOUND => Error::Unsupported { url: url_text.to_owned() },
             None => no_valid_response(url_text, format!("{} {text}", head.status.as_u16())),
@@ -415,6 +452,8 @@ struct Call {
     method: Method,
     path: String,
     cluster_id: Option<u64>,
+    /// The caller's own URLs, separated by commas.
+    peer_urls: Option<String>,
     token: Option<String>,
     content_type: Option<&'static str>,
     body: Bytes,
@@ -430,6 +469,7 @@ fn get(path: &str) -> Call {
         method: Method::GET,
         path: path.to_owned(),
         cluster_id: None,
+        peer_urls: None,
         token: None,
         content_type: None,
         body: Bytes::new(),
@@ -456,6 +496,9 @@ impl Call {
         if let Some(id) = self.cluster_id {
             request = request.header(CLUSTER_ID_HEADER, ids::hex(id));
         }
+        if let Some(urls) = self.peer_urls {
+            request = request.header(wire::PEER_URLS, urls);
+        }
         if let Some(token) = self.token {
             request = request.header(header::AUTHORIZATION, token);
         }
@@ -466,11 +509,11 @@ impl Call {
     }
 }
 
-/// Returns the cluster ID and the member list in a response.
-fn cluster_from_response(url: &str, (headers, body): &(HeaderMap, Bytes)) -> Result<(u64, Vec<Member>), Error> {
+fn cluster_from_response(url: &str, (headers, body): &(HeaderMap, Bytes)) -> Result<RunningCluster, Error> {
     let id = headers.get(CLUSTER_ID_HEADER).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
     let id = id.ok_or_else(|| no_valid_response(url, "no cluster ID in the response"))?;
-    Ok((id, members_from_json(body).map_err(|e| no_valid_response(url, format!("invalid member list: {e}")))?))
+    let members = members_from_json(body).map_err(|e| no_valid_response(url, format!("invalid member list: {e}")))?;
+    Ok(RunningCluster { url: url.to_owned(), cluster_id: id, identity: identity::from_headers(headers), members })
 }
 
 fn from_json<'a, T: Deserialize<'a>>(url: &str, body: &'a [u8]) -> Result<T, Error> {

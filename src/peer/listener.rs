@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -23,13 +23,16 @@ use tokio::{
 
 use super::{
     accept::{Body, is_raft_path},
-    client::NO_DATA,
+    client::REPLACEMENTS_PATH,
     dial::{TimeoutSocket, detect_dead_connection, run_on},
+    identity,
     transport::Transport,
-    wire::STREAM_IO_TIMEOUT,
+    wire::{CLUSTER_ID_HEADER, STREAM_IO_TIMEOUT},
+    without_data::WithoutData,
 };
 use crate::{
     actor::shell::exit_on_panic,
+    cluster::ids::hex,
     config::Url,
     tls::Acceptor,
     web::{
@@ -108,35 +111,13 @@ impl BoundSockets {
             .collect()
     }
 
-    /// Responds to other members that this one has no data yet, until the returned tasks are dropped.
-    pub fn answer_without_data(&self) -> io::Result<JoinSet<()>> {
-        let mut tasks = JoinSet::new();
+    /// Responds to other members that this one has no data yet, until the result is dropped.
+    pub fn answer_without_data(&self) -> io::Result<WithoutData> {
+        let mut port = WithoutData::default();
         for (socket, uses_tls) in &self.sockets {
-            let listener = socket.try_clone()?.into_listener()?;
-            let acceptor = self.acceptor.clone().filter(|_| *uses_tls);
-            tasks.spawn(async move {
-                let mut connections = JoinSet::new();
-                loop {
-                    let (socket, remote_address) = accept(&listener).await;
-                    let acceptor = acceptor.clone();
-                    connections.spawn(async move {
-                        let socket: AnySocket = match acceptor {
-                            None => socket,
-                            Some(acceptor) => match acceptor.accept(socket, remote_address).await {
-                                Ok(stream) => Box::new(stream),
-                                Err(rejected) => return rejected.log(),
-                            },
-                        };
-                        let respond = service_fn(async |_: Request<body::Incoming>| {
-                            Ok::<_, io::Error>(web::text_error(StatusCode::SERVICE_UNAVAILABLE, NO_DATA))
-                        });
-                        let _ = http1::Builder::new().serve_connection(TokioIo::new(socket), respond).await;
-                    });
-                    while connections.try_join_next().is_some() {}
-                }
-            });
+            port.serve(socket.try_clone()?.into_listener()?, self.acceptor.clone().filter(|_| *uses_tls));
         }
-        Ok(tasks)
+        Ok(port)
     }
 
     /// Accepts connections on the thread `arbiter`, which must be the thread of the transport. Keeps at most
@@ -200,7 +181,7 @@ async fn accept_connections(socket: Socket, service: PeerPortService, clients: C
     }
 }
 
-async fn accept(listener: &Listener) -> (AnySocket, Option<SocketAddr>) {
+pub(super) async fn accept(listener: &Listener) -> (AnySocket, Option<SocketAddr>) {
     accept_next(|| async {
         match listener {
             Listener::Tcp(l) => {
@@ -319,10 +300,19 @@ impl PeerPortService {
         if let Some(rejection) = web::reject_web_page(request.headers()) {
             return Ok(rejection.map(Body::Complete));
         }
-        if is_raft_path(request.uri().path()) {
-            return self.transport.handle(request).await.map_err(io::Error::other);
-        }
-        let response = run_on(&self.transport.shared.background_runtime, (self.other_path_handler)(request)).await?;
-        Ok(response.map(Body::Complete))
+        let (shared, path) = (&self.transport.shared, request.uri().path());
+        // A member from before a recovery must learn whether it may return as a standby.
+        let mut response = if path != REPLACEMENTS_PATH && shared.is_from_other_cluster(request.headers()) {
+            let mut refusal = web::text_error(StatusCode::PRECONDITION_FAILED, identity::MISMATCH);
+            let cluster_id = HeaderValue::try_from(hex(shared.cluster_id)).expect("hexadecimal digits");
+            refusal.headers_mut().insert(CLUSTER_ID_HEADER, cluster_id);
+            refusal.map(Body::Complete)
+        } else if is_raft_path(path) {
+            self.transport.handle(request).await.map_err(io::Error::other)?
+        } else {
+            run_on(&shared.background_runtime, (self.other_path_handler)(request)).await?.map(Body::Complete)
+        };
+        response.headers_mut().insert(identity::HEADER, identity::to_header(&shared.identity.load()));
+        Ok(response)
     }
 }

@@ -8,6 +8,7 @@
 //! * [`reader`] dials and reads streams, [`stream`] writes the streams that others dialled, [`post`] sends POST
 //!   requests.
 //! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`.
+//! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
 //! * [`unlisted`] finds members that are missing from this member's list.
 //! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
@@ -31,6 +32,7 @@
 //! 3. A message that may have arrived is not sent again: a forwarded proposal must not take effect twice.
 //! 4. Received messages that wait for raft are limited in number and size. Further messages are dropped.
 //! 5. While a stream from a member is open, no other actd process can send or receive messages with this member's id.
+//! 6. No request of a member of another cluster is served, even if both clusters have the same id.
 
 mod accept;
 mod actor;
@@ -38,6 +40,7 @@ pub mod client;
 pub mod codec;
 pub mod dial;
 pub mod errors;
+pub mod identity;
 pub mod listener;
 pub mod metrics;
 mod post;
@@ -50,6 +53,7 @@ mod tests;
 pub mod transport;
 mod unlisted;
 mod wire;
+pub mod without_data;
 
 pub use accept::Body;
 pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler};
@@ -61,7 +65,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{backup::shipper::ShipperState, config::ACTD_VERSION, pb::raftpb};
+use crate::{backup::shipper::ShipperState, cluster::identity::Identity, config::ACTD_VERSION, pb::raftpb};
 
 /// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
 pub const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
@@ -82,6 +86,8 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_own_removal(&self);
     /// The member `reporter` is connected to another process that has this member's id.
     fn on_own_copy(&self, reporter: u64);
+    /// A member of another cluster with the same cluster id has called or answered.
+    fn on_other_cluster(&self, _contact: identity::Contact) {}
 }
 
 /// The report that each member sends to the others every few seconds. Members that run etcd do not send it.
@@ -102,6 +108,9 @@ pub struct MemberReport {
     pub budgets_version: u64,
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
+    /// The identity of the member's cluster. It has a header of its own.
+    #[serde(skip)]
+    pub identity: Identity,
 }
 
 impl MemberReport {

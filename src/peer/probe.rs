@@ -36,7 +36,8 @@ pub const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
 /// Returns the report in the headers of a response, or an empty one.
 pub fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
-    headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok()).unwrap_or_default()
+    let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+    super::MemberReport { identity: super::identity::from_headers(headers), ..report.unwrap_or_default() }
 }
 
 /// Body of this member's response to a probe.

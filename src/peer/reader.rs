@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::{
     codec::{Decoder, StreamKind},
     dial,
+    identity::{self, Contact},
     metrics::PeerMetrics,
     status::{PeerUrls, StreamLogFilter},
     wire::{self, STREAM_IO_TIMEOUT, TransportState},
@@ -115,6 +116,17 @@ impl StreamReader {
             .body(Empty::<Bytes>::new())
             .map_err(|e| failure(&e))?;
         let response = connection.send_request(request).await.map_err(|e| failure(&e))?;
+        let (own, identity) = (self.shared.identity.load_full(), identity::from_headers(response.headers()));
+        let is_other_cluster = match response.status() {
+            StatusCode::GONE => !own.obeys_removal_by(&identity),
+            _ => own.differs_from(&identity),
+        };
+        let has_same_id = wire::header_text(response.headers(), wire::CLUSTER_ID_HEADER) == hex(self.shared.cluster_id);
+        if is_other_cluster && has_same_id {
+            let contact = Contact { url: url.to_string(), identity, is_trusted: self.shared.trusts(self.id) };
+            self.shared.events.on_other_cluster(contact);
+            return Err(StreamFailure::Other(identity::MISMATCH.to_owned()));
+        }
         match response.status() {
             StatusCode::OK if wire::supports_streams(response.headers()) => Ok(response),
             StatusCode::OK => Err(StreamFailure::Other("the peer's version does not support streams".to_owned())),

@@ -13,6 +13,7 @@ use super::{
     MemberConnections, MemberReport, PeerEvents, accept,
     actor::{Control, OutgoingMessage, PeerActor, PeerParts},
     client::Client,
+    identity::IdentityCell,
     is_control,
     metrics::{Latency, PeerMetrics},
     status::PeerUrls,
@@ -40,6 +41,7 @@ const DIAL_TIMEOUT_EXTRA: Duration = Duration::from_secs(1);
 pub struct Wiring {
     pub cluster_id: u64,
     pub member_id: u64,
+    pub identity: IdentityCell,
     /// The peer URLs that this member advertises to the others.
     pub own_peer_urls: Vec<Url>,
     /// Source address of outgoing connections. With `None`, the system chooses one.
@@ -92,7 +94,7 @@ impl Transport {
     pub fn start(wiring: Wiring) -> Arc<Self> {
         let (arbiter, registry) = (wiring.arbiter.clone(), wiring.registry.clone());
         let dial_timeout = DIAL_TIMEOUT_EXTRA + wiring.election_timeout;
-        let client = Client::new(wiring.tls.clone());
+        let client = Client::new(wiring.tls.clone()).with_identity(wiring.identity.clone());
         let large_posts = Gate::new("peer_posts", accept::LARGE_POSTS_MAX, accept::LARGE_POSTS_BYTES_MAX);
         registry.add_gate(&large_posts);
         let shared = TransportState::new(wiring, dial_timeout);

@@ -30,8 +30,7 @@ impl Transport {
         if self.peer(id).is_some() {
             return true;
         }
-        let urls = wire::header_text(headers, wire::PEER_URLS).split(',').filter(|url| !url.is_empty());
-        self.look_for_members(urls.map(str::to_owned).collect());
+        self.look_for_members(wire::peer_urls(headers).collect());
         false
     }
 
@@ -70,7 +69,7 @@ impl Transport {
     /// Returns the members in the lists that are available at `urls`.
     async fn fetch_members(&self, urls: &[String]) -> Vec<Member> {
         let lists = join_all(urls.iter().map(|url| self.client.members(url, FETCH_TIMEOUT))).await;
-        let is_of_this_cluster = |(cluster, _): &(u64, Vec<Member>)| *cluster == self.shared.cluster_id;
-        lists.into_iter().flatten().filter(is_of_this_cluster).flat_map(|(_, members)| members).collect()
+        let of_this_cluster = lists.into_iter().flatten().filter(|list| list.cluster_id == self.shared.cluster_id);
+        of_this_cluster.flat_map(|list| list.members).collect()
     }
 }

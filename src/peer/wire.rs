@@ -12,7 +12,12 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue, Method, Request, request::Builder};
 use tokio::runtime::Handle;
 
-use super::{MemberReport, PeerEvents, Wiring, dial, dial::DialOptions, metrics::MetricsByPeer};
+use super::{
+    MemberReport, PeerEvents, Wiring, dial,
+    dial::DialOptions,
+    identity::{self, Contact, IdentityCell},
+    metrics::MetricsByPeer,
+};
 use crate::{
     cluster::{Version, ids::hex},
     config::{ETCD_VERSION, Url},
@@ -33,6 +38,9 @@ pub const RECIPIENT_ID: &str = "x-raft-to";
 /// send it.
 pub const PROCESS_ID: &str = "x-actd-process";
 
+/// Longer peer URLs in a header are ignored. A host name has at most 253 bytes.
+const URL_BYTES_MAX: usize = 300;
+
 /// The oldest release with which this member communicates.
 const OLDEST_SUPPORTED: Version = Version::new(3, 0, 0);
 /// Version that is assumed for requests without a version header.
@@ -48,6 +56,7 @@ const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TransportState {
     pub cluster_id: u64,
     pub member_id: u64,
+    pub identity: IdentityCell,
     /// The value of the header [`PROCESS_ID`].
     pub process_id: HeaderValue,
     /// This member's peer URLs, as the value of a header: at first the configured URLs, later this member's URLs in the
@@ -85,6 +94,7 @@ impl TransportState {
         Self {
             cluster_id: wiring.cluster_id,
             member_id: wiring.member_id,
+            identity: wiring.identity,
             process_id: RandomState::new().hash_one(wiring.member_id).into(),
             own_urls: ArcSwap::from_pointee(url_header(&own_urls)),
             dial_timeout,
@@ -127,6 +137,7 @@ impl TransportState {
             .header(SERVER_VERSION, ETCD_VERSION)
             .header(MIN_CLUSTER_VERSION, OLDEST_SUPPORTED.to_string())
             .header(CLUSTER_ID_HEADER, hex(self.cluster_id))
+            .header(identity::HEADER, identity::to_header(&self.identity.load()))
             .header(PEER_URLS, &**self.own_urls.load())
     }
 
@@ -149,10 +160,30 @@ impl TransportState {
         }
     }
 
+    /// Returns whether the word of the member `id` can end this process. Only members in the list are trusted, unless this
+    /// member has no list yet.
+    pub fn trusts(&self, id: u64) -> bool {
+        self.events.is_listed(id) || !self.events.is_listed(self.member_id)
+    }
+
+    /// Returns whether a request must be refused, because its sender belongs to another cluster. If that one has another
+    /// cluster id, too, the request is left to etcd's checks.
+    pub fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
+        let (identity, cluster_id) = (identity::from_headers(headers), header_text(headers, CLUSTER_ID_HEADER));
+        let has_other_id = !cluster_id.is_empty() && cluster_id != hex(self.cluster_id);
+        if has_other_id || !identity.differs_from(&self.identity.load()) {
+            return false;
+        }
+        if let Some(url) = peer_urls(headers).next() {
+            self.events.on_other_cluster(Contact { url, identity, is_trusted: false });
+        }
+        true
+    }
+
     /// Called when the member `reporter` says that this member was removed from the cluster, which ends the process.
-    /// Only members in the list are trusted, unless this member has no list yet. Returns whether `reporter` is trusted.
+    /// Returns whether `reporter` is trusted.
     pub fn on_own_removal(&self, reporter: u64) -> bool {
-        let is_trusted = self.events.is_listed(reporter) || !self.events.is_listed(self.member_id);
+        let is_trusted = self.trusts(reporter);
         if is_trusted {
             self.events.on_own_removal();
         }
@@ -186,6 +217,12 @@ pub struct RejectedMessage {
 
 pub fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("")
+}
+
+/// Returns the valid peer URLs of the sender of a request.
+pub fn peer_urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
+    let texts = header_text(headers, PEER_URLS).split(',').filter(|text| text.len() <= URL_BYTES_MAX);
+    texts.filter_map(|text| Some(Url::parse(text).ok()?.to_string()))
 }
 
 /// Parses a hexadecimal member ID. Like etcd, refuses a leading `+`, which `from_str_radix` accepts.

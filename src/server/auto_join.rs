@@ -1,92 +1,198 @@
-//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: finds out whether its cluster runs, and
-//! then joins or creates it. `cluster::bootstrap` decides which.
-//!
-//! A member creates a cluster only when all members in `--initial-cluster` respond and have no data. So members that have
-//! lost their data, or have left their cluster, never create a second one.
+//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: asks the other members and the backup,
+//! and then joins the cluster or creates it. `cluster::first_start` makes the decisions.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, bail};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
+use serde::{Deserialize, Serialize};
 
 use super::{
+    earlier_backup::EarlierBackup,
     join::{self, InitialLog},
+    json_file,
     kubernetes::{self, Pod},
     standby::StandbyFile,
 };
 use crate::{
     cluster::{
         Member, Refusal,
-        bootstrap::{Answer, FirstStart, InitialCluster},
+        bootstrap::InitialCluster,
+        first_start::{self, Answer, FirstStart, RunningCluster, Step, Survey, Wait},
+        ids,
         repair::{self, Replacement},
     },
     config::Config,
     node::Node,
-    peer::client::{Client, Error, JoinRequest},
+    peer::{
+        BoundSockets,
+        client::{Client, Error, JoinRequest},
+        without_data::WithoutData,
+    },
     request,
 };
 
 /// Time limit per URL for asking another member whether the cluster runs.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which a member must reach a quorum of its cluster.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit per URL for asking whether a member runs actd.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for joining, which changes the member list up to two times.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const KUBERNETES_RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// The reason is logged after each series of this many failed attempts.
-const ATTEMPTS_PER_LOG: u32 = 20;
+/// The reason for waiting is logged at this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Limit on the URLs in [`FirstStartFile`]. Anybody who reaches the peer port can add one.
+const KNOWN_URLS_MAX: usize = 64;
+
+/// What a member without data must not forget. The file is beside the directory `member`, so that it stays when the data of a
+/// removed member is moved aside.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FirstStartFile {
+    /// Proves that this data directory has taken part in the creation of a cluster.
+    token: u64,
+    /// The peer URLs of members that had data, each with the id of its cluster.
+    known: BTreeMap<String, u64>,
+}
+
+impl FirstStartFile {
+    fn path(config: &Config) -> PathBuf {
+        Path::new(&config.data_dir).join("first-start.json")
+    }
+
+    /// Reads the file, or creates it with a new token.
+    pub fn open(config: &Config) -> anyhow::Result<Self> {
+        let path = Self::path(config);
+        let file = json_file::read(&path)?.unwrap_or_else(|| Self { token: ids::random(), known: BTreeMap::new() });
+        // An earlier process may have been killed before it had synced the file.
+        json_file::write(&path, &file).map(|()| file)
+    }
+
+    /// Adds the URLs of other members. Returns whether one of them was new.
+    pub fn remember<'a>(
+        &mut self,
+        config: &Config,
+        urls: impl Iterator<Item = (&'a String, u64)>,
+    ) -> anyhow::Result<bool> {
+        let (own_urls, count_before) = (join::advertised_peer_urls(config), self.known.len());
+        let before = self.known.clone();
+        for (url, cluster_id) in urls.filter(|(url, _)| !own_urls.contains(url)) {
+            if self.known.len() < KNOWN_URLS_MAX {
+                self.known.insert(url.clone(), cluster_id);
+            }
+        }
+        if self.known != before {
+            json_file::write(&Self::path(config), self)?;
+        }
+        Ok(self.known.len() > count_before)
+    }
+
+    /// Must be called when the log exists, and before the member votes. The token would otherwise outlive a lost log.
+    pub fn delete(config: &Config) -> anyhow::Result<()> {
+        json_file::delete(&Self::path(config))
+    }
+}
 
 /// Joins the cluster of the members in `--initial-cluster`, or creates it with them. A standby never creates a cluster.
-pub async fn join_or_create(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
-    let mut failed_attempts = 0;
+pub async fn join_or_create(
+    config: &Config,
+    client: &Client,
+    peer_port: &BoundSockets,
+    given: &InitialCluster,
+) -> anyhow::Result<InitialLog> {
+    let (mut file, mut backup) = (FirstStartFile::open(config)?, EarlierBackup::read(config)?);
+    let (mut first_start, port) = (FirstStart::new(file.token), peer_port.answer_without_data()?);
+    // Members with data call all the time, but one attempt to connect can take a second and an election timeout.
+    let listen_time = Duration::from_secs(1) + 2 * Duration::from_millis(config.election_timeout_ms);
+    let (began, mut logged_at, mut has_consented) = (Instant::now(), Instant::now(), false);
     loop {
-        let initial = &current_members(config, initial).await?;
-        let file = StandbyFile::read(config)?;
-        let named = initial.names().filter(|name| *name != config.name).map(|name| initial.urls_of(name));
-        let remembered = file.iter().flat_map(|file| file.peer_urls.chunks(1));
-        let answers = join_all(named.chain(remembered).map(|urls| ask(client, urls))).await;
-        let is_standby = config.standby || file.is_some();
-        if is_standby && answers.is_empty() {
+        let initial = current_members(config, given).await?;
+        let new_cluster = initial.new_cluster(&config.initial_cluster_token);
+        let standby_file = StandbyFile::read(config)?;
+        if let Some(standby) = &standby_file {
+            file.remember(config, standby.peer_urls.iter().map(|url| (url, standby.cluster_id)))?;
+        }
+        let is_standby = config.standby || standby_file.is_some();
+        let mut survey = Survey {
+            cluster_id: new_cluster.cluster_id,
+            member_id: new_cluster.member_id(&config.name).filter(|_| !is_standby),
+            initial: Vec::new(),
+            known: Vec::new(),
+            has_listened: began.elapsed() >= listen_time,
+            backup: backup.of_cluster(new_cluster.cluster_id),
+        };
+        if !ask_all(config, client, &initial, &port, &mut file, &mut survey).await? {
+            port.set_consent(None);
+            continue;
+        }
+        if is_standby && survey.initial.is_empty() && survey.known.is_empty() {
             bail!(
                 "--standby needs a running cluster; name one of its members, as in --initial-cluster=m1=http://10.0.0.1:2380"
             );
         }
-        if !is_standby
-            && initial.first_start(&config.name, &config.initial_cluster_token, &answers) == FirstStart::Create
-        {
-            return join::create_cluster(config, client, initial).await;
+        let consent = first_start.consent(&survey);
+        if consent.is_some() && !std::mem::replace(&mut has_consented, true) {
+            join::check_advertised_urls(config, &initial).await?;
         }
-        let running = answers.into_iter().find_map(|answer| match answer {
-            Answer::Running { url, cluster_id, members }
-                if file.as_ref().is_none_or(|f| f.cluster_id == cluster_id) =>
-            {
-                Some(RunningCluster { url, cluster_id, members })
+        port.set_consent(consent);
+        let reason = match first_start.next_step(&survey) {
+            Step::Create(identity) => {
+                let own_id = survey.member_id.context("--initial-cluster does not contain this member")?;
+                return Ok(InitialLog::of_initial_member(own_id, new_cluster, identity));
             }
-            _ => None,
-        });
-        let reason = match running {
-            Some(cluster) => match join(config, client, cluster, file.is_some()).await? {
-                Attempt::Joined(log) => return Ok(log),
+            Step::Join => match join_running(config, client, &survey, standby_file.as_ref()).await? {
+                Attempt::Joined(log) => return Ok(*log),
                 Attempt::Failed(reason) => reason,
             },
-            None if file.is_some() => {
-                "no member of the cluster in standby.json responds; to leave that cluster, delete this file".to_owned()
-            }
-            None if is_standby => "no member of the cluster responds".to_owned(),
-            None => "no cluster runs, and some of the initial members do not respond".to_owned(),
+            Step::Wait(Wait::NoCluster) if standby_file.is_some() => NO_CLUSTER_OF_STANDBY.to_owned(),
+            Step::Wait(wait) => wait.to_string(),
         };
-        failed_attempts += 1;
-        if failed_attempts % ATTEMPTS_PER_LOG == 0 {
-            tracing::warn!("cannot join or create the cluster yet: {reason}; trying again");
+        if logged_at.elapsed() >= LOG_INTERVAL {
+            logged_at = Instant::now();
+            tracing::warn!("cannot join or create the cluster yet: {reason}");
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
+}
+
+const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
+
+/// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further
+/// members have called or were listed meanwhile.
+async fn ask_all(
+    config: &Config,
+    client: &Client,
+    initial: &InitialCluster,
+    port: &WithoutData,
+    file: &mut FirstStartFile,
+    survey: &mut Survey,
+) -> anyhow::Result<bool> {
+    let names = initial.names().filter(|name| *name != config.name);
+    let of_initial = names.map(async |name| (name.to_owned(), ask(client, initial.urls_of(name)).await));
+    let others = file.known.iter().filter(|(url, _)| !initial.urls().any(|listed| listed == *url));
+    let of_known = others.map(async |(url, cluster_id)| match ask(client, std::slice::from_ref(url)).await {
+        // An unrelated cluster has this address now.
+        Answer::Running(cluster) if cluster.cluster_id != *cluster_id => (url.clone(), Answer::NoData(None)),
+        answer => (url.clone(), answer),
+    });
+    (survey.initial, survey.known) = join(join_all(of_initial), join_all(of_known)).await;
+
+    // A call of a cluster with another id counts only if it was meant for this member, because addresses are reused.
+    let is_own = |authority: &str| config.initial_advertise_peer_urls.iter().any(|url| url.authority() == authority);
+    let calls = port.take_calls().filter(|call| call.cluster_id == survey.cluster_id || is_own(&call.authority));
+    let calls: Vec<_> = calls.collect();
+    let callers = calls.iter().map(|call| (&call.peer_urls, call.cluster_id));
+    let listed = survey.running().flat_map(|view| view.members.iter().map(|m| (&m.peer_urls, view.cluster_id)));
+    let urls = callers.chain(listed).flat_map(|(urls, cluster_id)| urls.iter().map(move |url| (url, cluster_id)));
+    Ok(!file.remember(config, urls)?)
 }
 
 /// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members that
@@ -104,15 +210,8 @@ async fn current_members(config: &Config, given: &InitialCluster) -> anyhow::Res
     }
 }
 
-/// A cluster as its member at `url` has described it.
-struct RunningCluster {
-    url: String,
-    cluster_id: u64,
-    members: Vec<Member>,
-}
-
 enum Attempt {
-    Joined(InitialLog),
+    Joined(Box<InitialLog>),
     /// A later attempt may succeed.
     Failed(String),
 }
@@ -121,30 +220,49 @@ enum Attempt {
 async fn ask(client: &Client, urls: &[String]) -> Answer {
     for url in urls {
         match client.members(url, ASK_TIMEOUT).await {
-            Ok((cluster_id, members)) => return Answer::Running { url: url.clone(), cluster_id, members },
-            Err(Error::NoData { .. }) => return Answer::NoData,
+            Ok(cluster) => return Answer::Running(cluster),
+            Err(Error::NoData { consent, .. }) => return Answer::NoData(consent),
             Err(e) => tracing::debug!("cannot ask another member: {e}"),
         }
     }
     Answer::None
 }
 
-/// Asks a member of `cluster` to add this one as a learner. `was_replaced` is true if this member knows already that the
+/// Returns the view of the member at `url` after it has reached a quorum.
+async fn confirmed_view(client: &Client, url: &str) -> Option<RunningCluster> {
+    // This is the only linearizable read on etcd's peer port. etcd 3.4 lacks it.
+    match client.downgrade_enabled(url, QUORUM_TIMEOUT).await {
+        Ok(_) | Err(Error::Unsupported { .. }) => client.members(url, ASK_TIMEOUT).await.ok(),
+        Err(_) => None,
+    }
+}
+
+/// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` knows already that the
 /// cluster has replaced it. Such a member waits for errors to end, because no operator watches its start.
-async fn join(
+async fn join_running(
     config: &Config,
     client: &Client,
-    cluster: RunningCluster,
-    mut was_replaced: bool,
+    survey: &Survey,
+    standby_file: Option<&StandbyFile>,
 ) -> anyhow::Result<Attempt> {
+    let candidates = survey.running().filter(|view| standby_file.is_none_or(|file| file.cluster_id == view.cluster_id));
+    let views = join_all(candidates.map(|view| confirmed_view(client, &view.url))).await;
+    if views.is_empty() {
+        return Ok(Attempt::Failed(NO_CLUSTER_OF_STANDBY.to_owned()));
+    }
+    let confirmed: Vec<RunningCluster> = views.into_iter().flatten().collect();
+    let cluster = match first_start::choose_cluster(survey, &confirmed) {
+        Ok(cluster) => cluster,
+        Err(wait) => return Ok(Attempt::Failed(wait.to_string())),
+    };
     let peer_urls = join::advertised_peer_urls(config);
     let is_own = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
     let (own, others): (Vec<&Member>, Vec<&Member>) = cluster.members.iter().partition(is_own);
-    let other_urls: Vec<String> = others.iter().flat_map(|member| member.peer_urls.clone()).collect();
-    let actd = find_actd(client, &cluster.url, &other_urls).await;
+    let actd = find_actd(client, &cluster.url, &confirmed).await;
+    let mut was_replaced = standby_file.is_some();
     if !was_replaced && actd.as_ref().is_ok_and(|(_, replacements)| repair::was_replaced(replacements, &peer_urls)) {
-        let file = StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls.clone(), has_old_data: false };
-        file.write(config)?;
+        let other_urls = others.iter().flat_map(|member| member.peer_urls.clone()).collect();
+        StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls, has_old_data: false }.write(config)?;
         was_replaced = true;
     }
     let as_standby = config.standby || was_replaced;
@@ -156,11 +274,11 @@ async fn join(
         Ok((url, _)) => client.join(&url, &request, JOIN_TIMEOUT).await,
         Err(e) => Err(e),
     };
-    let is_added = own.first().is_some_and(|own| own.is_learner && !own.is_started());
-    let (cluster_id, members) = match joined {
+    let is_added = own.first().is_some_and(|own| first_start::is_unused_learner(own.id, cluster, &confirmed));
+    let joined = match joined {
         Ok(joined) => joined,
         // An operator has added this standby, because the cluster cannot do it.
-        Err(_) if as_standby && is_added => (cluster.cluster_id, cluster.members.clone()),
+        Err(_) if as_standby && is_added => cluster.clone(),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
             let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
             // A member with this URL has just been removed. A standby takes its place, which makes room.
@@ -172,7 +290,10 @@ async fn join(
         Err(Error::Unsupported { url }) => {
             let remedy = match as_standby {
                 true => "run `actdctl member add --learner` for this member first",
-                false => "run `actdctl member add`, and start this member with --initial-cluster-state=existing",
+                false => {
+                    "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
+                     member that has never run needs --initial-cluster-state=new instead"
+                }
             };
             let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
             if !was_replaced {
@@ -182,14 +303,14 @@ async fn join(
         }
         Err(e) => return Ok(Attempt::Failed(e.to_string())),
     };
-    let Some(own_id) = members.iter().find(is_own).map(|own| own.id) else {
+    let Some(own_id) = joined.members.iter().find(is_own).map(|own| own.id) else {
         return Ok(Attempt::Failed("the new member list does not contain this member".to_owned()));
     };
-    if let Err(e) = join::check_versions(client, own_id, &members).await {
+    if let Err(e) = join::check_versions(client, own_id, &joined.members).await {
         return Ok(Attempt::Failed(e.to_string()));
     }
     tracing::info!("joining the running cluster as {}", if as_standby { "a standby" } else { "a new member" });
-    Ok(Attempt::Joined(InitialLog::of_new_member(own_id, cluster_id, members)))
+    Ok(Attempt::Joined(Box::new(InitialLog::of_new_member(own_id, joined))))
 }
 
 /// Returns the first URL at which actd responds, and its records of replaced members. Otherwise returns the error of
@@ -197,13 +318,13 @@ async fn join(
 async fn find_actd(
     client: &Client,
     first_url: &str,
-    other_urls: &[String],
+    others: &[RunningCluster],
 ) -> Result<(String, Vec<Replacement>), Error> {
     let error = match client.replacements(first_url, FIND_TIMEOUT).await {
         Ok(replacements) => return Ok((first_url.to_owned(), replacements)),
         Err(e) => e,
     };
-    for url in other_urls {
+    for RunningCluster { url, .. } in others {
         if let Ok(replacements) = client.replacements(url, FIND_TIMEOUT).await {
             return Ok((url.clone(), replacements));
         }
@@ -242,7 +363,7 @@ pub fn set_data_aside(config: &Config) -> anyhow::Result<()> {
             format!("cannot move the data of the removed member from {} to {}", from.display(), to.display())
         })?;
         tracing::warn!(
-            "this member was removed from its cluster; moved its data to {}, which can be deleted",
+            "this member was removed from its cluster; moved its data to {}, which it no longer uses",
             to.display()
         );
         anyhow::Ok(())

@@ -73,6 +73,10 @@ impl PreparedBackup {
             rule: self.rule,
             cluster_id: replica.settings.cluster_id,
             member_id: replica.settings.member_id,
+            identity: Box::new({
+                let replica = replica.clone();
+                move || replica.peer_client.identity().random
+            }),
             storage: replica.storage.clone(),
             view: replica.view.clone(),
             timeline: replica.backup.timeline.clone(),

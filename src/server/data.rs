@@ -7,7 +7,11 @@ use prost::Message;
 
 use crate::{
     apply,
-    cluster::{Change, Member, Members, bootstrap, ids::hex},
+    cluster::{
+        Change, Member, Members, bootstrap,
+        identity::Identity,
+        ids::{self, hex},
+    },
     config::{Config, ETCD_VERSION},
     lease,
     mvcc::saved_index::{self, SavedIndex},
@@ -15,7 +19,7 @@ use crate::{
         etcdserverpb::Metadata,
         raftpb::{ConfChange, Entry, EntryType},
     },
-    peer::client::Client,
+    peer::{BoundSockets, client::Client},
     raft::Recovered,
     snapshot::import,
     storage::{
@@ -26,7 +30,7 @@ use crate::{
     wal::{self, ReadLog, Wal},
 };
 
-use super::{etcd_files, join, recovery, standby};
+use super::{auto_join::FirstStartFile, etcd_files, identity, join, recovery, standby};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Ids {
@@ -36,6 +40,7 @@ pub struct Ids {
 
 pub struct OpenedData {
     pub ids: Ids,
+    pub identity: Identity,
     pub wal: Wal,
     pub recovered: Recovered,
     pub storage: Arc<CurrentStore>,
@@ -48,7 +53,12 @@ pub struct OpenedData {
     pub initial_members: Vec<Member>,
 }
 
-pub async fn open(config: &Config, store_options: &Options, client: &Client) -> anyhow::Result<OpenedData> {
+pub async fn open(
+    config: &Config,
+    store_options: &Options,
+    client: &Client,
+    peer_port: &BoundSockets,
+) -> anyhow::Result<OpenedData> {
     let member_dir = config.member_path();
     fs::DirBuilder::new()
         .recursive(true)
@@ -78,13 +88,15 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         );
     }
     if !log_exists {
-        let initial = join::bootstrap_member(config, client).await?;
+        let initial = join::bootstrap_member(config, client, peer_port).await?;
+        identity::write(config, &initial.identity)?;
         let metadata = Metadata { node_id: Some(initial.ids.member), cluster_id: Some(initial.ids.cluster) };
         Wal::create(options.clone(), &metadata, &initial.entries, initial.hard_state.as_ref())?.close()?;
         initial_members = initial.initial_members;
     } else if !config.force_new_cluster {
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
+    FirstStartFile::delete(config)?;
     // The log is changed only after all checks have passed.
     let (log, store, saved_index) = read_in_parallel(options, &stores, store_options)?;
     let recovered_log = log.recovered();
@@ -140,7 +152,19 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
     }
     members.check_release(apply_settings.release)?;
+    let stored_identity = identity::read(config)?;
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
+    let mut identity = stored_identity.unwrap_or_default();
+    if identity.first_revision == 0 && last_entry(&recovered_log).1 == bootstrap::FIRST_TERM {
+        // No leader has written to this log yet, so the store has the data with which the cluster begins.
+        identity.first_revision = apply_core.view().kv.revision;
+        identity::write(config, &identity)?;
+    }
+    // IMPORTANT: the identity is saved before the log is changed. Otherwise a crash could leave two clusters with the same.
+    let renew_identity = |index, term| {
+        identity = identity.recovered(ids::random(), index, term);
+        identity::write(config, &identity)
+    };
     if let Some(request) = recovery::take_accepted(config, ids.member, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());
@@ -151,7 +175,15 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
                  --force-new-cluster, which drops uncommitted entries"
             ),
         };
-        force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
+        force_new_cluster(
+            &mut log,
+            &mut recovered_log,
+            members.clone(),
+            changes,
+            renew_identity,
+            applied,
+            learners_max,
+        )?;
         tracing::warn!("recovered the cluster with this member only");
     } else if config.force_new_cluster && log_exists {
         let own_member = Member {
@@ -160,8 +192,15 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
             ..Member::default()
         };
         let changes = |members: &Members| Ok(bootstrap::force_new_cluster_changes(members, own_member));
-        let (dropped_count, members_before) =
-            force_new_cluster(&mut log, &mut recovered_log, members.clone(), changes, applied, learners_max)?;
+        let (dropped_count, members_before) = force_new_cluster(
+            &mut log,
+            &mut recovered_log,
+            members.clone(),
+            changes,
+            renew_identity,
+            applied,
+            learners_max,
+        )?;
         tracing::warn!(
             uncommitted_entries_dropped = dropped_count,
             members_before = members_before.join(","),
@@ -175,7 +214,7 @@ pub async fn open(config: &Config, store_options: &Options, client: &Client) -> 
         conf_state: apply_core.members().conf_state(),
         applied,
     };
-    Ok(OpenedData { ids, wal: log, recovered, storage, apply_core, apply_settings, stores, initial_members })
+    Ok(OpenedData { ids, identity, wal: log, recovered, storage, apply_core, apply_settings, stores, initial_members })
 }
 
 /// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
@@ -197,6 +236,11 @@ fn read_in_parallel(
         let index = index.join().unwrap_or_else(|panic| resume_unwind(panic));
         Ok((log?, Some(store?), index))
     })
+}
+
+/// Returns the index and the term of the last entry.
+fn last_entry(log: &wal::Recovered) -> (u64, u64) {
+    log.entries.last().map_or((log.snapshot.index(), log.snapshot.term()), |entry| (entry.index(), entry.term()))
 }
 
 /// Returns how far the store has applied the log.
@@ -221,8 +265,7 @@ pub enum StoreMismatch {
 
 /// Checks that raft can continue with this log and a store whose last applied entry is `applied`.
 pub fn check_log_matches_store(log: &wal::Recovered, applied: u64) -> Result<(), StoreMismatch> {
-    let begin = log.snapshot.index();
-    let last = log.entries.last().map_or(begin, Entry::index);
+    let (begin, (last, _)) = (log.snapshot.index(), last_entry(log));
     if applied > last {
         return Err(StoreMismatch::LogLost { applied, last });
     }
@@ -240,6 +283,7 @@ fn force_new_cluster(
     recovered_log: &mut wal::Recovered,
     mut members: Members,
     changes: impl FnOnce(&Members) -> anyhow::Result<Vec<Change>>,
+    renew_identity: impl FnOnce(u64, u64) -> anyhow::Result<()>,
     applied: u64,
     learners_max: usize,
 ) -> anyhow::Result<(usize, Vec<String>)> {
@@ -257,6 +301,11 @@ fn force_new_cluster(
         }
     }
     let changes = changes(&members)?;
+    // Some installations always start their only member with `--force-new-cluster`. It stays the same cluster.
+    if !changes.is_empty() {
+        let (index, term) = last_entry(recovered_log);
+        renew_identity(index, term)?;
+    }
     let members_before: Vec<String> = members.iter().map(|member| hex(member.id)).collect();
     let term = recovered_log.hard_state.term.unwrap_or(0).max(1);
     let entries: Vec<Entry> = (commit + 1..)

@@ -15,12 +15,14 @@ use crate::{
         Member, Version,
         bootstrap::{self, InitialCluster, NewCluster},
         discovery::DiscoveryKeys,
+        first_start::RunningCluster,
+        identity::Identity,
         ids,
     },
     config::{Config, Url},
     names,
     pb::raftpb::{Entry, HardState},
-    peer::client::Client,
+    peer::{BoundSockets, client::Client},
     wal::{self, Wal},
 };
 
@@ -40,6 +42,7 @@ const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The ids of a new member and the initial content of its log.
 pub struct InitialLog {
     pub ids: Ids,
+    pub identity: Identity,
     /// The first entries of the log. Empty for a member that joins a running cluster, because it receives the log from
     /// the other members.
     pub entries: Vec<Entry>,
@@ -50,24 +53,43 @@ pub struct InitialLog {
 
 impl InitialLog {
     /// The log of a new member of a running cluster.
-    pub fn of_new_member(member: u64, cluster: u64, members: Vec<Member>) -> Self {
-        let ids = Ids { member, cluster };
-        Self { ids, entries: Vec::new(), hard_state: None, initial_members: members }
+    pub fn of_new_member(member: u64, cluster: RunningCluster) -> Self {
+        let RunningCluster { cluster_id, identity, members, .. } = cluster;
+        let ids = Ids { member, cluster: cluster_id };
+        Self { ids, identity, entries: Vec::new(), hard_state: None, initial_members: members }
+    }
+
+    /// The log of an initial member of a new cluster.
+    pub fn of_initial_member(member: u64, cluster: NewCluster, identity: Identity) -> Self {
+        let ids = Ids { member, cluster: cluster.cluster_id };
+        let (entries, hard_state) = (cluster.entries(), Some(cluster.hard_state()));
+        Self { ids, identity, entries, hard_state, initial_members: cluster.members }
     }
 }
 
-pub async fn bootstrap_member(config: &Config, client: &Client) -> anyhow::Result<InitialLog> {
+pub async fn bootstrap_member(
+    config: &Config,
+    client: &Client,
+    peer_port: &BoundSockets,
+) -> anyhow::Result<InitialLog> {
     if standby::is_standby(config) {
         let initial = InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)?;
-        return auto_join::join_or_create(config, client, &initial).await;
+        return auto_join::join_or_create(config, client, peer_port, &initial).await;
     }
     let cluster_exists = config.initial_cluster_state == "existing";
     if !config.discovery.endpoints.is_empty() {
-        return create_discovered_cluster(config, cluster_exists).await;
+        let (initial, own_id) = discover_members(config, cluster_exists).await?;
+        // The discovery token is also the cluster token.
+        let token = config.discovery.token.clone();
+        if config.joins_by_itself() {
+            let config = Config { initial_cluster_token: token, ..config.clone() };
+            return auto_join::join_or_create(&config, client, peer_port, &initial).await;
+        }
+        return Ok(InitialLog::of_initial_member(own_id, initial.new_cluster(&token), Identity::default()));
     }
     let initial = InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)?;
     match &config.initial_cluster_state[..] {
-        "auto" => auto_join::join_or_create(config, client, &initial).await,
+        "auto" => auto_join::join_or_create(config, client, peer_port, &initial).await,
         "existing" => join(config, client, &initial).await,
         _ => create_cluster(config, client, &initial).await,
     }
@@ -99,9 +121,8 @@ pub fn advertised_peer_urls(config: &Config) -> Vec<String> {
     config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect()
 }
 
-/// Creates a new cluster whose members find each other through the discovery service. The discovery token is also the
-/// cluster token.
-async fn create_discovered_cluster(config: &Config, cluster_exists: bool) -> anyhow::Result<InitialLog> {
+/// Finds the initial members through the discovery service. Also returns the initial id of this member.
+async fn discover_members(config: &Config, cluster_exists: bool) -> anyhow::Result<(InitialCluster, u64)> {
     let registration = InitialCluster::single_member(&config.name, &advertised_peer_urls(config));
     registration.check_name_and_urls(&config.name)?;
     if cluster_exists {
@@ -125,11 +146,11 @@ async fn create_discovered_cluster(config: &Config, cluster_exists: bool) -> any
             "another member of the discovery cluster {initial} has the same name as this one; give each member its own --name"
         );
     }
-    Ok(initial_log(cluster, own_id))
+    Ok((initial, own_id))
 }
 
-/// Creates a new cluster. Each member computes the same ids and entries from the same member list.
-pub async fn create_cluster(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
+/// Checks that `initial` lists this member with the URLs that it advertises.
+pub async fn check_advertised_urls(config: &Config, initial: &InitialCluster) -> anyhow::Result<()> {
     let advertised_peer_urls = advertised_peer_urls(config);
     match initial.check_advertised_urls(&config.name, &advertised_peer_urls, str::to_owned) {
         Err(bootstrap::Error::NotAdvertised { .. } | bootstrap::Error::NotInInitialCluster { .. }) => {
@@ -138,25 +159,21 @@ pub async fn create_cluster(config: &Config, client: &Client, initial: &InitialC
         }
         result => result?,
     }
+    Ok(())
+}
+
+/// Creates a new cluster. Each member computes the same ids and entries from the same member list.
+async fn create_cluster(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
+    check_advertised_urls(config, initial).await?;
     let cluster = initial.new_cluster(&config.initial_cluster_token);
     let own_id = cluster.member_id(&config.name).context("--initial-cluster does not contain this member")?;
-    if let Some((_, members)) = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await
-    {
-        let own_member = members.iter().find(|member| member.id == own_id);
+    if let Some(running) = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await {
+        let own_member = running.members.iter().find(|member| member.id == own_id);
         if own_member.is_some_and(|member| !member.client_urls.is_empty()) {
             bail!("member {} has already been bootstrapped", ids::hex(own_id));
         }
     }
-    Ok(initial_log(cluster, own_id))
-}
-
-fn initial_log(cluster: NewCluster, own_id: u64) -> InitialLog {
-    InitialLog {
-        ids: Ids { member: own_id, cluster: cluster.cluster_id },
-        entries: cluster.entries(),
-        hard_state: Some(cluster.hard_state()),
-        initial_members: cluster.members,
-    }
+    Ok(InitialLog::of_initial_member(own_id, cluster, Identity::default()))
 }
 
 /// Joins a running cluster to which this member was added. The running cluster provides the ids now, and later the log.
@@ -165,19 +182,20 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
     let other_urls = initial.other_urls(&config.name);
     // Right after this member was added, some of the others may not list it yet.
     let is_complete = |members: &[Member]| members.len() == initial.names().count();
-    let (cluster_id, members) = fetch_members(client, &other_urls, FETCH_TIMEOUT, is_complete).await.context(
+    let running = fetch_members(client, &other_urls, FETCH_TIMEOUT, is_complete).await.context(
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
     )?;
-    let own_id = match initial.id_in_running_cluster(&config.name, &members, str::to_owned) {
+    let (cluster_id, members) = (running.cluster_id, &running.members);
+    let own_id = match initial.id_in_running_cluster(&config.name, members, str::to_owned) {
         Err(bootstrap::Error::NoMatch { .. }) => {
             let listed = members.iter().flat_map(|member| &member.peer_urls).map(String::as_str);
             let resolved = resolve_all(initial.urls().chain(listed)).await;
-            initial.id_in_running_cluster(&config.name, &members, |url| resolved_form(&resolved, url))
+            initial.id_in_running_cluster(&config.name, members, |url| resolved_form(&resolved, url))
         }
         result => result,
     };
     let own_id =
-        own_id.map_err(|e| anyhow!("error validating peerURLs {}: {e}", format_members(cluster_id, &members)))?;
+        own_id.map_err(|e| anyhow!("error validating peerURLs {}: {e}", format_members(cluster_id, members)))?;
     // If the cluster knows client URLs of this member, the member was started before and has lost its log. It must not
     // start again: it may lack acknowledged writes, and could help to elect a leader that lacks them, too.
     if members.iter().any(|member| member.id == own_id && !member.client_urls.is_empty()) {
@@ -187,12 +205,12 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
             ids::hex(own_id)
         );
     }
-    check_versions(client, own_id, &members).await?;
+    check_versions(client, own_id, members).await?;
     let learners = members.iter().filter(|member| member.is_learner).count();
     if learners > config.learners_max() {
         bail!("membership: too many learner members in cluster");
     }
-    Ok(InitialLog::of_new_member(own_id, cluster_id, members))
+    Ok(InitialLog::of_new_member(own_id, running))
 }
 
 /// Checks that this member may join the cluster with the release that it runs. Other members that do not know the
@@ -220,21 +238,21 @@ pub async fn check_versions(client: &Client, own_id: u64, members: &[Member]) ->
     Ok(bootstrap::check_versions(own_release, &cluster_versions, downgrading.unwrap_or(false))?)
 }
 
-/// Returns the cluster id and the member list from one of `urls`. Prefers a list that `is_expected` accepts. If there is
+/// Returns the cluster as one of `urls` describes it. Prefers a list that `is_expected` accepts. If there is
 /// none, returns the first response.
 async fn fetch_members(
     client: &Client,
     urls: &[&str],
     timeout: Duration,
     is_expected: impl Fn(&[Member]) -> bool,
-) -> Option<(u64, Vec<Member>)> {
+) -> Option<RunningCluster> {
     // Ask all members at once. Some of them may still be starting and do not respond yet. If they were asked one after
     // the other, their timeouts would add up.
     let mut responses: FuturesUnordered<_> = urls.iter().map(|url| client.members(url, timeout)).collect();
     let mut first = None;
     while let Some(response) = responses.next().await {
         match response {
-            Ok(answer) if is_expected(&answer.1) => return Some(answer),
+            Ok(answer) if is_expected(&answer.members) => return Some(answer),
             Ok(answer) => first = first.or(Some(answer)),
             Err(e) => tracing::info!("cannot get the member list: {e}"),
         }

@@ -8,7 +8,7 @@ use crate::{
     actor::{Gate, Registry},
     apply::ViewCell,
     pb::raftpb::{Message, MessageType},
-    peer::{self, PeerEvents},
+    peer::{self, PeerEvents, identity::Contact},
     raft::{self, Input, RaftSender, message_bytes},
 };
 
@@ -26,6 +26,8 @@ pub struct RaftForwarder {
     pub view: ViewCell,
     /// Notified when another member reports that this one was removed.
     pub removed: Arc<SetOnce<()>>,
+    /// Receives the contacts with other clusters.
+    contacts: flume::Sender<Contact>,
     /// Limits the queued messages that contain log entries.
     message_gate: Gate,
     /// Limits all other queued messages, for example heartbeats and votes.
@@ -38,13 +40,14 @@ impl RaftForwarder {
         status: Arc<raft::Status>,
         view: ViewCell,
         removed: Arc<SetOnce<()>>,
+        contacts: flume::Sender<Contact>,
         registry: &Registry,
     ) -> Self {
         let message_gate = Gate::new("peer_messages", QUEUED_MESSAGES_MAX, QUEUED_BYTES_MAX);
         let control_gate = Gate::new("peer_control", QUEUED_MESSAGES_MAX, QUEUED_CONTROL_BYTES_MAX);
         registry.add_gate(&message_gate);
         registry.add_gate(&control_gate);
-        Self { raft, status, view, removed, message_gate, control_gate }
+        Self { raft, status, view, removed, contacts, message_gate, control_gate }
     }
 }
 
@@ -96,6 +99,10 @@ impl PeerEvents for RaftForwarder {
         let _ = self.removed.set(());
     }
 
+    fn on_other_cluster(&self, contact: Contact) {
+        let _ = self.contacts.try_send(contact);
+    }
+
     fn on_own_copy(&self, reporter: u64) {
         let view = self.view.load();
         // As with a removal, only a member in the list can end this process.
@@ -125,8 +132,14 @@ mod tests {
     fn raft_forwarder(node: &Node) -> RaftForwarder {
         let Node { replica, removed, registry, .. } = node;
         let Replica { raft, raft_status, view, .. } = &**replica;
-        let raft_forwarder =
-            RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), registry);
+        let raft_forwarder = RaftForwarder::new(
+            raft.clone(),
+            raft_status.clone(),
+            view.clone(),
+            removed.clone(),
+            flume::bounded(1).0,
+            registry,
+        );
         RaftForwarder { message_gate: Gate::new("messages", 10, 1 << 20), ..raft_forwarder }
     }
 

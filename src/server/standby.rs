@@ -2,18 +2,20 @@
 //! `cluster::repair` makes the decisions.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::Context;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::{End, auto_join::set_data_aside, data::Ids};
+use super::{
+    End,
+    auto_join::{FirstStartFile, set_data_aside},
+    data::Ids,
+    json_file,
+};
 use crate::{
     actor::timers::next_tick,
     cluster::{
@@ -66,35 +68,11 @@ impl StandbyFile {
     }
 
     pub fn read(config: &Config) -> anyhow::Result<Option<Self>> {
-        let path = Self::path(config);
-        let read = match fs::read(&path) {
-            // If the data directory cannot be used at all, opening it reports a better error.
-            Err(_) if !path.exists() => return Ok(None),
-            read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)),
-        };
-        read.map(Some).with_context(|| format!("cannot read {}", path.display()))
+        json_file::read(&Self::path(config))
     }
 
-    /// Writes the file. It is durable when this function returns, and so are earlier renames in the data directory.
     pub fn write(&self, config: &Config) -> anyhow::Result<()> {
-        let path = Self::path(config);
-        let write = || {
-            let new = path.with_extension("new");
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(&config.data_dir)?.sync_all()
-        };
-        write().with_context(|| format!("cannot write {}", path.display()))
-    }
-
-    fn delete(config: &Config) -> anyhow::Result<()> {
-        let path = Self::path(config);
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            deleted => deleted.with_context(|| format!("cannot delete {}", path.display())),
-        }
+        json_file::write(&Self::path(config), self)
     }
 }
 
@@ -128,7 +106,11 @@ pub async fn after_removal(
         false => fetch_replacements(client, &peer_urls, ids.member).await,
     };
     let Some(replaced) = replacements.iter().find(|replaced| replaced.id == ids.member) else {
-        StandbyFile::delete(config)?;
+        if config.joins_by_itself() {
+            // Otherwise a member that was the only initial one would create a second cluster at its next start.
+            FirstStartFile::open(config)?.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
+        }
+        json_file::delete(&StandbyFile::path(config))?;
         return Ok(End::Removed);
     };
     tracing::warn!("this member {}, and the cluster has replaced it; starting again as a standby", replaced.reason);

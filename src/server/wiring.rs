@@ -16,6 +16,7 @@ use tokio::sync::{Notify, SetOnce};
 
 use super::{
     data::{self, Ids, OpenedData},
+    identity::OwnIdentity,
     peers,
     security::self_signed_dir,
     standby,
@@ -71,6 +72,7 @@ const REVOKE_LAG_MAX: u64 = 10_000;
 /// State and senders that several actors share.
 pub struct SharedState {
     pub ids: Ids,
+    pub identity: OwnIdentity,
     pub registry: Registry,
     pub metrics: Metrics,
     pub storage: Arc<CurrentStore>,
@@ -112,6 +114,7 @@ impl SharedState {
     ) -> Self {
         Self {
             ids: opened.ids,
+            identity: OwnIdentity::new(config, opened.identity.clone()),
             registry: Registry::default(),
             metrics: Metrics::new(config.metrics == "extensive"),
             storage: opened.storage.clone(),
@@ -203,8 +206,9 @@ pub fn transport(
     tls: Option<Connector>,
 ) -> Arc<Transport> {
     let SharedState { raft, raft_status, view, removed, registry, .. } = shared;
+    let contacts = shared.identity.contacts_tx.clone();
     let raft_forwarder =
-        peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), registry);
+        peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), contacts, registry);
     let databases = StoreTransfers {
         snapshotter: shared.snapshotter.clone(),
         raft: raft.clone(),
@@ -228,6 +232,7 @@ pub fn transport(
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,
+        identity: shared.identity.current.clone(),
         own_peer_urls: config.initial_advertise_peer_urls.clone(),
         local_address: config.local_address(),
         tls,
@@ -258,7 +263,7 @@ pub fn applier_wiring(
     install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
 ) -> apply::Wiring {
     let (leases, quota_exceeded) = (shared.leases.clone(), shared.quota_exceeded.clone());
-    let logins = shared.logins.clone();
+    let (logins, identity) = (shared.logins.clone(), shared.identity.clone());
     let (removed, member_id) = (shared.removed.clone(), shared.ids.member);
     apply::Wiring {
         notify_raft: raft::notifier(&shared.raft),
@@ -283,6 +288,7 @@ pub fn applier_wiring(
             pause: config.compaction_pause(),
             wake_after: apply.delayed_waker(),
         },
+        on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
         on_members_changed: Box::new(move |members| {
             admission.set_members(members);
             if members.is_removed(member_id) {
@@ -366,7 +372,7 @@ pub fn node(
         audit_log: audit_log(config, &shared.metrics)?.map(Arc::new),
         owners: Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?),
         member_connections,
-        peer_client,
+        peer_client: peer_client.with_identity(shared.identity.current.clone()),
         logins: shared.logins.clone(),
         quota_exceeded: shared.quota_exceeded.clone(),
         is_disk_full: shared.is_disk_full.clone(),

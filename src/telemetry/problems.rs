@@ -77,6 +77,10 @@ macro_rules! problems {
 }
 
 problems! {
+    CLUSTER_SPLIT, Critical, "cluster_split", "actdClusterSplit",
+        "Two clusters with different data have the same ID",
+        "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
+        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         "No quorum: too few members are connected",
         "All writes and linearizable reads fail.",

@@ -10,6 +10,7 @@ mod common;
 mod corruption;
 mod disaster;
 mod disk_errors;
+mod first_start;
 mod five_members;
 mod history;
 mod leases;

@@ -114,10 +114,17 @@ impl Member {
     }
 
     pub fn start(&mut self) {
+        self.start_with(&[]);
+    }
+
+    /// Starts the member through the command `wrapper`, which must not change the id of the process.
+    pub fn start_with(&mut self, wrapper: &[&str]) {
         assert!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(self.log_path()).expect("the log file opens");
         let client = self.endpoint();
-        let child = Command::new(&self.program)
+        let mut words = wrapper.iter().map(PathBuf::from).chain([self.program.clone()]);
+        let child = Command::new(words.next().expect("a program"))
+            .args(words)
             .env_remove("ETCD_BIN") // etcd would read it as a flag
             .args([
                 format!("--name={}", self.name),

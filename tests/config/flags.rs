@@ -57,6 +57,7 @@ fn actd_has_the_flags_of_etcd() {
         "audit-log-prefixes",
         "audit-log-users",
         "auth-root-password-file",
+        "backup-abandoned",
         "backup-keep",
         "backup-key-file",
         "backup-url",

@@ -290,7 +290,8 @@ fn the_peer_client_understands_the_responses_of_etcd() {
         client.kv.put(put).await.expect("the put succeeds");
         let cluster_id = lease.header.expect("the response has a header").cluster_id;
 
-        let (id, members) = peer_client.members(&peer, SHORT_TIMEOUT).await.expect("list the members");
+        let cluster = peer_client.members(&peer, SHORT_TIMEOUT).await.expect("list the members");
+        let (id, members) = (cluster.cluster_id, cluster.members);
         assert_eq!(id, cluster_id);
         assert_eq!(
             (members.len(), members[0].name.as_str(), &members[0].peer_urls[..]),

@@ -140,6 +140,7 @@ async fn join_and_compare(server: &common::Server) {
     let transport = Transport::start(Wiring {
         cluster_id: header.cluster_id,
         member_id,
+        identity: Arc::default(),
         own_peer_urls: vec![Url::parse(&own_url).unwrap()],
         tls: None,
         local_address: None,

@@ -387,6 +387,7 @@ impl Member {
                 pause: Duration::from_micros(config.compaction_pause),
                 wake_after: Box::new(move |pause| _ = apply_wakes_tx.send(pause.as_micros() as u64)),
             },
+            on_first_request: Box::new(|_| ()),
             on_members_changed: Box::new({
                 let (id, is_removed) = (self.id, is_removed.clone());
                 move |members| is_removed.store(members.is_removed(id), Ordering::Relaxed)

@@ -150,6 +150,10 @@ spec:
             - name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION
               value: "true"
             {{- end }}
+            {{- with .Values.abandonedBackup }}
+            - name: ETCD_BACKUP_ABANDONED
+              value: {{ quote . }}
+            {{- end }}
             {{- with .Values.extraEnvVars }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: client, containerPort: 2379}

@@ -96,6 +96,8 @@ pub struct Observation {
     pub certificates: Vec<(String, Duration)>,
     /// Why the continuous backup is late, if this member ships it.
     pub backup_problem: Option<String>,
+    /// Describes another cluster that has the id of this one.
+    pub split: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -196,6 +198,7 @@ impl Detector {
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
+        found.extend(now.split.clone().map(|details| (&kinds::CLUSTER_SPLIT, details)));
         found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");

@@ -189,6 +189,7 @@ impl TestNode {
         let transport = Transport::start(Wiring {
             cluster_id,
             member_id: id,
+            identity: Arc::default(),
             own_peer_urls: vec![Url::parse(&url).unwrap()],
             local_address: None,
             tls: None,

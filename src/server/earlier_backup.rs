@@ -1,0 +1,77 @@
+//! Looks at `--backup-url` before a cluster is created. A backup of the same cluster id shows that the cluster has existed, and
+//! that all its members have lost their data.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context;
+
+use crate::{
+    backup::{self, catalog::SeriesId, target::Target},
+    cluster::first_start::Backup,
+    config::Config,
+};
+
+/// A backup that cannot be read delays the creation of a cluster by this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// The backup is read again after this time, because an operator may delete it while the member waits.
+const READ_INTERVAL: Duration = Duration::from_secs(2);
+
+pub struct EarlierBackup {
+    /// The thread that reads the backup ends when this is dropped.
+    results: flume::Receiver<Result<Vec<SeriesId>, backup::Error>>,
+    /// The last result that was no error.
+    series: Option<Vec<SeriesId>>,
+    error: String,
+    abandoned: String,
+    began: Instant,
+}
+
+impl EarlierBackup {
+    pub fn read(config: &Config) -> anyhow::Result<Self> {
+        let (results_tx, results) = flume::bounded(1);
+        let url = config.backup().map_err(anyhow::Error::msg)?.map(|(url, _)| url);
+        if let Some(url) = &url {
+            // Names are not encrypted, so no key is needed.
+            let target = Target::new(url, None)?;
+            let read = move || {
+                while results_tx.send(series_with_data(&target)).is_ok() {
+                    thread::park_timeout(READ_INTERVAL);
+                }
+            };
+            thread::Builder::new().name("backup-check".to_owned()).spawn(read).context("cannot start a thread")?;
+        }
+        let (error, abandoned) = ("no response".to_owned(), config.backup_abandoned.clone());
+        Ok(Self { results, series: url.is_none().then(Vec::new), error, abandoned, began: Instant::now() })
+    }
+
+    pub fn of_cluster(&mut self, cluster_id: u64) -> Backup {
+        match self.results.try_recv() {
+            Ok(Ok(series)) => self.series = Some(series),
+            Ok(Err(e)) => self.error = e.to_string(),
+            Err(_) => {}
+        }
+        if self.series.is_none() && self.began.elapsed() >= READ_TIMEOUT {
+            tracing::warn!("cannot check whether --backup-url has a backup of this cluster: {}; going on", self.error);
+            self.series = Some(Vec::new());
+        }
+        let Some(series) = &self.series else { return Backup::NotReadYet };
+        match series.iter().filter(|series| series.cluster_id == cluster_id).max().map(SeriesId::to_string) {
+            Some(newest) if newest != self.abandoned => Backup::NewestSeries(newest),
+            _ => Backup::Nothing,
+        }
+    }
+}
+
+/// Returns the series that have a base. The directories of deleted series can still exist.
+fn series_with_data(target: &Target) -> Result<Vec<SeriesId>, backup::Error> {
+    let mut found = Vec::new();
+    for series in target.series_ids()? {
+        if !target.list(&format!("{series}/bases"))?.is_empty() {
+            found.push(series);
+        }
+    }
+    Ok(found)
+}
