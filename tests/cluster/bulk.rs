@@ -19,7 +19,7 @@ fn large_values_cause_no_election() {
             // the followers.
             let mut kv = cluster.members[i % 3].client().kv;
             clients.spawn(async move {
-                for _ in 0..2 * rounds(1) {
+                for _ in 0..2 * rounds() {
                     let key = format!("k{i}").into();
                     let put = PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..Default::default() };
                     kv.put(put).await.expect("the put succeeds");

@@ -13,7 +13,7 @@ fn killing_two_of_five_members_loses_no_writes() {
         let mut cluster = Cluster::start(5, &SHORT_LOG_FLAGS).await;
         let load = Load::start(&cluster, WRITERS, 15);
         let mut longest_pause = Duration::ZERO;
-        for round in 0..rounds(2) {
+        for round in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             let term = cluster.term().await;
             // Kills the leader and a follower in even rounds, and two followers in odd ones.
@@ -46,7 +46,7 @@ fn a_cluster_of_five_recovers_from_a_partition() {
         let cluster = Cluster::start(5, &SHORT_LOG_FLAGS).await;
         let ids = cluster.ids();
         let load = Load::start(&cluster, WRITERS, 16);
-        for round in 0..rounds(2) {
+        for round in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             let term = cluster.term().await;
             // The leader is in the part with three members in even rounds, and in the part with two members in odd

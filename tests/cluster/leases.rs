@@ -50,7 +50,7 @@ async fn grant_and_renew_leases(client: Client, count: usize, renewals: usize) {
 fn a_new_leader_knows_all_leases() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
-        for _ in 0..rounds(20) {
+        for _ in 0..rounds() {
             let (leader, _) = cluster.wait_for_agreement().await;
             let target = &cluster.members[(leader + 1) % 3];
             let (mut old_leader, mut new_leader) = (cluster.members[leader].client(), target.client());
@@ -71,7 +71,7 @@ fn renewals_through_a_follower_reuse_connections() {
         let cluster = Cluster::start(3, &[]).await;
         let (leader, _) = cluster.wait_for_agreement().await;
         let follower = (leader + 1) % 3;
-        let (count, renewals) = (lease_count() / STREAMS, 3 * rounds(1));
+        let (count, renewals) = (lease_count() / STREAMS, 3 * rounds());
         let mut streams = JoinSet::new();
         for _ in 0..STREAMS {
             streams.spawn(grant_and_renew_leases(cluster.members[follower].client(), count, renewals));

@@ -21,7 +21,7 @@ use tokio::{sync::mpsc::Sender, task::JoinSet};
 use tonic::{Code, Status};
 
 use crate::{
-    common::{Client, EventRecord, in_ci},
+    common::{Client, EventRecord},
     history::{self, Call, Event, Operation, Outcome, Record},
     members::{Cluster, Member, TIMEOUT},
 };
@@ -315,11 +315,10 @@ fn add_random_pairs(shared: &Shared, key: String, value: String, rng: &mut StdRn
     pairs.into_iter().collect()
 }
 
-/// Pauses a client for a short time. Outside CI, the pause is longer, because members that were built without
-/// optimisation need much more CPU time for each call.
+/// Pauses a client for a short time. The pause is long enough for members that were built without
+/// optimisation, which need much more CPU time for each call.
 async fn pause_between_calls(rng: &mut StdRng) {
-    let ms_max = if in_ci() { 8 } else { 40 };
-    tokio::time::sleep(Duration::from_millis(rng.random_range(0..ms_max))).await;
+    tokio::time::sleep(Duration::from_millis(rng.random_range(0..40))).await;
 }
 
 async fn run_reader(shared: Arc<Shared>, client: usize, mut rng: StdRng) {

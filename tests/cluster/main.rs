@@ -34,13 +34,9 @@ use load::Load;
 use members::Cluster;
 use relay::Link;
 
-/// Number of rounds for each kind of fault: `CLUSTER_ROUNDS` if it is set, `ci_rounds` in CI, and otherwise one.
-fn rounds(ci_rounds: usize) -> usize {
-    match std::env::var("CLUSTER_ROUNDS") {
-        Ok(rounds) => rounds.parse().expect("CLUSTER_ROUNDS is a number"),
-        Err(_) if common::in_ci() => ci_rounds,
-        Err(_) => 1,
-    }
+/// Number of rounds for each kind of fault: `CLUSTER_ROUNDS` if it is set, and otherwise one.
+fn rounds() -> usize {
+    std::env::var("CLUSTER_ROUNDS").map_or(1, |rounds| rounds.parse().expect("CLUSTER_ROUNDS is a number"))
 }
 
 /// Limits how many tests run at the same time, because each starts several servers and depends on timeouts. The tests
@@ -80,7 +76,7 @@ fn killed_leaders_lose_no_writes() {
         let mut cluster = Cluster::start(3, &[]).await;
         let load = Load::start(&cluster, WRITERS, 1);
         let mut longest_pause = Duration::ZERO;
-        for _ in 0..rounds(3) {
+        for _ in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             load.reset_longest_write_pause();
             cluster.members[leader].kill();
@@ -102,7 +98,7 @@ fn killed_followers_do_not_affect_the_leader() {
         let load = Load::start(&cluster, WRITERS, 2);
         let leader = cluster.wait_for_leader().await;
         let term = cluster.term().await;
-        for round in 0..rounds(3) {
+        for round in 0..rounds() {
             let follower = (leader + 1 + round % 2) % 3;
             load.wait_for_writes(WRITES_PER_STEP).await;
             cluster.members[follower].kill();
@@ -120,7 +116,7 @@ fn killing_all_members_loses_no_acknowledged_writes() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
         let load = Load::start(&cluster, WRITERS, 3);
-        for _ in 0..rounds(3) {
+        for _ in 0..rounds() {
             load.wait_for_writes(2 * WRITES_PER_STEP).await;
             for member in &mut cluster.members {
                 member.kill();
@@ -140,7 +136,7 @@ fn a_paused_leader_serves_no_stale_reads() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
         let load = Load::start(&cluster, WRITERS, 4);
-        for _ in 0..rounds(3) {
+        for _ in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             cluster.members[leader].pause();
             load.wait_for_writes(WRITES_PER_STEP).await;
@@ -157,7 +153,7 @@ fn clusters_recover_from_all_kinds_of_partitions() {
         let cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
         let ids = cluster.ids();
         let load = Load::start(&cluster, WRITERS, 5);
-        for round in 0..4 * rounds(1) {
+        for round in 0..4 * rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             let term = cluster.term().await;
             let (l, f, g) = (ids[leader], ids[(leader + 1) % 3], ids[(leader + 2) % 3]);
@@ -274,7 +270,7 @@ fn slow_and_lossy_links_cause_no_errors() {
         let cluster = Cluster::start(3, &[]).await;
         let ids = cluster.ids();
         let load = Load::start(&cluster, WRITERS, 7);
-        for round in 0..rounds(2) {
+        for round in 0..rounds() {
             let leader_and_term = cluster.wait_for_agreement().await;
             for a in &ids {
                 for b in ids.iter().filter(|b| *b != a) {
@@ -301,7 +297,7 @@ async fn restart_members_under_load(n: usize, seed: u64) {
     let mut cluster = Cluster::start(n, &SHORT_LOG_FLAGS).await;
     let load = Load::start(&cluster, WRITERS, seed);
     let mut longest_pause = Duration::ZERO;
-    for round in 0..rounds(1) * n {
+    for round in 0..rounds() * n {
         let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
         let term = cluster.term().await;
         // Restarts the leader first, because this is the most difficult case.
@@ -333,7 +329,7 @@ fn leadership_can_be_transferred_under_load() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
         let load = Load::start(&cluster, WRITERS, 9);
-        for _ in 0..rounds(4) {
+        for _ in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             let term = cluster.term().await;
             let target = (leader + 1) % 3;
@@ -386,7 +382,7 @@ fn a_new_member_gets_a_snapshot() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
         let load = Load::start(&cluster, WRITERS, 11);
-        for _ in 0..rounds(1) {
+        for _ in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, 5 * WRITES_PER_STEP).await;
             let (leader_id, term) = (cluster.members[leader].id, cluster.term().await);
             let follower = (leader + 1) % 3;

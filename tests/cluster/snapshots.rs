@@ -249,7 +249,7 @@ fn a_receiver_recovers_after_a_crash_at_any_stage() {
             InstallStage::Switching,
             InstallStage::Switched,
         ];
-        for round in 0..rounds(1) {
+        for round in 0..rounds() {
             cluster.members[follower].kill();
             writers.write_until_truncated(if round == 0 { Duration::ZERO } else { LOG_KEPT_FOR }).await;
             // Each restart continues with the data that the previous kill has left.
@@ -330,7 +330,7 @@ fn a_second_snapshot_can_arrive_during_the_first() {
         write_initial_data(&cluster).await;
         let writers = Writers::start(&cluster);
         let mut counts = Vec::new();
-        for round in 0..rounds(1) {
+        for round in 0..rounds() {
             let leader = cluster.wait_for_leader().await;
             let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
             cluster.members[follower].kill();

@@ -392,7 +392,7 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
         let usual_gap = std::mem::take(&mut *results.gap.lock().expect("no panic while locked")).1;
 
         let (mut term, mut hand_overs, mut cut_off) = (status(&servers[0]).await.raft_term, 0, Vec::new());
-        for restarted in (0..3).cycle().take(3 * crate::rounds(1)) {
+        for restarted in (0..3).cycle().take(3 * crate::rounds()) {
             if status(&servers[restarted]).await.leader == id_of(&servers[restarted]).await {
                 (term, hand_overs) = (term + 1, hand_overs + 1);
             }

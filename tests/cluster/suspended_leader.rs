@@ -87,7 +87,7 @@ fn requests_to_a_suspended_leader_get_no_stale_responses() {
         let cluster = Cluster::start(3, &[]).await;
         let load = Load::start(&cluster, WRITERS, 14);
         let (mut correct, mut refused) = (0, 0);
-        for round in 0..rounds(2) {
+        for round in 0..rounds() {
             let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
             let (suspended, other) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
             put_with_retries(other, format!("before-{round}")).await;

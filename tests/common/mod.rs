@@ -62,7 +62,7 @@ pub fn require_tool(name: &str) -> Option<PathBuf> {
     path
 }
 
-/// Returns whether the tests run in CI, where more time is available.
+/// Returns whether the tests run in CI, where no test may be skipped.
 pub fn in_ci() -> bool {
     env::var("CI").as_deref() == Ok("true")
 }

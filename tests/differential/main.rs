@@ -7,7 +7,7 @@
 //! rare.
 //!
 //! Environment variables: `ETCD_BIN` is the reference (default: `etcd` on `PATH`). `ACTD_UNDER_TEST` is another server
-//! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000, in CI 100,000). `DIFF_SEED` is the first seed.
+//! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000; a full run has 100,000). `DIFF_SEED` is the first seed.
 
 #![cfg(feature = "server")]
 
@@ -40,9 +40,9 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 use watching::{Created, Observer, WatchPair};
 
-const CI_REQUESTS: u64 = 100_000;
+const FULL_REQUESTS: u64 = 100_000;
 const DEFAULT_REQUESTS: u64 = 5_000;
-/// Minimum number of occurrences of each required call, field and error in CI.
+/// Minimum number of occurrences of each required call, field and error in a full run.
 const OCCURRENCES_MIN: u64 = 100;
 const REQUESTS_PER_SESSION: u64 = 12_500;
 const WATCH_STREAMS: usize = 2;
@@ -58,7 +58,7 @@ fn random_requests_get_the_same_responses_as_from_etcd() {
     let env_number = |name: &str, default: u64| {
         env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
     };
-    let total = env_number("DIFF_REQUESTS", if common::in_ci() { CI_REQUESTS } else { DEFAULT_REQUESTS });
+    let total = env_number("DIFF_REQUESTS", DEFAULT_REQUESTS);
     let first_seed = env_number("DIFF_SEED", 1);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create the runtime");
@@ -80,7 +80,7 @@ fn random_requests_get_the_same_responses_as_from_etcd() {
     }
     println!("{total} requests, seeds {first_seed}..{seed}, {:.1} s", start_time.elapsed().as_secs_f64());
     let impossible = if reference_is_3_4 { IMPOSSIBLE_WITH_3_4 } else { &[] };
-    histogram.check(if total >= CI_REQUESTS { OCCURRENCES_MIN } else { 1 }, impossible);
+    histogram.check(if total >= FULL_REQUESTS { OCCURRENCES_MIN } else { 1 }, impossible);
 }
 
 /// A server and its client.

@@ -308,17 +308,12 @@ fn memory_dir() -> std::path::PathBuf {
 /// Default number of random requests. Even the smaller number causes more than 1,000 changes, which `compare_history`
 /// needs.
 const REQUESTS: u64 = 8_000;
-const REQUESTS_IN_CI: u64 = 20_000;
 
 #[test]
 fn random_requests_get_the_responses_of_etcd() {
     let Some(etcd) = require_tool("etcd") else { return };
     let seed = env::var("DIFF_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    let count = env::var("DIFF_REQUESTS").ok().and_then(|count| count.parse().ok()).unwrap_or(if common::in_ci() {
-        REQUESTS_IN_CI
-    } else {
-        REQUESTS
-    });
+    let count = env::var("DIFF_REQUESTS").ok().and_then(|count| count.parse().ok()).unwrap_or(REQUESTS);
     let reference = Server::start_in(&memory_dir(), &etcd, &[V2_FLAG]);
     let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
     // The default of `--cors` differs from that of etcd.

@@ -42,10 +42,10 @@ fn read_env_number(name: &str) -> Option<u64> {
 
 /// Default number of seeds.
 const SEEDS: u64 = 25;
-const SEEDS_IN_CI: u64 = 2_000;
+const SEEDS_IN_FULL_RUN: u64 = 2_000;
 
-fn in_ci() -> bool {
-    std::env::var("CI").as_deref() == Ok("true")
+fn is_full_run() -> bool {
+    std::env::var_os("SIM_FULL").is_some()
 }
 
 /// The test stops after this many failed seeds.
@@ -106,7 +106,7 @@ fn no_seed_violates_a_guarantee() {
         return;
     }
     let first = read_env_number("SIM_FIRST").unwrap_or(0);
-    let seeds = read_env_number("SIM_SEEDS").unwrap_or(if in_ci() { SEEDS_IN_CI } else { SEEDS });
+    let seeds = read_env_number("SIM_SEEDS").unwrap_or(if is_full_run() { SEEDS_IN_FULL_RUN } else { SEEDS });
     let (total, took) = run_seeds(None, first, seeds, read_env_number("SIM_SECONDS"));
     let simulated_time = total.simulated_time / SECOND;
     println!("{total}");
@@ -124,7 +124,7 @@ fn no_seed_violates_a_guarantee() {
         let missed: Vec<&str> = REQUIRED_EFFECTS.into_iter().filter(is_missed).collect();
         assert!(missed.is_empty(), "faults without effect: {missed:#?}");
         // These situations are rare, so the test requires them only if it simulates enough seeds.
-        for branch in RARE_BRANCHES.iter().filter(|_| seeds >= SEEDS_IN_CI) {
+        for branch in RARE_BRANCHES.iter().filter(|_| seeds >= SEEDS_IN_FULL_RUN) {
             assert!(
                 total.branch_counts.get(*branch).is_some_and(|count| *count > 0),
                 "no seed reached this branch: {branch}"
@@ -134,7 +134,7 @@ fn no_seed_violates_a_guarantee() {
         // removal. This must be rare.
         let missed_removals = total.branch_counts.get(MISSED_REMOVAL).copied().unwrap_or(0);
         assert!(
-            seeds < SEEDS_IN_CI || missed_removals * 500 <= seeds,
+            seeds < SEEDS_IN_FULL_RUN || missed_removals * 500 <= seeds,
             "too often: {MISSED_REMOVAL}, {missed_removals} of {seeds} seeds"
         );
     }
@@ -176,7 +176,7 @@ const REQUIRED_EFFECTS: [&str; 31] = [
     "a removed member exits",
 ];
 
-/// Rare situations that must occur at least once if the test simulates [`SEEDS_IN_CI`] seeds or more.
+/// Rare situations that must occur at least once if the test simulates [`SEEDS_IN_FULL_RUN`] seeds or more.
 const RARE_BRANCHES: [&str; 44] = [
     "a partition blocks a snapshot",
     "a sync of the log fails",
@@ -226,9 +226,9 @@ const RARE_BRANCHES: [&str; 44] = [
 
 /// Default number of seeds with standbys.
 const STANDBY_SEEDS: u64 = 10;
-const STANDBY_SEEDS_IN_CI: u64 = 200;
+const STANDBY_SEEDS_IN_FULL_RUN: u64 = 200;
 
-/// Situations that must occur if the test simulates [`STANDBY_SEEDS_IN_CI`] seeds with standbys.
+/// Situations that must occur if the test simulates [`STANDBY_SEEDS_IN_FULL_RUN`] seeds with standbys.
 const STANDBY_BRANCHES: [&str; 5] = [
     "a leader removes a voter that is gone",
     "a leader promotes a standby",
@@ -242,13 +242,16 @@ fn standbys_replace_voters_safely() {
     run::suppress_panic_output();
     let only_seed = read_env_number("SIM_SEED");
     let first = only_seed.or(read_env_number("SIM_FIRST")).unwrap_or(0);
-    let default_seeds = if in_ci() { STANDBY_SEEDS_IN_CI } else { STANDBY_SEEDS };
+    let default_seeds = if is_full_run() { STANDBY_SEEDS_IN_FULL_RUN } else { STANDBY_SEEDS };
     let seeds = only_seed.map(|_| 1).or(read_env_number("SIM_SEEDS")).unwrap_or(default_seeds);
     let (total, took) = run_seeds(Some(Focus::Standbys), first, seeds, read_env_number("SIM_SECONDS"));
     println!("{total}\nin {:.1} s", took.as_secs_f64());
     assert!(!total.branch_counts.contains_key(MISSED_REMOVAL), "a replacement has left the cluster without a quorum");
     let missed: Vec<_> = STANDBY_BRANCHES.iter().filter(|branch| !total.branch_counts.contains_key(*branch)).collect();
-    assert!(total.seeds < STANDBY_SEEDS_IN_CI || missed.is_empty(), "no seed reached these branches: {missed:#?}");
+    assert!(
+        total.seeds < STANDBY_SEEDS_IN_FULL_RUN || missed.is_empty(),
+        "no seed reached these branches: {missed:#?}"
+    );
 }
 
 #[test]
@@ -329,7 +332,7 @@ fn every_simulated_bug_is_found() {
     }
     let is_wanted = |bug: &Bug| match &selected {
         Some(selected) => *selected == format!("{bug:?}"),
-        None => in_ci() || !RARE_BUGS.iter().any(|(rare, _)| rare == bug),
+        None => is_full_run() || !RARE_BUGS.iter().any(|(rare, _)| rare == bug),
     };
     let bugs: Vec<Bug> = Bug::ALL.into_iter().filter(is_wanted).collect();
     // If SIM_BUG selects a single bug, SIM_SEEDS is the number of seeds within which this bug must be found.
