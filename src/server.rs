@@ -147,7 +147,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
-    tokio::spawn(answer_receivers.remove(0).deliver());
+    actor::spawn_task(answer_receivers.remove(0).deliver());
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
     let pipeline = Pipeline {
         raft_inbox,
@@ -163,7 +163,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client)?;
     // If the cluster has v2 keys, this task connects to new members once they have shown that they support such keys.
-    tokio::spawn(admission.admit(node.clone()));
+    actor::spawn_task(admission.admit(node.clone()));
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
     for url in &config.listen_peer_urls {
@@ -219,7 +219,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let backup = match backup {
         Some(backup) => Some(backup.start(&mut actor_threads, config, &node, checker)?),
         None => {
-            tokio::spawn(checker.run());
+            actor::spawn_task(checker.run());
             None
         }
     };

@@ -82,7 +82,7 @@ const CORES: [&str; 9] = [
 
 /// Words that show the use of clocks, random numbers, files, sockets or threads. A core gets the time and random
 /// numbers as arguments.
-const FORBIDDEN_IN_CORES: [&str; 11] = [
+const FORBIDDEN_IN_CORES: [&str; 12] = [
     "Instant::now",
     "SystemTime",
     ".elapsed()",
@@ -93,6 +93,7 @@ const FORBIDDEN_IN_CORES: [&str; 11] = [
     "std::net",
     "thread::",
     "tokio::spawn",
+    "spawn_task",
     "tokio::time",
 ];
 
@@ -143,6 +144,52 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
         }
     }
     assert!(found.is_empty(), "hash maps of std in cores: {found:#?}");
+}
+
+/// A panic in an unguarded task or thread ends only that one, and the member goes on without its work.
+#[test]
+fn background_tasks_end_the_process_if_they_panic() {
+    let unguarded = [
+        // No part of a server.
+        "src/client",
+        "src/ctl",
+        // Tasks for one connection or request, which fails.
+        "src/api",
+        "src/http",
+        "src/proxy",
+        "src/node/pending_write.rs",
+        "src/node/recipes",
+        "src/peer/dial.rs",
+        "src/peer/listener.rs",
+        "src/peer/without_data.rs",
+        // Single jobs, whose owner notices the panic or needs no result.
+        "src/apply/actor.rs",
+        "src/backup/target.rs",
+        "src/server/data.rs",
+        "src/server/earlier_backup.rs",
+        "src/snapshot/transfer.rs",
+        "src/storage/journal/trim.rs",
+        // They contain the guards, or cannot use them.
+        "src/actor",
+        "src/telemetry",
+        "src/main.rs",
+    ];
+    // Threads for single jobs, in files that also have background tasks.
+    let jobs = ["name(kind.name().to_owned())", "\"backup-base\""];
+    let guards = ["exit_on_panic(", "exit_on_thread_panic(", "shell::spawn(", "Self::spawn(", "fn spawn("];
+    let mut found = Vec::new();
+    for (path, text) in read_sources("src") {
+        if is_test(&path) || unguarded.iter().any(|allowed| path.starts_with(allowed)) {
+            continue;
+        }
+        for line in strip_comments_and_tests(&text).lines() {
+            let spawns = ["spawn(", "spawn_local(", "spawn_on("].iter().any(|call| line.contains(call));
+            if spawns && !guards.iter().chain(&jobs).any(|word| line.contains(word)) {
+                found.push(format!("{}: {}", path.display(), line.trim()));
+            }
+        }
+    }
+    assert!(found.is_empty(), "start these with actor::spawn_task, or wrap them in exit_on_panic: {found:#?}");
 }
 
 #[test]

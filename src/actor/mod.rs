@@ -36,7 +36,7 @@ pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
 pub use owner::Owner;
 pub use registry::Registry;
-pub use shell::{Actor, Turn};
+pub use shell::{Actor, Turn, spawn_task};
 pub use stats::{Controls, Stats};
 
 /// A message of the data lane.

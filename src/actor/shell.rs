@@ -1,12 +1,14 @@
 //! Runs the core of an actor on a thread. The actor handles its messages in batches called turns.
 
 use std::{
+    any::type_name,
     panic::{self, AssertUnwindSafe},
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
 use actix::{ActorContext, AsyncContext, Context, Handler};
+use tokio::task::JoinHandle;
 
 use super::{
     Inbox, Message,
@@ -267,7 +269,21 @@ pub async fn exit_on_panic<F: Future>(name: &'static str, task: F) -> F::Output 
     task.await
 }
 
-/// Ends the process if a panic drops this guard. The field is the name of the actor, for the log.
+/// Starts a background task on the current runtime. If the task panics, the process ends. Otherwise the member would go
+/// on without the work of this task.
+pub fn spawn_task<F: Future<Output: Send> + Send + 'static>(task: F) -> JoinHandle<F::Output> {
+    tokio::spawn(exit_on_panic(type_name::<F>(), task))
+}
+
+/// Like [`exit_on_panic`], for the work of a thread.
+pub fn exit_on_thread_panic<T>(name: &'static str, work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    move || {
+        let _guard = PanicGuard(name);
+        work()
+    }
+}
+
+/// Ends the process if a panic drops this guard. The field is the name of the actor or task, for the log.
 struct PanicGuard(&'static str);
 
 impl Drop for PanicGuard {

@@ -420,11 +420,20 @@ fn exit_code_of(test: &str, task: impl Future<Output = ()>) -> Option<i32> {
 #[test]
 fn panic_in_a_guarded_task_ends_the_process() {
     let code = exit_code_of("panic_in_a_guarded_task_ends_the_process", async {
-        let task = tokio::spawn(super::shell::exit_on_panic("test", async {
+        let task = super::spawn_task(async {
             tokio::task::yield_now().await;
             panic!("on purpose");
-        }));
+        });
         let _: Result<(), _> = task.await;
+    });
+    assert_eq!(code, Some(2));
+}
+
+#[test]
+fn panic_in_a_guarded_thread_ends_the_process() {
+    let code = exit_code_of("panic_in_a_guarded_thread_ends_the_process", async {
+        let work = super::shell::exit_on_thread_panic("test", || panic!("on purpose"));
+        let _: Result<(), _> = tokio::task::spawn_blocking(work).await;
     });
     assert_eq!(code, Some(2));
 }

@@ -28,7 +28,10 @@ use super::{
     timeline::Timeline,
 };
 use crate::{
-    actor::threads::{self, Pacer},
+    actor::{
+        shell::exit_on_thread_panic,
+        threads::{self, Pacer},
+    },
     apply::{APPLIED_INDEX_KEY, ViewCell},
     config::KeepRule,
     mvcc::{
@@ -104,7 +107,8 @@ pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
         seconds_without_base: 0..0,
         _end_signal: end_signal,
     };
-    thread::Builder::new().name("backup-changes".to_owned()).spawn(move || uploader.run(&queue))?;
+    let run = move || uploader.run(&queue);
+    thread::Builder::new().name("backup-changes".to_owned()).spawn(exit_on_thread_panic("backup", run))?;
     Ok((compressor, ended))
 }
 

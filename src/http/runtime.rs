@@ -33,7 +33,10 @@ use super::{
     write_buffer::BufferedSocket,
 };
 use crate::{
-    actor::{shell::exit_on_panic, threads},
+    actor::{
+        shell::{exit_on_panic, exit_on_thread_panic},
+        threads,
+    },
     api::{Handler, Routes},
     node::{Caller, Node},
     request::AnswerReceiver,
@@ -172,9 +175,10 @@ impl Runtimes {
                     node.load.add_connection_count(connection_count.clone());
                     node.registry.add_actor(&parts.answer_receiver.stats, || {});
                     node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
+                    let serve = move || run(index, node, parts, settings, accepted_rx, counter);
                     std::thread::Builder::new()
                         .name(format!("rpc-{index}"))
-                        .spawn(move || run(index, node, parts, settings, accepted_rx, counter))
+                        .spawn(exit_on_thread_panic("rpc", serve))
                         .expect("cannot start a thread");
                     Runtime { accepted_tx, connection_count }
                 })

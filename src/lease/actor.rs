@@ -19,6 +19,7 @@ use crate::{
         Actor, Inbox, Message, Sender, Turn,
         placement::ActorThreads,
         shell::Flow,
+        spawn_task,
         timers::{QUIET_INTERVAL, next_tick},
     },
     pb::etcdserverpb::LeaseCheckpoint,
@@ -113,7 +114,7 @@ pub fn start<P: Proposer + Send>(
     let timer = Arc::new(Timer::default());
     let actor_timer = timer.clone();
     actor_threads.start(inbox, move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
-    tokio::spawn(async move {
+    spawn_task(async move {
         let mut previous_index = None;
         loop {
             let now = start.elapsed().as_millis() as u64;

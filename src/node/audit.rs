@@ -11,33 +11,43 @@ use crate::{
 };
 
 /// Returns the event for a request that goes into the log of the cluster. Returns `None` if it is not audited.
+#[deny(clippy::wildcard_enum_match_arm)] // a wildcard would let a new kind of request go unaudited
 pub(super) fn describe(request: &Request) -> Option<Event> {
-    let kind = request.kind();
-    let event = match request {
-        Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) | Request::LeaseRevoke(_) | Request::V2(_) => {
-            Kind::Write
-        }
-        // The login itself is audited, see `Replica::audit`.
-        Request::Authenticate(_) | Request::LeaseCheckpoint(_) => return None,
-        _ if kind.is_administration() => Kind::Administration,
-        _ => return None,
-    };
-    Some(Event { target: target(request), keys: written_keys(request), ..Event::new(event, format!("{kind:?}")) })
-}
-
-/// Returns the user or role that a request changes, or an empty text.
-fn target(request: &Request) -> String {
+    let event = |kind| Event::new(kind, format!("{:?}", request.kind()));
+    let write = |keys| Some(Event { keys, ..event(Kind::Write) });
+    // The target is the user or role that the request changes.
+    let administration = |target: &str| Some(Event { target: target.to_owned(), ..event(Kind::Administration) });
     match request {
-        Request::AuthUserAdd(add) => add.name.clone(),
-        Request::AuthUserDelete(delete) => delete.name.clone(),
-        Request::AuthUserChangePassword(change) => change.name.clone(),
-        Request::AuthUserGrantRole(grant) => format!("{}, role {}", grant.user, grant.role),
-        Request::AuthUserRevokeRole(revoke) => format!("{}, role {}", revoke.name, revoke.role),
-        Request::AuthRoleAdd(add) => add.name.clone(),
-        Request::AuthRoleDelete(delete) => delete.role.clone(),
-        Request::AuthRoleGrantPermission(grant) => grant.name.clone(),
-        Request::AuthRoleRevokePermission(revoke) => revoke.role.clone(),
-        _ => String::new(),
+        Request::Put(put) => write(vec![key_range(&put.key, &Bytes::new())]),
+        Request::DeleteRange(delete) => write(vec![key_range(&delete.key, &delete.range_end)]),
+        Request::Txn(txn) => write(written_keys(txn)),
+        Request::LeaseRevoke(_) | Request::V2(_) => write(Vec::new()),
+        Request::AuthUserAdd(add) => administration(&add.name),
+        Request::AuthUserDelete(delete) => administration(&delete.name),
+        Request::AuthUserChangePassword(change) => administration(&change.name),
+        Request::AuthUserGrantRole(grant) => administration(&format!("{}, role {}", grant.user, grant.role)),
+        Request::AuthUserRevokeRole(revoke) => administration(&format!("{}, role {}", revoke.name, revoke.role)),
+        Request::AuthRoleAdd(add) => administration(&add.name),
+        Request::AuthRoleDelete(delete) => administration(&delete.role),
+        Request::AuthRoleGrantPermission(grant) => administration(&grant.name),
+        Request::AuthRoleRevokePermission(revoke) => administration(&revoke.role),
+        Request::Compaction(_)
+        | Request::Alarm(_)
+        | Request::ClusterVersionSet(_)
+        | Request::ClusterMemberAttrSet(_)
+        | Request::DowngradeInfoSet(_)
+        | Request::DowngradeVersionTest(_)
+        | Request::AuthEnable(_)
+        | Request::AuthDisable(_)
+        | Request::AuthStatus(_)
+        | Request::AuthUserGet(_)
+        | Request::AuthUserList(_)
+        | Request::AuthRoleGet(_)
+        | Request::AuthRoleList(_) => administration(""),
+        // The login itself is audited, see `Replica::audit`.
+        Request::Authenticate(_) => None,
+        // These change no key.
+        Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Range(_) => None,
     }
 }
 
@@ -53,28 +63,21 @@ pub(super) fn describe_change(change: &Change) -> Event {
     Event::new(Kind::Administration, text)
 }
 
-fn written_keys(request: &Request) -> Vec<Keys> {
-    fn range(key: &Bytes, end: &Bytes) -> Keys {
-        Keys { first: key.clone(), end: end.clone() }
-    }
-    fn add_txn(txn: &TxnRequest, keys: &mut Vec<Keys>) {
-        for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
-            match request {
-                Some(request_op::Request::RequestPut(put)) => keys.push(range(&put.key, &Bytes::new())),
-                Some(request_op::Request::RequestDeleteRange(delete)) => {
-                    keys.push(range(&delete.key, &delete.range_end))
-                }
-                Some(request_op::Request::RequestTxn(txn)) => add_txn(txn, keys),
-                _ => {}
-            }
-        }
-    }
+fn key_range(key: &Bytes, end: &Bytes) -> Keys {
+    Keys { first: key.clone(), end: end.clone() }
+}
+
+fn written_keys(txn: &TxnRequest) -> Vec<Keys> {
     let mut keys = Vec::new();
-    match request {
-        Request::Put(put) => keys.push(range(&put.key, &Bytes::new())),
-        Request::DeleteRange(delete) => keys.push(range(&delete.key, &delete.range_end)),
-        Request::Txn(txn) => add_txn(txn, &mut keys),
-        _ => {}
+    for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
+        match request {
+            Some(request_op::Request::RequestPut(put)) => keys.push(key_range(&put.key, &Bytes::new())),
+            Some(request_op::Request::RequestDeleteRange(delete)) => {
+                keys.push(key_range(&delete.key, &delete.range_end));
+            }
+            Some(request_op::Request::RequestTxn(txn)) => keys.extend(written_keys(txn)),
+            Some(request_op::Request::RequestRange(_)) | None => {}
+        }
     }
     keys
 }

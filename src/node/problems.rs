@@ -23,7 +23,7 @@ use history::{IndexHistory, LeaderChanges};
 
 use super::{KeySizes, Load, Replica, load::CLIENTS, owners};
 use crate::{
-    actor::Registry,
+    actor::{Registry, shell::exit_on_thread_panic},
     cluster::ids::hex,
     config::ActorState,
     mvcc::prefix_sizes,
@@ -258,7 +258,7 @@ impl Problems {
             return;
         }
         let problems = self.clone();
-        tokio::task::spawn_blocking(move || {
+        tokio::task::spawn_blocking(exit_on_thread_panic("disk check", move || {
             let mut state = problems.lock_file_state().clone();
             state.disks = problems.files.dirs.iter().filter_map(|dir| problems.files.read_disk(dir)).collect();
             problems.protect_disks(&state.disks);
@@ -268,7 +268,7 @@ impl Problems {
             }
             *problems.lock_file_state() = state;
             problems.is_reading_files.store(false, Relaxed);
-        });
+        }));
     }
 
     /// While a disk is almost full, this member accepts no writes of its clients.

@@ -132,8 +132,8 @@ impl PeerActor {
     fn send_snapshot(&mut self, request: Message) {
         // Remove finished tasks from the set.
         while self.tasks.try_join_next().is_some() {}
-        let transfer = exit_on_panic("peer snapshot", self.target.clone().send_snapshot(request));
-        self.tasks.spawn_on(transfer, &self.shared.background_runtime);
+        let transfer = self.target.clone().send_snapshot(request);
+        self.tasks.spawn_on(exit_on_panic("peer snapshot", transfer), &self.shared.background_runtime);
     }
 
     fn record_dropped_message(&mut self) {

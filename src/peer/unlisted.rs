@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use http::HeaderMap;
 
 use super::{transport::Transport, wire};
-use crate::cluster::Member;
+use crate::{actor::shell::exit_on_panic, cluster::Member};
 
 /// Minimum time between two requests for the lists. Otherwise each refused request would cause several others.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl Transport {
             *last_fetch = Some(Instant::now());
         }
         let transport = self.clone();
-        self.shared.background_runtime.spawn(async move {
+        self.shared.background_runtime.spawn(exit_on_panic("member lists", async move {
             let mut members = transport.fetch_members(&urls).await;
             if !members.is_empty() {
                 transport.unanswered_list_fetches.store(0, Relaxed);
@@ -63,7 +63,7 @@ impl Transport {
             for member in members.iter().filter(|member| !transport.shared.events.is_listed(member.id)) {
                 transport.add_unlisted_peer(member.id, &member.peer_urls);
             }
-        });
+        }));
     }
 
     /// Returns the members in the lists that are available at `urls`.

@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{DISCOVERY, DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN};
 use crate::{
+    actor::spawn_task,
     ctl::command::{Call, Command, Exit, Flag},
     names,
     web::listen::accept_next,
@@ -85,7 +86,7 @@ async fn start(call: Call) -> Result<(), Exit> {
 
 async fn serve(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration) -> Result<(), Exit> {
     let next_member = Arc::new(AtomicUsize::new(0));
-    tokio::spawn(check_unreachable_members(members.clone(), retry_delay.max(Duration::from_millis(1))));
+    spawn_task(check_unreachable_members(members.clone(), retry_delay.max(Duration::from_millis(1))));
     loop {
         let (mut client, _) = accept_next(|| listener.accept()).await;
         let (members, next_member) = (members.clone(), next_member.clone());

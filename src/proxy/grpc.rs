@@ -24,6 +24,7 @@ use super::{
     watch::WatchGroups,
 };
 use crate::{
+    actor::spawn_task,
     api::headers::FORWARDED_FOR,
     client::{Client, Error, Options},
     config::Url,
@@ -341,13 +342,13 @@ async fn start(call: Call) -> Result<(), Exit> {
     let mut registrations = None;
     if !prefix.is_empty() {
         let ttl = Duration::from_secs(ttl.unsigned_abs());
-        tokio::spawn(members::register(client.clone(), prefix.clone(), advertised_address.clone(), host.clone(), ttl));
+        spawn_task(members::register(client.clone(), prefix.clone(), advertised_address.clone(), host.clone(), ttl));
         let cache = client.cache(format!("{prefix}/")).await;
         registrations =
             Some(cache.map_err(|status| Exit::failed(format!("cannot read the list of proxies: {status}")))?);
     }
     if let Some(interval) = given.duration("endpoints-auto-sync-interval").if_positive() {
-        tokio::spawn(sync_endpoints(client.clone(), interval));
+        spawn_task(sync_endpoints(client.clone(), interval));
     }
     let proxy = Proxy {
         client,
@@ -376,7 +377,7 @@ async fn start(call: Call) -> Result<(), Exit> {
             let proxy = proxy.clone();
             async move { proxy.respond_http(&request).await.map(Body::new) }
         };
-        tokio::spawn(accept(listener, acceptor, handle, limits.clone(), clients.clone()));
+        spawn_task(accept(listener, acceptor, handle, limits.clone(), clients.clone()));
     }
     let address = given.text("listen-addr");
     let listener = open_listener(&format!("http://{address}")).await?;

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{cache::Cache, grpc::Proxy, kv::write_and_invalidate};
 use crate::{
+    actor::spawn_task,
     client::{Client, Error},
     pb::etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -38,7 +39,7 @@ pub struct Renewal {
 /// Starts the actor that renews leases. Returns the sender for its inbox.
 pub fn start_renewer() -> mpsc::Sender<Renewal> {
     let (requests, mut queue) = mpsc::channel::<Renewal>(1024);
-    tokio::spawn(async move {
+    spawn_task(async move {
         let mut pending_replies: HashMap<(i64, Vec<u8>), Vec<oneshot::Sender<RenewalResult>>> = HashMap::new();
         let mut running_renewals = JoinSet::new();
         loop {

@@ -13,7 +13,7 @@ use anyhow::{Context, anyhow};
 
 use super::{ticks, timeline::TimelineChecker};
 use crate::{
-    actor::{Inbox, placement::ActorThreads},
+    actor::{Inbox, placement::ActorThreads, spawn_task},
     backup::{
         Position,
         object::Key,
@@ -90,7 +90,7 @@ impl PreparedBackup {
         };
         let (compressor, uploader_end) = uploader::start(wiring).context("cannot start a thread for the backup")?;
         actor_threads.start(self.inbox, move || compressor);
-        let ticker = tokio::spawn(tick(replica.clone(), self.sender.clone(), status, checker));
+        let ticker = spawn_task(tick(replica.clone(), self.sender.clone(), status, checker));
         Ok(RunningBackup { sender: self.sender, ticker, uploader_end })
     }
 }

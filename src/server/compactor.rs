@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 
 use crate::{
-    actor::{self, Actor, Inbox, Turn, placement::ActorThreads, shell::Flow},
+    actor::{self, Actor, Inbox, Turn, placement::ActorThreads, shell::Flow, shell::exit_on_panic, spawn_task},
     config::{Config, Retention},
     mvcc::auto_compaction::Schedule,
     node::{Caller, Error, Node},
@@ -44,7 +44,7 @@ pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>
         start,
         running: None,
     });
-    tokio::spawn(async move {
+    spawn_task(async move {
         let mut ticks = super::ticks(tick_interval);
         ticks.tick().await;
         loop {
@@ -70,7 +70,7 @@ impl Compactor {
         let (result_tx, result_rx) = sync_channel(1);
         let node = self.node.clone();
         tracing::info!(revision, "starting auto-compaction");
-        self.runtime.spawn(async move {
+        self.runtime.spawn(exit_on_panic("auto-compaction", async move {
             let outcome = node.keys.compact(&Caller::MEMBER, CompactionRequest { revision, physical: false }).await;
             // A client may have compacted this revision already, which counts as success.
             let is_compacted = matches!(outcome, Ok(_) | Err(Error::Request(request::Error::Compacted)));
@@ -79,7 +79,7 @@ impl Compactor {
                 _ => tracing::info!(revision, "finished auto-compaction"),
             }
             let _ = result_tx.send(is_compacted);
-        });
+        }));
         self.running = Some((revision, result_rx));
     }
 }

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::future::join_all;
 
 use crate::{
+    actor::shell::exit_on_panic,
     lease::{
         LeaseNotice,
         actor::{self, Control},
@@ -31,9 +32,9 @@ impl actor::Proposer for Proposer {
     fn revoke(&mut self, ids: Vec<i64>, term: u64) {
         let node = self.node.clone();
         // One task for all leases, because each new task can cost a system call that wakes the runtime.
-        self.runtime.spawn(async move {
+        self.runtime.spawn(exit_on_panic("lease revocations", async move {
             join_all(ids.into_iter().map(|id| revoke(&node, id, term))).await;
-        });
+        }));
     }
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {

@@ -8,6 +8,7 @@ use tokio::task::JoinHandle;
 use super::security::Security;
 
 use crate::{
+    actor::spawn_task,
     config::{Config, Url},
     http::{
         listener,
@@ -70,7 +71,7 @@ pub fn serve(
     let serve = |Port { listener, endpoints, uses_tls, accepts_plain, .. }| {
         let tls = uses_tls
             .then(|| security.tls_for_port(endpoints, accepts_plain).expect("a URL with TLS has a certificate"));
-        tokio::spawn(listener::accept(listener, runtimes.clone(), endpoints, tls, clients.clone()))
+        spawn_task(listener::accept(listener, runtimes.clone(), endpoints, tls, clients.clone()))
     };
     ports.into_iter().map(serve).collect()
 }

@@ -12,6 +12,8 @@ use anyhow::anyhow;
 use super::{auto_join, corruption, history, lease_expiry, saved_index, standby, ticks, v2, versions};
 use crate::{
     actor::{
+        shell::exit_on_panic,
+        spawn_task,
         timers::{QUIET_INTERVAL, next_tick},
         watchdog,
     },
@@ -41,53 +43,54 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_
 
 /// Starts the tasks that must run even before the member has joined its cluster.
 pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFile>, raft_thread: &ArbiterHandle) {
-    tokio::spawn(watchdog::watch(node.registry.clone()));
-    raft_thread.spawn(tick_raft(node.clone(), Duration::from_millis(config.heartbeat_interval_ms)));
-    tokio::spawn(lease_expiry::follow_leadership(node.clone()));
-    tokio::spawn(raise_space_alarms(node.replica.clone()));
-    tokio::spawn(end_leaderless_streams(node.clone()));
-    tokio::spawn(remove_expired_tokens(node.clone()));
-    tokio::spawn(history::record(node.clone(), history.clone()));
-    tokio::spawn(sample_load(node.clone()));
-    tokio::spawn(save_authors(node.clone()));
-    tokio::spawn(follow_budgets(node.clone()));
-    tokio::spawn(sample_key_sizes(node.clone()));
+    spawn_task(watchdog::watch(node.registry.clone()));
+    let heartbeat = Duration::from_millis(config.heartbeat_interval_ms);
+    raft_thread.spawn(exit_on_panic("raft ticks", tick_raft(node.clone(), heartbeat)));
+    spawn_task(lease_expiry::follow_leadership(node.clone()));
+    spawn_task(raise_space_alarms(node.replica.clone()));
+    spawn_task(end_leaderless_streams(node.clone()));
+    spawn_task(remove_expired_tokens(node.clone()));
+    spawn_task(history::record(node.clone(), history.clone()));
+    spawn_task(sample_load(node.clone()));
+    spawn_task(save_authors(node.clone()));
+    spawn_task(follow_budgets(node.clone()));
+    spawn_task(sample_key_sizes(node.clone()));
     let metrics = node.replica.metrics.clone();
-    tokio::spawn(async move {
+    spawn_task(async move {
         loop {
             next_tick(METRICS_UPKEEP_INTERVAL).await;
             metrics.run_upkeep();
         }
     });
     if config.initial_election_tick_advance {
-        tokio::spawn(shorten_first_election(node.clone(), config.election_ticks() as usize));
+        spawn_task(shorten_first_election(node.clone(), config.election_ticks() as usize));
     }
 }
 
 /// Starts the tasks of a member that has joined its cluster.
 pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
-    tokio::spawn(versions::update_cluster_version(node.clone()));
-    tokio::spawn(saved_index::keep_current(node.clone()));
-    tokio::spawn(v2::expire_keys(node.clone()));
+    spawn_task(versions::update_cluster_version(node.clone()));
+    spawn_task(saved_index::keep_current(node.clone()));
+    spawn_task(v2::expire_keys(node.clone()));
     let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
     let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
-    tokio::spawn(standby::replace_voters(node.clone(), repair));
+    spawn_task(standby::replace_voters(node.clone(), repair));
     if config.joins_by_itself() && !node.replica.settings.is_standby {
-        tokio::spawn(auto_join::become_voter(node.clone()));
+        spawn_task(auto_join::become_voter(node.clone()));
     }
     if config.downgrade_check_time > GoDuration::ZERO {
-        tokio::spawn(versions::end_downgrades(node.clone(), config.downgrade_check_time.to_std()));
+        spawn_task(versions::end_downgrades(node.clone(), config.downgrade_check_time.to_std()));
     }
     let checks_compactions = config.feature_gates.enabled("CompactHashCheck");
     if config.corrupt_check_time > GoDuration::ZERO {
-        tokio::spawn(corruption::check_members(node.clone(), config.corrupt_check_time.to_std()));
+        spawn_task(corruption::check_members(node.clone(), config.corrupt_check_time.to_std()));
     }
     if checks_compactions {
-        tokio::spawn(corruption::check_compactions(node.clone(), config.compact_hash_check_time.to_std()));
+        spawn_task(corruption::check_compactions(node.clone(), config.compact_hash_check_time.to_std()));
     }
     // If one of etcd's checks is enabled, operators expect it to raise the CORRUPT alarm, and not that a member ends.
     if config.corrupt_check_time == GoDuration::ZERO && !checks_compactions {
-        tokio::spawn(corruption::check_own_data(node.clone()));
+        spawn_task(corruption::check_own_data(node.clone()));
     }
 }
 

@@ -28,6 +28,7 @@ use crate::actor::{
     self, Actor, Inbox, Sender, Stats, Turn,
     placement::{ActorThreads, Thread},
     shell::{Flow, exit_on_panic},
+    spawn_task,
     stats::Refusal,
     threads,
     timers::next_tick,
@@ -127,7 +128,7 @@ pub fn start(
     }));
     let sender = snapshotter.sender.clone();
     actor_threads.start(inbox, move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
-    tokio::spawn(async move {
+    spawn_task(async move {
         loop {
             let is_due = schedule.is_due(applied.load(Relaxed), log_bytes.load(Relaxed));
             // Ticks must not fill the inbox while the actor is paused.

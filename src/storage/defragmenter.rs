@@ -13,6 +13,7 @@ use std::{
 };
 
 use super::CurrentStore;
+use crate::actor::shell::exit_on_thread_panic;
 
 /// Interval at which the thread checks whether many rows were deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,7 +52,7 @@ impl Defragmenter {
                 }
             }
         };
-        thread::Builder::new().name("defragmenter".to_owned()).spawn(run)?;
+        thread::Builder::new().name("defragmenter".to_owned()).spawn(exit_on_thread_panic("defragmenter", run))?;
         Ok(Self(requests))
     }
 
