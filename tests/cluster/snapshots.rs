@@ -306,17 +306,16 @@ fn two_followers_can_receive_snapshots_at_the_same_time() {
         for i in stopped_followers {
             cluster.restart(i);
         }
-        for i in stopped_followers {
-            wait_until_ready(&mut cluster.members[i]).await;
+        // A member answers requests for its status before it has caught up, so only its log shows the snapshot.
+        let deadline = Instant::now() + TIMEOUT;
+        for (i, log_start) in stopped_followers.into_iter().zip(log_start) {
+            while count_snapshot_logs(&cluster.members[i], log_start, "received") == 0 {
+                assert!(Instant::now() < deadline, "{} has received no snapshot", cluster.members[i].name);
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
         }
         let (during, took) = (writers.puts_per_second(progress_mark), progress_mark.0.elapsed());
         println!("puts per second: {before:.0} before, {during:.0} while two snapshots were sent ({took:?})");
-        for (i, log_start) in stopped_followers.into_iter().zip(log_start) {
-            assert!(
-                count_snapshot_logs(&cluster.members[i], log_start, "received") > 0,
-                "the follower caught up without a snapshot"
-            );
-        }
         wait_until_consistent(&cluster).await;
         writers.finish().await;
         cluster.wait_until_equal().await;
