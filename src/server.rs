@@ -172,10 +172,10 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (view, proposer) = (shared.view.clone(), lease_expiry::Proposer::new(node.clone()));
     let load_leases = move || view.load().leases.clone();
     let (expirer, clock_start) = (wiring::expirer(config), node.leases.clock_start);
-    let (view, raft_status) = (shared.view.clone(), shared.raft_status.clone());
-    let busy_applier = move || Some(view.load().applied_index).filter(|applied| *applied < raft_status.read().commit);
+    let leases = node.leases.clone();
+    let backlog = move || leases.backlog_of_renewals();
     let (lease_inbox, identity) = ((shared.leases, lease_inbox), shared.identity);
-    lease::actor::start(&mut actor_threads, lease_inbox, expirer, proposer, load_leases, busy_applier, clock_start);
+    lease::actor::start(&mut actor_threads, lease_inbox, expirer, proposer, load_leases, backlog, clock_start);
     compactor::start(&mut actor_threads, config, &node)?;
     let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
     node.replica.authors.open(&config.member_path().join("authors"));

@@ -5,6 +5,7 @@
 //! if the lane is full. After a renewal, the handler must check that the current view still contains the lease, because
 //! the lease may have been revoked during the renewal.
 
+use std::collections::VecDeque;
 use std::sync::{
     Arc, Mutex, MutexGuard, PoisonError,
     atomic::{AtomicU64, Ordering::Relaxed},
@@ -84,8 +85,10 @@ pub type LeaseInbox = Inbox<LeaseRequest, Control>;
 
 /// Maximum number of requests in the inbox. API handlers retry if the inbox is full.
 const REQUESTS_MAX: usize = 10_000;
-/// If the process or the applier stood still for at least this time, leases are extended by it. Shorter pauses are normal.
+/// If the process stood still for at least this time, leases are extended by it. Shorter pauses are normal.
 const STALL_MS_MIN: u64 = 500;
+/// How long a call about a lease waits for the leader to apply committed entries.
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time by which one stall extends leases.
 const STALL_MS_MAX: u64 = 60_000;
 /// How often the timer checks whether the actor needs a tick.
@@ -100,30 +103,28 @@ pub fn inbox() -> (LeaseSender, LeaseInbox) {
 }
 
 /// Starts the lease actor, and a timer that sends ticks to the actor. The function `leases` returns the leases of the
-/// current view. The function `busy_applier` returns the applied index, or `None` if all committed entries are applied. All
-/// deadlines are in milliseconds since `start`.
+/// current view. The function `backlog` returns `None` unless renewals depend on committed entries that are not applied
+/// yet. All deadlines are in milliseconds since `start`.
 pub fn start<P: Proposer + Send>(
     actor_threads: &mut ActorThreads,
     (sender, inbox): (LeaseSender, LeaseInbox),
     expirer: Expirer,
     proposer: P,
     leases: impl Fn() -> LeaseSet + Send + 'static,
-    busy_applier: impl Fn() -> Option<u64> + Send + 'static,
+    backlog: impl Fn() -> Option<Backlog> + Send + 'static,
     start: Instant,
 ) {
     let timer = Arc::new(Timer::default());
     let actor_timer = timer.clone();
     actor_threads.start(inbox, move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
     spawn_task(async move {
-        let mut previous_index = None;
         loop {
             let now = start.elapsed().as_millis() as u64;
-            let index = busy_applier();
-            let is_applier_stuck = std::mem::replace(&mut previous_index, index) == index && index.is_some();
-            if timer.on_check(now, is_applier_stuck) || timer.next_tick_at() <= now {
+            let backlog = backlog();
+            if timer.on_check(now, backlog) || timer.next_tick_at() <= now {
                 sender.control(Control::Tick);
             }
-            if index.is_some() || timer.next_tick_at() < now + NEAR_TICK_MS {
+            if backlog.is_some() || timer.next_tick_at() < now + NEAR_TICK_MS {
                 tokio::time::sleep(TICK_CHECK_INTERVAL).await;
             } else {
                 timer.expect_pause(QUIET_INTERVAL);
@@ -136,9 +137,16 @@ pub fn start<P: Proposer + Send>(
     });
 }
 
+/// The committed entries that the applier has not applied yet: those after `applied`, up to `commit`.
+#[derive(Clone, Copy, Debug)]
+pub struct Backlog {
+    pub applied: u64,
+    pub commit: u64,
+}
+
 /// The timer that sends ticks to the actor. It also notices stalls, in which renewals are not answered: when the whole
-/// process stands still, for example because its machine was suspended, and when the applier does, for example because of
-/// its disk. All times are in milliseconds since the start.
+/// process stands still, for example because its machine was suspended, and when renewals time out because the applier is
+/// late. A slow applier alone is no stall. All times are in milliseconds since the start.
 pub struct Timer {
     /// When the actor needs the next tick. `u64::MAX` means never.
     next_tick_at: AtomicU64,
@@ -149,7 +157,7 @@ pub struct Timer {
 
 #[derive(Default)]
 struct Stalls {
-    /// When the timer last found no stall, or the end of the counted part of a stall. 0 if the timer does not run.
+    /// The time up to which stalls are counted. 0 if the timer does not run.
     checked_at: u64,
     /// The length of a stall that the actor does not know yet.
     unreported_ms: u64,
@@ -157,6 +165,36 @@ struct Stalls {
     counted_ms: u64,
     /// How long the timer sleeps after its last check, if that is longer than usual.
     expected_pause_ms: u64,
+    /// The times at which the timer has first seen commit indexes that are not applied yet, and these indexes.
+    commits: VecDeque<(u64, u64)>,
+}
+
+impl Stalls {
+    /// Counts the time since the last check as a stall.
+    fn count_until(&mut self, now: u64) {
+        let counted = now.saturating_sub(self.checked_at).min(STALL_MS_MAX - self.counted_ms);
+        self.counted_ms += counted;
+        self.unreported_ms += counted;
+        self.checked_at = now;
+    }
+
+    /// Returns whether a renewal that has waited for the applier would time out now.
+    fn is_applier_late(&mut self, now: u64, backlog: Option<Backlog>) -> bool {
+        let Some(Backlog { applied, commit }) = backlog else {
+            self.commits.clear();
+            return false;
+        };
+        self.commits.retain(|(_, index)| *index > applied);
+        if self.commits.back().is_none_or(|(_, index)| *index < commit) {
+            self.commits.push_back((now, commit));
+        }
+        let is_overdue = |(seen_at, _): &(u64, u64)| now - seen_at > APPLY_TIMEOUT.as_millis() as u64;
+        // The newest overdue index is applied last, so the older ones are not needed.
+        while self.commits.get(1).is_some_and(is_overdue) {
+            self.commits.pop_front();
+        }
+        self.commits.front().is_some_and(is_overdue)
+    }
 }
 
 impl Default for Timer {
@@ -187,20 +225,19 @@ impl Timer {
         let mut stalls = self.stalls.lock().unwrap_or_else(PoisonError::into_inner);
         let pause = now.saturating_sub(stalls.checked_at);
         if stalls.checked_at > 0 && pause >= stalls.expected_pause_ms + STALL_MS_MIN {
-            let counted = pause.min(STALL_MS_MAX - stalls.counted_ms);
-            stalls.counted_ms += counted;
-            stalls.unreported_ms += counted;
-            stalls.checked_at = now;
+            stalls.count_until(now);
         }
         stalls
     }
 
     /// Returns whether the actor must learn of a stall. It must do so at once, or it would also extend leases that were
     /// renewed after the stall.
-    fn on_check(&self, now: u64, is_applier_stuck: bool) -> bool {
+    fn on_check(&self, now: u64, backlog: Option<Backlog>) -> bool {
         let mut stalls = self.update(now);
         stalls.expected_pause_ms = 0;
-        if !is_applier_stuck {
+        if stalls.is_applier_late(now, backlog) {
+            stalls.count_until(now);
+        } else {
             (stalls.checked_at, stalls.counted_ms) = (now.max(1), 0);
         }
         stalls.unreported_ms > 0
@@ -266,7 +303,7 @@ impl<P: Proposer> LeaseActor<P> {
                 tracing::warn!(
                     stalled_ms,
                     suppressed,
-                    "this member stood still, so it extends all leases by this time"
+                    "this member could not answer renewals, so it extends all leases by this time"
                 );
             }
             self.expirer.on_stalled(stalled_ms, now);
@@ -449,15 +486,15 @@ mod tests {
         let expirer = Expirer::new(100, 7_000, None);
         let mut actor = LeaseActor::new(expirer, IgnoringProposer, view, timer.clone(), start);
         let turn = |ms| Turn { now: start + Duration::from_millis(ms) };
-        timer.on_check(1, false);
+        timer.on_check(1, None);
         actor.on_control(Control::BecameLeader { term: 2 }, &turn(1));
         let mut remaining = |ms, timer_runs_first| {
             if timer_runs_first {
-                assert_eq!(timer.on_check(ms, false), ![101, 20_201].contains(&ms), "the actor needs a tick");
+                assert_eq!(timer.on_check(ms, None), ![101, 20_201].contains(&ms), "the actor needs a tick");
             }
             actor.on_control(Control::Tick, &turn(ms));
             actor.on_turn_end(&turn(ms));
-            timer.on_check(ms, false);
+            timer.on_check(ms, None);
             actor.expirer.remaining_ms(7, ms)
         };
         assert_eq!(remaining(101, true), Some(5_000));
@@ -468,18 +505,22 @@ mod tests {
     }
 
     #[test]
-    fn each_stall_of_the_applier_counts_for_up_to_a_minute() {
+    fn a_late_applier_counts_while_renewals_time_out_for_up_to_a_minute() {
         let (timer, mut now) = (Timer::default(), 0);
-        let mut extension = |ms: u64, is_applier_stuck| {
+        // An entry is committed each millisecond. `applied` returns the applied index at a given time.
+        let mut extension = |ms: u64, applied: fn(u64) -> u64| {
             for _ in 0..ms / 50 {
                 now += 50;
-                timer.on_check(now, is_applier_stuck);
+                timer.on_check(now, (applied(now) < now).then(|| Backlog { applied: applied(now), commit: now }));
             }
             timer.take_stall(now)
         };
-        assert_eq!([extension(1_000, false), extension(400, true), extension(50, false)], [0; 3]);
-        assert_eq!([extension(10_000, true), extension(100_000, true), extension(50, false)], [10_000, 50_000, 0]);
-        assert_eq!(extension(2_000, true), 2_000);
+        assert_eq!(extension(1_000, |now| now), 0);
+        assert_eq!(extension(9_000, |now| now / 900 * 900), 0, "slow syncs, but renewals are answered");
+        assert_eq!(extension(10_000, |_| 10_000), 8_950, "the applier stands still");
+        assert_eq!(extension(10_000, |now| now - 3_000), 10_000, "it works, but is always late");
+        assert_eq!([extension(100_000, |_| 27_000), extension(50, |now| now)], [41_050, 0]);
+        assert_eq!(extension(3_000, |_| 130_050), 1_950);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{Caller, Error, Replica};
 use crate::{
-    lease::actor::{LeaseRequest, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
+    lease::actor::{APPLY_TIMEOUT, Backlog, LeaseRequest, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
     mvcc::txn::LEASE_GRANT_COST,
     pb::etcdserverpb::{
         LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest,
@@ -25,8 +25,10 @@ use crate::{
     request,
 };
 
-/// How long a call waits for this member to apply committed entries.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Like [`APPLY_TIMEOUT`], for renewals that succeed even if the entries are not applied by then.
+const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// After such a timeout, these renewals do not wait at all for this time.
+const NO_WAIT_MS: u64 = 2_000;
 /// Pause before the lease actor is asked again, if it has no deadline for a new lease yet.
 const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -51,11 +53,30 @@ pub struct Leases {
     /// The value of [`crate::raft::Status::pause_count`] when a quorum last confirmed that this member leads. If the
     /// process was paused since then, for example together with its machine, another member may lead now.
     pause_count_at_confirmation: AtomicU64,
+    /// Until this time since `clock_start`, the applier counts as late. See [`NO_WAIT_MS`].
+    late_until_ms: AtomicU64,
+    /// A renewal holds a clone while it waits for a read round or a proposal, which both need the applier.
+    blocked_renewals: Arc<()>,
 }
 
 impl Leases {
     pub(super) fn new(replica: Arc<Replica>, actor: LeaseSender) -> Self {
-        Self { replica, actor, clock_start: Instant::now(), pause_count_at_confirmation: AtomicU64::new(0) }
+        Self {
+            replica,
+            actor,
+            clock_start: Instant::now(),
+            pause_count_at_confirmation: AtomicU64::new(0),
+            late_until_ms: AtomicU64::new(0),
+            blocked_renewals: Arc::default(),
+        }
+    }
+
+    /// Returns the committed entries that are not applied yet, if renewals cannot be answered without them.
+    pub fn backlog_of_renewals(&self) -> Option<Backlog> {
+        let (applied, commit) = (self.replica.view.load().applied_index, self.replica.raft_status.read().commit);
+        let needs_applier =
+            !self.replica.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
+        (needs_applier && applied < commit).then_some(Backlog { applied, commit })
     }
 
     pub async fn lease_grant(
@@ -135,8 +156,15 @@ impl Leases {
         // First wait until this member has applied all committed entries, because another member may already have told
         // its client that a lease was granted or revoked (H-38, H-41). If this wait times out, the renewal fails. With
         // `fast_lease_keep_alive`, it fails only if the lease is unknown.
-        let applied = self.wait_until_applied().await;
-        if !self.replica.settings.fast_lease_keep_alive {
+        let is_fast = self.replica.settings.fast_lease_keep_alive;
+        let applied = match is_fast && self.replica.view.load().leases.contains(id) {
+            true => {
+                self.wait_briefly_until_applied().await;
+                Ok(())
+            }
+            false => self.wait_until_applied().await,
+        };
+        if !is_fast {
             applied.clone()?;
         }
         self.replica.check_renewal(caller, id).await?;
@@ -169,6 +197,7 @@ impl Leases {
         match renewed {
             Some(RenewalAnswer::Ttl { ttl, clear_checkpoint }) => {
                 if clear_checkpoint {
+                    let _blocked = self.blocked_renewals.clone();
                     let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
                     // If another member leads by now, it may have loaded the old checkpoint, so the lease must be
                     // renewed there.
@@ -196,6 +225,7 @@ impl Leases {
         if !raft.is_leader || raft.is_only_member || is_confirmed {
             return Ok(raft.is_leader);
         }
+        let _blocked = self.blocked_renewals.clone();
         self.replica.linearizable_view(&caller.ahead_of_clients()).await.map_err(|_| Error::NotPrimaryLessor)?;
         // The read also succeeds if another member has become leader, so check again whether this member leads.
         let now = self.replica.raft_status.read();
@@ -208,12 +238,26 @@ impl Leases {
 
     /// Waits until this member has applied every entry that it knows to be committed.
     async fn wait_until_applied(&self) -> Result<(), Error> {
+        self.wait_for_applier(APPLY_TIMEOUT).await
+    }
+
+    /// Like [`Self::wait_until_applied`], but returns at once while the applier is known to be late. A stream handles one
+    /// renewal at a time, so its leases would expire if each of them waited for a slow disk.
+    async fn wait_briefly_until_applied(&self) {
+        let now_ms = || elapsed_ms_rounded_up(self.clock_start, Instant::now());
+        let is_late = now_ms() < self.late_until_ms.load(Ordering::Relaxed);
+        if !is_late && self.wait_for_applier(FAST_APPLY_TIMEOUT).await.is_err() {
+            self.late_until_ms.store(now_ms() + NO_WAIT_MS, Ordering::Relaxed);
+        }
+    }
+
+    async fn wait_for_applier(&self, timeout: Duration) -> Result<(), Error> {
         let commit = self.replica.raft_status.read().commit;
         if self.replica.view.load().applied_index >= commit {
             return Ok(());
         }
         let applied = self.replica.view.until(|view| view.applied_index >= commit);
-        tokio::time::timeout(APPLY_TIMEOUT, applied).await.map(drop).map_err(|_| Error::TimeoutAppliedIndex)
+        tokio::time::timeout(timeout, applied).await.map(drop).map_err(|_| Error::TimeoutAppliedIndex)
     }
 
     /// Returns the remaining and the granted time of a lease in seconds. If the request asks for them, also returns its

@@ -51,7 +51,7 @@ pub struct Settings {
     pub election_timeout: Duration,
     /// Calls with a single response are logged if they take longer than this. Zero disables this log.
     pub slow_request_threshold: Duration,
-    /// Whether a known lease is renewed although this member is still applying committed entries after a second.
+    /// Whether a known lease is renewed although this member is still applying committed entries after half a second.
     pub fast_lease_keep_alive: bool,
     /// Whether the JSON gateway is enabled.
     pub gateway: bool,

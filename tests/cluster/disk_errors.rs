@@ -24,34 +24,37 @@ use crate::{
 
 const OLD_VALUE: &str = "the old value of the key";
 
-/// Makes the next read of a file fail in each thread of a process, until this value is dropped.
-struct FailingReads(Child);
+/// Makes the next read of a file fail in each thread of a process.
+const FAILING_READS: (&str, &str) = ("pread64", "error=EIO:when=1");
 
-impl FailingReads {
+/// Changes a system call of a process, until this value is dropped.
+pub struct DiskFault(Child);
+
+impl DiskFault {
     /// Returns `None` if this user may not trace other processes.
-    fn start(strace: &Path, member: &Member) -> Option<Self> {
-        let pid = member.pid();
+    pub fn start(strace: &Path, pid: u32, (call, effect): (&str, &str)) -> Option<Self> {
         let child = Command::new(strace)
-            .args(["-f", "-qq", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO:when=1", "-o", "/dev/null"])
+            .args(["-f", "-qq", "-e", &format!("trace={call}"), "-e", &format!("inject={call}:{effect}")])
+            .args(["-o", "/dev/null"])
             .args(["-p", &pid.to_string()])
             .stderr(Stdio::null())
             .spawn()
             .expect("run strace");
-        let mut reads = Self(child);
+        let mut fault = Self(child);
         let deadline = Instant::now() + TIMEOUT;
         while !is_every_thread_traced(pid) {
-            if reads.0.try_wait().expect("wait for strace").is_some() {
+            if fault.0.try_wait().expect("wait for strace").is_some() {
                 common::skip_test("strace may not attach to other processes; run the test as root");
                 return None;
             }
             assert!(Instant::now() < deadline, "strace does not attach to the process");
             common::pause();
         }
-        Some(reads)
+        Some(fault)
     }
 }
 
-impl Drop for FailingReads {
+impl Drop for DiskFault {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -115,7 +118,9 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
         cluster.members[failing].terminate().await;
         cluster.restart(failing);
         cluster.wait_for_agreement().await;
-        let Some(failing_reads) = FailingReads::start(&strace, &cluster.members[failing]) else { return };
+        let Some(failing_reads) = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS) else {
+            return;
+        };
         assert!(client.txn(change_if_old("q1")).await.expect("the others are healthy").succeeded);
         expect_end(&mut cluster.members[failing], 1).await;
         drop(failing_reads);
@@ -137,8 +142,8 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
         cluster.members[failing].terminate().await;
         cluster.restart(failing);
         cluster.wait_for_agreement().await;
-        let failing_reads =
-            FailingReads::start(&strace, &cluster.members[failing]).expect("strace has attached before");
+        let failing_reads = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS)
+            .expect("strace has attached before");
         let request = PutRequest { prev_kv: true, ..put("k", "new") };
         cluster.members[failing].client().put(request).await.expect_err("the previous record cannot be read");
         expect_end(&mut cluster.members[failing], 3).await;

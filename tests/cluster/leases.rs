@@ -6,10 +6,16 @@ use actd::pb::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     MoveLeaderRequest, alarm_request::AlarmAction,
 };
+use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{common::Client, members::Cluster, rounds, run};
+use crate::{
+    common::{self, Client, calls::put},
+    disk_errors::DiskFault,
+    members::Cluster,
+    rounds, run,
+};
 
 const TTL: i64 = 10;
 /// Number of streams for renewals. Each stream renews an equal part of the leases.
@@ -143,5 +149,53 @@ fn renewals_of_expired_leases_do_not_delay_other_renewals() {
         // A renewal must not wait for renewals of expired leases, which time out after 7 s.
         assert!(began.elapsed() < Duration::from_secs(20), "30 renewals took {:?}", began.elapsed());
         waiting.abort_all();
+    });
+}
+
+#[test]
+fn slow_syncs_of_the_leader_neither_extend_leases_nor_starve_renewals() {
+    const SHORT_TTL: i64 = 5;
+    let Some(strace) = common::require_tool("strace") else { return };
+    run(|| async {
+        // With this timeout, the leader does not hand over because of its disk.
+        let cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
+        let (leader, term) = cluster.wait_for_agreement().await;
+        let mut client = cluster.members[(leader + 1) % 3].client();
+        let slow_syncs = ("fdatasync", "delay_enter=570ms");
+        let Some(fault) = DiskFault::start(&strace, cluster.members[leader].pid(), slow_syncs) else { return };
+        let renewed = join_all((0..30).map(async |_| client.clone().grant(TTL).await)).await;
+        let (abandoned, began) = (client.grant(SHORT_TTL).await, Instant::now());
+        let (sender, requests) = tokio::sync::mpsc::channel(renewed.len());
+        let answers = client.lease.lease_keep_alive(ReceiverStream::new(requests)).await.expect("the stream opens");
+        let mut answers = answers.into_inner();
+        let mut writer = client.clone();
+        // The followers commit these writes, so the leader always has entries that it has not applied yet.
+        let writes = tokio::spawn(async move {
+            while writer.put(put("k", "v")).await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        });
+        loop {
+            let leases = client.lease.lease_leases(LeaseLeasesRequest {}).await.expect("a response").into_inner();
+            let time = began.elapsed();
+            for id in &renewed {
+                sender.send(LeaseKeepAliveRequest { id: *id }).await.expect("the stream is open");
+            }
+            for _ in &renewed {
+                let answer = answers.message().await.expect("a response").expect("the stream is open");
+                assert_eq!(answer.ttl, TTL, "a lease expired although it was kept alive");
+            }
+            if leases.leases.iter().all(|lease| lease.id != abandoned) {
+                println!("a lease of {SHORT_TTL} s has lasted {time:?}");
+                break;
+            }
+            assert!(time < Duration::from_secs(15), "a lease of {SHORT_TTL} s still exists after {time:?}");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert!(!writes.is_finished(), "a write has failed");
+        writes.abort();
+        drop(fault);
+        assert_eq!(cluster.wait_for_agreement().await, (leader, term), "the leader or the term changed");
+        cluster.wait_until_equal().await;
     });
 }
