@@ -1,6 +1,9 @@
 //! HTTP endpoints for other members: the member list, versions, hashes, leases and promotions.
 //!
 //! The module `peer` has the listener and the endpoints for raft (`/raft…`).
+//!
+//! Anybody may reach a peer port without certificates. While authentication is enabled, actd's own endpoints tell such a
+//! caller no more than `/cluster` does on the client port, and change nothing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +16,7 @@ use tokio::time::Instant;
 use super::{cluster, version};
 use crate::{
     cluster::{Member, ids, members_to_json},
-    node::{Caller, Error, Node, lease::RenewalOutcome},
+    node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
     pb::{
         etcdserverpb::{
             LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -22,7 +25,7 @@ use crate::{
         leasepb::{LeaseInternalRequest, LeaseInternalResponse},
     },
     peer::{
-        CLUSTER_ID_HEADER,
+        CLUSTER_ID_HEADER, TrustedCertificate,
         client::{AUTHORS_PATH, BUDGETS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH, V2_KEYS_PATH},
         errors::{self, ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
     },
@@ -67,7 +70,11 @@ impl MemberEndpoints {
         if head.method != method {
             return method_not_allowed(if method == Method::GET { "GET" } else { "POST" });
         }
+        let has_certificate = head.extensions.get::<TrustedCertificate>().is_some();
         match path {
+            AUTHORS_PATH | BUDGETS_PATH if !has_certificate && !self.may_see_names(&head.headers) => {
+                text_error(StatusCode::FORBIDDEN, "only connected members may ask for this")
+            }
             "/version" => version(&self.node),
             // The status tells another member that this one supports keys of the v2 API. Members that run etcd respond
             // that the path does not exist.
@@ -98,11 +105,28 @@ impl MemberEndpoints {
             }
             path => match read_body(body).await {
                 Ok(body) if path == "/leases" => self.renew_lease(body).await,
-                Ok(body) if path == JOIN_PATH => self.join(&body).await,
+                Ok(body) if path == JOIN_PATH => self.join(&body, has_certificate).await,
                 Ok(body) if path == AUTHORS_PATH => self.authors(&body).await,
                 Ok(body) => self.lease_time_to_live(body).await,
                 Err(refusal) => *refusal,
             },
+        }
+    }
+
+    /// Returns whether a caller without a certificate may see the names of users and prefixes.
+    fn may_see_names(&self, headers: &HeaderMap) -> bool {
+        let replica = &self.node.replica;
+        let is_member = |secret: &HeaderValue| replica.member_connections.is_secret_of_member(secret.as_bytes());
+        // Before this member has caught up, it may not know that authentication is enabled.
+        self.node.has_joined.initialized() && !replica.view.load().auth.is_enabled()
+            || headers.get(header::AUTHORIZATION).is_some_and(is_member)
+    }
+
+    /// Fails if clients must log in, because a new member gets all data. This member may lag, so it asks a quorum.
+    async fn check_join_without_certificate(&self) -> Result<(), Error> {
+        match self.node.replica.linearizable_view(&Caller::MEMBER).await?.auth.is_enabled() {
+            true => Err(Invalid::MemberWithoutCertificate.into()),
+            false => Ok(()),
         }
     }
 
@@ -166,10 +190,13 @@ impl MemberEndpoints {
         })
     }
 
-    async fn join(&self, body: &[u8]) -> Response {
+    async fn join(&self, body: &[u8], has_certificate: bool) -> Response {
         let Ok(JoinRequest { peer_urls, promote, as_standby }) = serde_json::from_slice(body) else {
             return invalid_request();
         };
+        if !has_certificate && let Err(e) = self.check_join_without_certificate().await {
+            return self.with_cluster_id(text_error(StatusCode::SERVICE_UNAVAILABLE, &e.to_string()));
+        }
         let joined = match promote {
             Some(id) => self.node.members.promote_caller(id).await,
             None => self.node.members.admit(peer_urls, as_standby).await,

@@ -97,7 +97,7 @@ impl Replica {
         }
         let mut reason = "it has no peer URL".to_owned();
         for url in &member.peer_urls {
-            match self.peer_client.authors(url, revisions, MEMBER_TIMEOUT).await {
+            match self.peer_client.authors(url, self.member_connections.own_secret(), revisions, MEMBER_TIMEOUT).await {
                 Ok(authors) => return Ok(authors),
                 Err(client::Error::Unsupported { .. }) => {
                     return Err("it runs etcd, which does not record this".to_owned());

@@ -76,8 +76,8 @@ pub enum Invalid {
     #[error("the member with this peer URL was replaced, so it can only join as a standby")]
     MemberWasReplaced,
     #[error(
-        "authentication is enabled, but members need no certificate to connect; set --peer-client-cert-auth, or add the \
-         member with `actdctl member add`"
+        "authentication is enabled, but the new member has shown no certificate; use peer URLs with https and \
+         --peer-client-cert-auth, or add the member with `actdctl member add`"
     )]
     MemberWithoutCertificate,
     #[error("wrong downgrade target version format")]

@@ -175,7 +175,6 @@ impl Membership {
     /// before, its data is lost. It is then removed first.
     pub async fn admit(&self, peer_urls: Vec<String>, as_standby: bool) -> Result<Members, Error> {
         let caller = &Caller::MEMBER;
-        self.check_peer_port()?;
         let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
         let mut members = self.replica.linearizable_view(caller).await?.members.clone();
         loop {
@@ -231,17 +230,7 @@ impl Membership {
 
     /// Promotes the learner `id`, at its own request. Fails if this member does not lead.
     pub async fn promote_caller(&self, id: u64) -> Result<Members, Error> {
-        self.check_peer_port()?;
         self.promote_and_count(&Caller::MEMBER, id).await
-    }
-
-    /// Fails if anybody who reaches the peer port could join the cluster and read its data, although clients must log
-    /// in.
-    fn check_peer_port(&self) -> Result<(), Error> {
-        match self.replica.view.load().auth.is_enabled() && !self.replica.settings.verifies_members {
-            true => Err(Invalid::MemberWithoutCertificate.into()),
-            false => Ok(()),
-        }
     }
 
     /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).

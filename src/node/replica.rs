@@ -46,8 +46,6 @@ pub struct Settings {
     pub max_learners: usize,
     /// Whether this member takes the place of a lost voter. Has no meaning while it is a voter itself.
     pub is_standby: bool,
-    /// Whether other members need a certificate to connect.
-    pub verifies_members: bool,
     pub election_timeout: Duration,
     /// Calls with a single response are logged if they take longer than this. Zero disables this log.
     pub slow_request_threshold: Duration,

@@ -47,7 +47,6 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
     let defragmenter = Defragmenter::start(storage.clone()).unwrap();
     let replica = Replica {
         settings: Settings {
-            verifies_members: false,
             cluster_id: 1,
             member_id: 1,
             max_request_bytes: 1 << 20,

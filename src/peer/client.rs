@@ -225,23 +225,25 @@ impl Client {
         Ok(probe::report_in(&headers))
     }
 
-    /// Returns who has made these changes, as far as the member knows. Members that run etcd do not note it.
+    /// Returns who has made these changes, as far as the member knows. Members that run etcd do not note it. `secret`
+    /// is [`super::MemberConnections::own_secret`].
     pub async fn authors<T: DeserializeOwned>(
         &self,
         url: &str,
+        secret: &str,
         revisions: &BTreeSet<i64>,
         timeout: Duration,
     ) -> Result<T, Error> {
         let body = serde_json::to_vec(revisions).map_err(|e| no_valid_response(url, e))?.into();
-        let content_type = Some("application/json");
-        let (_, body) =
-            self.call(url, Call { method: Method::POST, content_type, body, ..get(AUTHORS_PATH) }, timeout).await?;
+        let (content_type, token) = (Some("application/json"), Some(secret.to_owned()));
+        let call = Call { method: Method::POST, content_type, token, body, ..get(AUTHORS_PATH) };
+        let (_, body) = self.call(url, call, timeout).await?;
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 
     /// Returns the budgets of the member. Members that run etcd have none.
-    pub async fn budgets<T: DeserializeOwned>(&self, url: &str, timeout: Duration) -> Result<T, Error> {
-        let (_, body) = self.call(url, get(BUDGETS_PATH), timeout).await?;
+    pub async fn budgets<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
+        let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(BUDGETS_PATH) }, timeout).await?;
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 

@@ -46,6 +46,11 @@ use crate::{
 pub type OtherPathHandler =
     Arc<dyn Fn(Request<body::Incoming>) -> BoxFuture<'static, Response<Full<Bytes>>> + Send + Sync>;
 
+/// An extension of requests on a connection whose other side has shown a trusted certificate. The settings do not tell
+/// this, because they have no effect on URLs without TLS.
+#[derive(Clone, Copy, Debug)]
+pub struct TrustedCertificate;
+
 /// Listening sockets that do not accept connections yet. New connections wait in the queue of the kernel.
 pub struct BoundSockets {
     sockets: Vec<(Socket, UsesTls)>,
@@ -203,22 +208,34 @@ async fn handle_connection(
     service: PeerPortService,
     open: OpenConnection,
 ) {
-    let Some(acceptor) = service.acceptor.clone() else { return serve_http(socket, service, open).await };
+    let Some(acceptor) = service.acceptor.clone() else { return serve_http(socket, None, service, open).await };
     let handshake = async move { acceptor.accept(socket, remote_address).await };
     match run_on(&service.transport.shared.background_runtime, handshake).await {
-        Ok(Ok(stream)) => serve_http(Box::new(stream), service, open).await,
+        Ok(Ok(stream)) => {
+            // The acceptor asks for a certificate only if it verifies it.
+            let certificate = stream.identity().map(|_| TrustedCertificate);
+            serve_http(Box::new(stream), certificate, service, open).await;
+        }
         Ok(Err(rejected)) => rejected.log(),
         Err(e) => tracing::debug!("the TLS handshake of a peer was interrupted: {e}"),
     }
 }
 
-async fn serve_http(socket: AnySocket, service: PeerPortService, open: OpenConnection) {
+async fn serve_http(
+    socket: AnySocket,
+    certificate: Option<TrustedCertificate>,
+    service: PeerPortService,
+    open: OpenConnection,
+) {
     // The socket has no read timeout, because the other member sends nothing while it receives a stream. The functions
     // that read requests have timeouts of their own.
     let (read, write) = tokio::io::split(TimeoutSocket::new(socket, None, Some(STREAM_IO_TIMEOUT)));
     let read = RequestReader(Arc::new(Mutex::new(read)));
     let socket = TokioIo::new(tokio::io::join(read.clone(), write));
-    let http_service = service_fn(move |request: Request<body::Incoming>| {
+    let http_service = service_fn(move |mut request: Request<body::Incoming>| {
+        if let Some(certificate) = certificate {
+            request.extensions_mut().insert(certificate);
+        }
         let (service, read) = (service.clone(), read.clone());
         open.client.on_received();
         let call = open.client.begin_call();

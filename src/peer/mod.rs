@@ -56,7 +56,7 @@ mod wire;
 pub mod without_data;
 
 pub use accept::Body;
-pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler};
+pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
 pub use metrics::Latency;
 pub use transport::{Transport, Wiring};
 
@@ -128,6 +128,16 @@ pub trait MemberConnections: Send + Sync + 'static {
     /// Returns the last report of the member `id` about itself.
     fn report(&self, _id: u64) -> MemberReport {
         MemberReport::default()
+    }
+
+    /// Returns the secret with which this process shows other members that it is a member, if it has no certificate.
+    fn own_secret(&self) -> &str {
+        ""
+    }
+
+    /// Returns whether `secret` belongs to the process at the peer URL of a member.
+    fn is_secret_of_member(&self, _secret: &[u8]) -> bool {
+        false
     }
 
     /// Returns the measured round-trip times to the member.

@@ -17,7 +17,7 @@ use super::{
     is_control,
     metrics::{Latency, PeerMetrics},
     status::PeerUrls,
-    wire::TransportState,
+    wire::{self, TransportState},
 };
 use crate::{
     actor::{Gate, Inbox, Registry, Sender, shell},
@@ -263,6 +263,17 @@ impl MemberConnections for Transport {
         let report =
             peers.get(&id).map(|peer| peer.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).clone());
         report.unwrap_or_default()
+    }
+
+    fn own_secret(&self) -> &str {
+        &self.shared.secret
+    }
+
+    fn is_secret_of_member(&self, secret: &[u8]) -> bool {
+        let process_id = Some(wire::process_id_of(secret));
+        let has_id =
+            |peer: &PeerHandle| *peer.metrics.process_id.lock().unwrap_or_else(PoisonError::into_inner) == process_id;
+        self.peers.load().values().any(|peer| !peer.is_unlisted && has_id(peer))
     }
 
     fn latency(&self, id: u64) -> Latency {

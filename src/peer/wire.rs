@@ -2,13 +2,13 @@
 //! transport share.
 
 use std::{
-    hash::{BuildHasher, RandomState},
     net::IpAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
+use aws_lc_rs::{digest, rand};
 use http::{HeaderMap, HeaderValue, Method, Request, request::Builder};
 use tokio::runtime::Handle;
 
@@ -59,6 +59,8 @@ pub struct TransportState {
     pub identity: IdentityCell,
     /// The value of the header [`PROCESS_ID`].
     pub process_id: HeaderValue,
+    /// A random text whose hash is the process id. Everybody can learn the id, but only members get the secret.
+    pub secret: String,
     /// This member's peer URLs, as the value of a header: at first the configured URLs, later this member's URLs in the
     /// member list.
     own_urls: ArcSwap<HeaderValue>,
@@ -91,11 +93,15 @@ pub enum RefusalReason {
 impl TransportState {
     pub fn new(wiring: Wiring, dial_timeout: Duration) -> Self {
         let own_urls: Vec<String> = wiring.own_peer_urls.iter().map(ToString::to_string).collect();
+        let mut random = [0; 16];
+        rand::fill(&mut random).expect("the system has provided random numbers for logins already");
+        let secret = to_hex(&random);
         Self {
             cluster_id: wiring.cluster_id,
             member_id: wiring.member_id,
             identity: wiring.identity,
-            process_id: RandomState::new().hash_one(wiring.member_id).into(),
+            process_id: HeaderValue::try_from(process_id_of(secret.as_bytes())).expect("hexadecimal digits"),
+            secret,
             own_urls: ArcSwap::from_pointee(url_header(&own_urls)),
             dial_timeout,
             common_settings: HeaderValue::try_from(wiring.common_settings).expect("the text is ASCII"),
@@ -202,6 +208,15 @@ impl TransportState {
         self.events.on_message(message);
         Ok(())
     }
+}
+
+/// Returns the id of the process that has this secret.
+pub fn process_id_of(secret: &[u8]) -> String {
+    to_hex(&digest::digest(&digest::SHA256, secret).as_ref()[..16])
+}
+
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn url_header(urls: &[String]) -> HeaderValue {

@@ -30,6 +30,13 @@ impl Security {
     pub fn new(config: &Config) -> Result<Self, tls::Error> {
         let clients = settings(config, &config.client_tls, "client", &config.listen_client_urls)?;
         let peers = settings(config, &config.peer_tls, "peer", &config.listen_peer_urls)?;
+        if config.listen_peer_urls.iter().any(Url::is_secure) && accepts_clients_as_members(&clients, &peers) {
+            tracing::warn!(
+                "clients and members share a certificate authority, so the certificate of a client may be enough to join \
+                 the cluster and read all data; set --peer-cert-allowed-cn or --peer-cert-allowed-hostname, or use \
+                 another authority in --peer-trusted-ca-file"
+            );
+        }
         let acceptor = |settings: &tls::Settings, port| match settings.has_certificate() {
             true => Acceptor::new(settings, port).map(|acceptor| Some(Arc::new(acceptor))),
             false => Ok(None),
@@ -57,6 +64,14 @@ impl Security {
         let (common_name_is_user, runtime) = (self.common_name_is_user, tokio::runtime::Handle::current());
         acceptor.clone().map(|acceptor| runtime::Tls { acceptor, accepts_plain, common_name_is_user, runtime })
     }
+}
+
+fn accepts_clients_as_members(clients: &tls::Settings, peers: &tls::Settings) -> bool {
+    let accepts_any_name = peers.allowed_cn.is_empty() && peers.allowed_hostname.is_empty();
+    clients.verifies_clients()
+        && peers.verifies_clients()
+        && accepts_any_name
+        && tls::share_authority(&clients.trusted_ca_file, &peers.trusted_ca_file)
 }
 
 /// Returns the directory of the self-signed certificate for `client_or_peer`, which is `client` or `peer`.

@@ -195,7 +195,8 @@ async fn follow_budgets(node: Arc<Node>) {
 }
 
 async fn merge_budgets_of(node: &Node, url: &str) -> Result<(), String> {
-    let budgets = node.replica.peer_client.budgets(url, BUDGETS_INTERVAL).await.map_err(|e| e.to_string())?;
+    let secret = node.replica.member_connections.own_secret();
+    let budgets = node.replica.peer_client.budgets(url, secret, BUDGETS_INTERVAL).await.map_err(|e| e.to_string())?;
     let replica = node.replica.clone();
     tokio::task::spawn_blocking(move || replica.merge_budgets(budgets)).await.map_err(|e| e.to_string())?
 }

@@ -347,7 +347,6 @@ pub fn node(
         strict_reconfig_check: config.strict_reconfig_check,
         max_learners: config.learners_max(),
         is_standby: standby::is_standby(config),
-        verifies_members: config.peer_tls.verifies_clients(),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
         slow_request_threshold: config.slow_request_threshold(),
         gateway: config.enable_grpc_gateway,

@@ -49,6 +49,17 @@ pub fn certificate_ends(file: &str) -> Vec<std::time::Duration> {
     parsed.map(|parsed| std::time::Duration::from_secs(parsed.not_after.try_into().unwrap_or(0))).collect()
 }
 
+/// Returns whether two files of trusted authorities have one in common. An empty path stands for those of the system.
+#[cfg(feature = "server")]
+pub fn share_authority(ca_file: &str, other_ca_file: &str) -> bool {
+    let keys = |file| -> Vec<Vec<u8>> {
+        let certificates = files::DescribedPath::new("certificate", file).certificates().unwrap_or_default();
+        certificates.iter().filter_map(|certificate| Some(public_key(certificate)?.to_vec())).collect()
+    };
+    let other_keys = keys(other_ca_file);
+    ca_file == other_ca_file || keys(ca_file).iter().any(|key| other_keys.contains(key))
+}
+
 /// Returns the public key in a certificate as a DER `SubjectPublicKeyInfo`. Returns `None` if `der` is not a certificate.
 pub fn public_key(der: &[u8]) -> Option<&[u8]> {
     der::Certificate::parse(der).map(|certificate| certificate.public_key)

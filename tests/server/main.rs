@@ -24,6 +24,7 @@ mod migration;
 mod operator_output;
 mod owners;
 mod peer_interop;
+mod peer_port;
 mod problems;
 mod proto_table;
 mod proxy;
