@@ -139,7 +139,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Members of {{ $labels.job }} have different data at the same revision"
-          description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace those that differ from the majority.
+          description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
       - alert: actdWatchLag
         expr: actd_watch_lag_seconds > 60 and on (instance, job) max by (instance, job) (actd_watch_lag_revisions) > 1000
         for: 5m
@@ -175,6 +175,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: Two clusters with different data have the same ID"
           description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details."
+      - alert: actdDifferentRevisions
+        expr: actd_problem{problem="different_revisions"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: Members have different revisions after the same log entry"
+          description: "Their data differs, so answers depend on the member that a client asks. Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m

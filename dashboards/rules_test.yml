@@ -80,4 +80,4 @@ tests:
           - exp_labels: {severity: critical, job: actd}
             exp_annotations:
               summary: Members of actd have different data at the same revision
-              description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace those that differ from the majority.
+              description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.

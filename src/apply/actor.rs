@@ -260,6 +260,8 @@ impl ApplyActor {
         }
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, None);
+        self.wiring.view.revisions.clear();
+        self.wiring.view.revisions.add(view.applied_index, view.kv.revision);
         self.wiring.view.publish(view.clone());
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         self.answers.send();
@@ -386,6 +388,7 @@ impl Actor for ApplyActor {
             let (owner, has_changed_keys) = reply.map_or((None, None), |r| (r.owner.take(), r.has_changed_keys.take()));
             let revision = self.core.revision();
             let applied = self.core.apply(entry);
+            self.wiring.view.revisions.add(self.core.applied_index(), self.core.revision());
             if let Some(has_changed_keys) = has_changed_keys {
                 has_changed_keys.store(self.core.revision() > revision, Ordering::Relaxed);
             }

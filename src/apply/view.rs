@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
-use super::Alarms;
+use super::{Alarms, RevisionMarks};
 use crate::{auth::Auth, cluster::Members, lease::LeaseSet, mvcc, v2};
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
@@ -35,6 +35,8 @@ pub struct ViewCell {
     subscribers: Arc<Subscribers>,
     /// Wakes the tasks that wait for changes of v2 keys.
     v2_changed: Arc<Notify>,
+    /// The revisions after recent entries, including those between two views.
+    pub revisions: Arc<RevisionMarks>,
 }
 
 /// The tasks that wait for a new view.
@@ -46,8 +48,10 @@ struct Subscribers {
 
 impl ViewCell {
     pub fn new(view: View) -> Self {
+        let revisions = Arc::<RevisionMarks>::default();
+        revisions.add(view.applied_index, view.kv.revision);
         let current = Arc::new(ArcSwap::from_pointee(view));
-        Self { current, subscribers: Arc::default(), v2_changed: Arc::default() }
+        Self { current, subscribers: Arc::default(), v2_changed: Arc::default(), revisions }
     }
 
     pub fn load(&self) -> arc_swap::Guard<Arc<View>> {

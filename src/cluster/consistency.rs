@@ -76,6 +76,8 @@ pub fn compare_compaction_hashes(own: (u64, u32), others: &[(u64, Option<u32>)])
 pub struct OwnDataCheck {
     /// The revision at which the hash of this member first differed from that of a quorum.
     differed_at: Option<i64>,
+    /// Whether members had different revisions after the same log entry, since all hashes were last equal.
+    have_revisions_differed: bool,
 }
 
 /// The result of [`OwnDataCheck::judge`].
@@ -95,6 +97,13 @@ pub enum Finding {
 }
 
 impl OwnDataCheck {
+    /// Must be called if members have different revisions after the same log entry. They have then begun with different
+    /// data, for example after a restore on some of them. Those without the data agree with each other, so a quorum
+    /// proves nothing.
+    pub fn on_different_revisions(&mut self) {
+        self.have_revisions_differed = true;
+    }
+
     /// Compares the hash of this member with those of all other voters, at the same revision. A voter has `None` if it
     /// has sent no hash. `is_voter` is false if this member is a learner.
     pub fn judge(&mut self, own: MemberHash, is_voter: bool, others: &[(u64, Option<MemberHash>)]) -> Finding {
@@ -107,12 +116,13 @@ impl OwnDataCheck {
         }
         if differing.is_empty() {
             self.differed_at = None;
+            self.have_revisions_differed &= comparable.len() < others.len();
             return Finding::Equal;
         }
         let ids = differing.iter().map(|(id, _)| *id).collect();
         let quorum = (others.len() + usize::from(is_voter)) / 2 + 1;
         let count = |hash: u32| differing.iter().filter(|(_, other)| other.hash == hash).count();
-        if !differing.iter().any(|(_, other)| count(other.hash) >= quorum) {
+        if self.have_revisions_differed || !differing.iter().any(|(_, other)| count(other.hash) >= quorum) {
             return Finding::OthersDiffer(ids);
         }
         let is_confirmed = own.revision > *self.differed_at.get_or_insert(own.revision);
@@ -199,6 +209,18 @@ mod tests {
         // A learner is no part of the quorum.
         check(false, &[other], [Suspicious(vec![2]), Wrong(vec![2])]);
         check(false, &[other, same], [OthersDiffer(vec![2]), OthersDiffer(vec![2])]);
+    }
+
+    #[test]
+    fn a_quorum_with_other_revisions_ends_nobody() {
+        let mut own_data = OwnDataCheck::default();
+        own_data.on_different_revisions();
+        let mut judge = |revision, hash| {
+            let other = Some(member_hash(revision, 5, hash));
+            own_data.judge(member_hash(revision, 5, 7), true, &[(2, other), (3, other)])
+        };
+        assert!((10..20).all(|revision| judge(revision, 8) == Finding::OthersDiffer(vec![2, 3])));
+        assert_eq!([judge(20, 7), judge(21, 8)], [Finding::Equal, Finding::Suspicious(vec![2, 3])]);
     }
 
     #[test]

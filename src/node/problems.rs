@@ -171,6 +171,7 @@ impl Problems {
                 is_standby: replica.is_standby(member),
                 is_connected: is_self || replica.connected_since(member.id).is_some(),
                 matched: progress.iter().find(|progress| progress.id == member.id).map(|progress| progress.matched),
+                revision_difference: replica.view.revisions.difference(&report.revisions),
                 release: report.release,
                 is_disk_full: report.is_disk_full,
                 problems: report.problems,

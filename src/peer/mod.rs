@@ -65,7 +65,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{backup::shipper::ShipperState, cluster::identity::Identity, config::ACTD_VERSION, pb::raftpb};
+use crate::{
+    apply::RevisionMark, backup::shipper::ShipperState, cluster::identity::Identity, config::ACTD_VERSION, pb::raftpb,
+};
 
 /// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
 pub const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
@@ -111,6 +113,8 @@ pub struct MemberReport {
     /// The identity of the member's cluster. It has a header of its own.
     #[serde(skip)]
     pub identity: Identity,
+    /// The member's revisions after some recent log entries.
+    pub revisions: Vec<RevisionMark>,
 }
 
 impl MemberReport {

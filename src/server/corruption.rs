@@ -29,6 +29,7 @@ use crate::{
     node::{Caller, Node},
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
     peer::client,
+    telemetry::problems::DIFFERENT_REVISIONS,
 };
 
 /// How long one member may take to hash all its rows.
@@ -46,7 +47,7 @@ const ETCD_HASH_TIME_MAX: Duration = Duration::from_millis(100);
 const SLOW_HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Compares the data of this member with that of the other voters now and then. Ends the process if a quorum agrees,
-/// and this member has other data.
+/// and this member has other data, unless their revisions differ, too.
 pub async fn check_own_data(node: Arc<Node>) {
     let (mut check, mut last_finding) = (OwnDataCheck::default(), Finding::Unknown);
     let mut pause = OWN_CHECK_INTERVAL_MIN;
@@ -112,12 +113,20 @@ async fn compare_with_voters(
             if hash_time > ETCD_HASH_TIME_MAX && node.v2.is_supported_by(&other).await != Some(true) {
                 return (other.id, None);
             }
-            (other.id, request_hash(&node, &other, revision, true, SLOW_HASH_TIMEOUT).await)
+            let own_revision = node.replica.view.load().kv.revision;
+            let hash = request_hash(&node, &other, revision, true, SLOW_HASH_TIMEOUT).await;
+            // etcd does not tell at which entry it has a revision. If it is behind, it may lack data instead of entries.
+            let runs_etcd = node.replica.member_connections.report(other.id).release.is_none();
+            (other.id, hash.filter(|hash| !runs_etcd || hash.revision >= own_revision))
         }
     };
     let requests: Vec<_> = others.map(request).collect();
     let is_voter = members.get(own_id).is_some_and(|member| !member.is_learner);
-    check.judge(MemberHash { revision, compact_revision, hash }, is_voter, &join_all(requests).await)
+    let hashes = join_all(requests).await;
+    if node.problems.current().iter().any(|problem| problem.id == DIFFERENT_REVISIONS.id) {
+        check.on_different_revisions();
+    }
+    check.judge(MemberHash { revision, compact_revision, hash }, is_voter, &hashes)
 }
 
 fn log_finding(node: &Node, revision: i64, finding: &Finding) {

@@ -221,14 +221,15 @@ pub fn transport(
         runtime: tokio::runtime::Handle::current(),
     };
     let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
-    let (budgets, backup) = (shared.budgets.clone(), shared.backup.clone());
+    let (budgets, backup, view) = (shared.budgets.clone(), shared.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), shared.is_stopping.clone());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let is_disk_full = is_disk_full.load(Ordering::Relaxed);
             let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
             let is_stopping = is_stopping.load(Ordering::Relaxed);
-            MemberReport { is_standby, is_stopping, backup: **backup.shipper_state.load(), ..report }
+            let revisions = view.revisions.newest(view.load().applied_index);
+            MemberReport { is_standby, is_stopping, revisions, backup: **backup.shipper_state.load(), ..report }
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,

@@ -89,6 +89,10 @@ problems! {
         "There is no leader",
         "All writes and linearizable reads fail.",
         "Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded.";
+    DIFFERENT_REVISIONS, Critical, "different_revisions", "actdDifferentRevisions",
+        "Members have different revisions after the same log entry",
+        "Their data differs, so answers depend on the member that a client asks.",
+        "Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members.";
     CORRUPT, Critical, "corrupt", "actdCorruptAlarm",
         "The data of the members differs (alarm CORRUPT)",
         "All changes of keys and leases fail.",

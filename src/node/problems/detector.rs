@@ -111,6 +111,8 @@ pub struct MemberObservation {
     pub is_connected: bool,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
+    /// How many revisions the member had more than this one after the same log entry. `None` if that is unknown now.
+    pub revision_difference: Option<i32>,
     /// The member's release of actd. `None` if it is unknown, or if the member runs etcd.
     pub release: Option<String>,
     pub is_disk_full: bool,
@@ -167,6 +169,8 @@ pub struct Detector {
     last_syncs: (Duration, Duration),
     /// Number of observations in a row with slow log syncs. Those without syncs do not count.
     slow_observations: u32,
+    /// The last known [`MemberObservation::revision_difference`] of each member.
+    revision_differences: BTreeMap<u64, i32>,
 }
 
 /// Returns how long a problem must exist before it is reported. Short disturbances are normal. `first` is the uptime at
@@ -192,6 +196,7 @@ impl Detector {
         let mut found = Vec::new();
         find_member_problems(now, &mut found);
         find_replacement_problems(now, &mut found);
+        self.find_different_revisions(now, &mut found);
         self.find_lag(now, &mut found);
         self.find_disk_problems(now, &mut found);
         self.find_store_problems(now, &mut found);
@@ -216,6 +221,24 @@ impl Detector {
         let reported =
             reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
         reported.map(|(kind, o)| Problem::new(kind, format_time(o.first_unix_time), &o.details)).collect()
+    }
+
+    /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
+    fn find_different_revisions(&mut self, now: &Observation, found: &mut Findings) {
+        let known = std::mem::take(&mut self.revision_differences);
+        let mut texts = Vec::new();
+        for member in &now.members {
+            let Some(difference) = member.revision_difference.or(known.get(&member.id).copied()) else { continue };
+            self.revision_differences.insert(member.id, difference);
+            if difference != 0 {
+                let direction = if difference > 0 { "ahead of" } else { "behind" };
+                let (count, own) = (difference.unsigned_abs(), now.name_of(now.own_id));
+                texts.push(format!("{} is {count} {direction} {own}", member.name));
+            }
+        }
+        if !texts.is_empty() {
+            found.push((&kinds::DIFFERENT_REVISIONS, texts.join(", ")));
+        }
     }
 
     /// Finds members that lack log entries of some seconds ago, and an applier that is as far behind.

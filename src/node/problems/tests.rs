@@ -299,3 +299,15 @@ fn a_leader_that_runs_etcd_is_reported_only_if_there_is_a_standby() {
     (now.members[2].is_learner, now.members[2].is_standby) = (true, true);
     assert_eq!(ids(&Run::default().observe(10, &now)), ["leader_runs_etcd"]);
 }
+
+#[test]
+fn different_revisions_are_reported_until_they_are_known_to_be_equal() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    (now.members[1].revision_difference, now.members[2].revision_difference) = (Some(-71), Some(2));
+    let text = "Members have different revisions after the same log entry: b is 71 behind a, c is 2 ahead of a";
+    assert_eq!(run.observe(1, &now)[0].text, text);
+    assert_eq!(run.observe(60, &healthy())[0].text, text, "no newer comparison was possible");
+    now.members.pop();
+    now.members[1].revision_difference = Some(0);
+    assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
+}
