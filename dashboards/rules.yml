@@ -182,6 +182,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: Members have different revisions after the same log entry"
           description: "Their data differs, so answers depend on the member that a client asks. Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members."
+      - alert: actdWrongAddress
+        expr: actd_problem{problem="wrong_address"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
+          description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m

@@ -171,6 +171,10 @@ impl Problems {
                 is_standby: replica.is_standby(member),
                 is_connected: is_self || replica.connected_since(member.id).is_some(),
                 matched: progress.iter().find(|progress| progress.id == member.id).map(|progress| progress.matched),
+                wrong_urls: replica
+                    .member_connections
+                    .has_wrong_address(member.id)
+                    .then(|| member.peer_urls.join(" and ")),
                 revision_difference: replica.view.revisions.difference(&report.revisions),
                 release: report.release,
                 is_disk_full: report.is_disk_full,

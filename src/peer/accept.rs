@@ -6,7 +6,7 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
     task::Context,
     task::Poll,
     time::Duration,
@@ -130,6 +130,8 @@ impl Transport {
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response.headers_mut().insert(probe::SETTINGS_HEADER, self.shared.common_settings.clone());
             response.headers_mut().insert(probe::REPORT_HEADER, self.shared.report_header());
+            response.headers_mut().insert(wire::PROCESS_ID, self.shared.process_id.clone());
+            self.note_wrong_address(request.headers());
             return Ok(response);
         }
         let is_stream = path.starts_with("/raft/stream/");
@@ -163,6 +165,15 @@ impl Transport {
             response.headers_mut().insert(probe::REPORT_HEADER, self.shared.report_header());
         }
         Ok(response)
+    }
+
+    /// Records whether the sender of a probe says that it is not the process at its peer URL.
+    fn note_wrong_address(&self, headers: &HeaderMap) {
+        if wire::header_text(headers, wire::CLUSTER_ID_HEADER) == hex(self.shared.cluster_id)
+            && let Some(peer) = wire::parse_id(wire::header_text(headers, wire::SENDER_ID)).and_then(|id| self.peer(id))
+        {
+            peer.metrics.wrong_address.set(headers.contains_key(probe::WRONG_ADDRESS_HEADER));
+        }
     }
 
     /// Checks the version and the cluster ID of the sender. If the request must be refused, returns the error response.
@@ -251,8 +262,10 @@ impl Transport {
         if let Some(refusal) = self.refuse_copy(sender, request.headers()) {
             return refusal;
         }
-        let actor = peer.actor.clone();
+        let (actor, shared) = (peer.actor.clone(), self.shared.clone());
+        shared.accepted_streams.fetch_add(1, Relaxed);
         let (queue, body) = new_stream(kind, peer.metrics.clone(), move || {
+            shared.accepted_streams.fetch_sub(1, Relaxed);
             actor.control(Control::StreamClosed(kind));
         });
         peer.actor.control(Control::StreamOpened(kind, queue));

@@ -8,7 +8,11 @@ use std::{
 
 use metrics::{Counter, Gauge, Histogram};
 
-use super::{MemberReport, probe::report_in, status::ConnectionStatus};
+use super::{
+    MemberReport,
+    probe::report_in,
+    status::{ConnectionStatus, WrongAddress},
+};
 use crate::{
     cluster::ids::hex,
     telemetry::{InProgress, Metrics},
@@ -60,6 +64,8 @@ pub struct PeerMetrics {
     pub report: Mutex<MemberReport>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Mutex<Option<String>>,
+    /// What the member says in its probes.
+    pub wrong_address: WrongAddress,
     pub snapshots_sent: SnapshotMetrics,
     pub snapshots_received: SnapshotMetrics,
 }
@@ -68,6 +74,11 @@ impl PeerMetrics {
     /// Stores the report in a response of the member.
     pub(super) fn update_report(&self, headers: &http::HeaderMap) {
         *self.report.lock().unwrap_or_else(PoisonError::into_inner) = report_in(headers);
+    }
+
+    /// Returns whether a stream from the process at the member's URL is open.
+    pub(super) fn answers_at_url(&self) -> bool {
+        self.process_id.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
     fn new(metrics: &Metrics, local: &str, remote: &str) -> Self {
@@ -83,6 +94,7 @@ impl PeerMetrics {
             latency: Mutex::default(),
             report: Mutex::default(),
             process_id: Mutex::default(),
+            wrong_address: WrongAddress::default(),
             snapshots_sent: SnapshotMetrics {
                 in_progress: metrics.snapshots_sending.with(&to_label),
                 succeeded: metrics.snapshots_sent.with(&to_label),

@@ -134,6 +134,11 @@ pub trait MemberConnections: Send + Sync + 'static {
         MemberReport::default()
     }
 
+    /// Returns whether the member `id`, which can be this one, runs but is not the process at its peer URL.
+    fn has_wrong_address(&self, _id: u64) -> bool {
+        false
+    }
+
     /// Returns the secret with which this process shows other members that it is a member, if it has no certificate.
     fn own_secret(&self) -> &str {
         ""

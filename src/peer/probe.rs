@@ -1,14 +1,18 @@
 //! Every few seconds, measures the round-trip time to another member, and how much its clock differs from the clock of
 //! this member. Also compares the settings that must be equal on all members, and learns what the other member reports
 //! about itself.
+//!
+//! If this member reaches the other one, but no member reaches this one, it also probes its own peer URLs. If they do not
+//! lead to this process, it has moved or runs on a copy of a data directory. Nobody can ask it, so it says this in its probes.
 
 use std::{
     collections::HashMap,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::{HeaderName, Method, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1::SendRequest;
@@ -16,10 +20,16 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::{dial, metrics::PeerMetrics, status::PeerUrls, wire::TransportState};
+use super::{
+    dial,
+    metrics::PeerMetrics,
+    status::PeerUrls,
+    wire::{self, TransportState},
+};
 use crate::{cluster::ids::hex, config::Url, telemetry::logs::timestamp};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const OWN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A warning is logged if the clocks of two members differ by more than this.
 const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
 const RESPONSE_BYTES_MAX: usize = 4096;
@@ -33,6 +43,9 @@ pub const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-settings
 /// Header of the response to a probe, and of the response that opens a stream. It contains a [`super::MemberReport`] as
 /// JSON. Members that run etcd do not send it.
 pub const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
+
+/// Header of a probe whose sender is not the process at its peer URL.
+pub const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
 
 /// Returns the report in the headers of a response, or an empty one.
 pub fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
@@ -72,6 +85,10 @@ impl Prober {
         let mut settings_differed = false;
         loop {
             ticks.tick().await;
+            if self.metrics.answers_at_url() {
+                let is_dialled = self.shared.accepted_streams.load(Relaxed) > 0;
+                self.shared.wrong_address.set(!is_dialled && !self.reaches_itself().await);
+            }
             let urls = self.urls.all();
             connections.retain(|url, _| urls.contains(url));
             for url in urls {
@@ -106,6 +123,18 @@ impl Prober {
         }
     }
 
+    /// Returns whether one of this member's peer URLs leads to this process.
+    async fn reaches_itself(&self) -> bool {
+        let ask = async |url: Url| {
+            let mut connection = dial::connect(&url, self.shared.post_options()).await.ok()?;
+            let request = self.shared.request(Method::GET, &url, PATH).body(Empty::<Bytes>::new()).ok()?;
+            connection.send_request(request).await.ok()?.headers_mut().remove(wire::PROCESS_ID)
+        };
+        let answers =
+            join_all(self.shared.own_urls().into_iter().map(|url| timeout(OWN_PROBE_TIMEOUT, ask(url)))).await;
+        answers.into_iter().flatten().flatten().any(|id| id == self.shared.process_id)
+    }
+
     /// Sends one probe. Returns the connection for the next probe, how many seconds the other member's clock is ahead,
     /// and its common settings.
     async fn probe(&self, url: &Url, idle: Option<Connection>) -> Result<(Connection, f64, Option<String>), String> {
@@ -113,7 +142,11 @@ impl Prober {
             Some(connection) if !connection.is_closed() => connection,
             _ => dial::connect(url, self.shared.post_options()).await.map_err(|e| dial::error_chain(&e))?,
         };
-        let request = self.shared.request(Method::GET, url, PATH).body(Empty::new()).map_err(|e| e.to_string())?;
+        let mut request = self.shared.request(Method::GET, url, PATH);
+        if self.shared.wrong_address.is_recent() {
+            request = request.header(WRONG_ADDRESS_HEADER, "true");
+        }
+        let request = request.body(Empty::new()).map_err(|e| e.to_string())?;
         let began = Instant::now();
         let response = connection.send_request(request).await.map_err(|e| dial::error_chain(&e))?;
         let round_trip = began.elapsed();

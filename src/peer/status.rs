@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use arc_swap::ArcSwapOption;
 use metrics::{Counter, Gauge};
 
 use crate::config::Url;
@@ -47,6 +48,23 @@ impl ConnectionStatus {
     pub fn connected_since(&self) -> Option<Instant> {
         let since = self.connected_at_nanos.load(Relaxed);
         (since != 0).then(|| self.created_at + Duration::from_nanos(since - 1))
+    }
+}
+
+/// When a member last found that its peer URLs do not lead to its process.
+#[derive(Debug, Default)]
+pub struct WrongAddress(ArcSwapOption<Instant>);
+
+impl WrongAddress {
+    /// The member repeats the check with each probe. After this time, it must have stopped.
+    const AGE_MAX: Duration = Duration::from_secs(10);
+
+    pub fn set(&self, is_wrong: bool) {
+        self.0.store(is_wrong.then(|| Instant::now().into()));
+    }
+
+    pub fn is_recent(&self) -> bool {
+        self.0.load().as_ref().is_some_and(|time| time.elapsed() < Self::AGE_MAX)
     }
 }
 

@@ -3,7 +3,10 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicU32},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -263,6 +266,13 @@ impl MemberConnections for Transport {
         let report =
             peers.get(&id).map(|peer| peer.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).clone());
         report.unwrap_or_default()
+    }
+
+    fn has_wrong_address(&self, id: u64) -> bool {
+        if id == self.shared.member_id {
+            return self.shared.wrong_address.is_recent() && self.shared.accepted_streams.load(Relaxed) == 0;
+        }
+        self.peer(id).is_some_and(|peer| peer.metrics.wrong_address.is_recent() && !peer.metrics.answers_at_url())
     }
 
     fn own_secret(&self) -> &str {

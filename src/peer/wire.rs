@@ -3,7 +3,7 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicUsize},
     time::Duration,
 };
 
@@ -17,6 +17,7 @@ use super::{
     dial::DialOptions,
     identity::{self, Contact, IdentityCell},
     metrics::MetricsByPeer,
+    status::WrongAddress,
 };
 use crate::{
     cluster::{Version, ids::hex},
@@ -34,8 +35,8 @@ pub const MIN_CLUSTER_VERSION: &str = "x-min-cluster-version";
 pub use super::CLUSTER_ID_HEADER;
 pub const PEER_URLS: &str = "x-peerurls";
 pub const RECIPIENT_ID: &str = "x-raft-to";
-/// A random id of the sender's process, in requests and in the responses that open streams. Members that run etcd do not
-/// send it.
+/// A random id of the sender's process, in requests and in the responses to probes and streams. Members that run etcd
+/// do not send it.
 pub const PROCESS_ID: &str = "x-actd-process";
 
 /// Longer peer URLs in a header are ignored. A host name has at most 253 bytes.
@@ -64,6 +65,9 @@ pub struct TransportState {
     /// This member's peer URLs, as the value of a header: at first the configured URLs, later this member's URLs in the
     /// member list.
     own_urls: ArcSwap<HeaderValue>,
+    /// Number of open streams that others have dialled. Each shows that a peer URL leads to this process.
+    pub accepted_streams: AtomicUsize,
+    pub wrong_address: WrongAddress,
     pub dial_timeout: Duration,
     /// [`Wiring::common_settings`] as the value of a header.
     pub common_settings: HeaderValue,
@@ -103,6 +107,8 @@ impl TransportState {
             process_id: HeaderValue::try_from(process_id_of(secret.as_bytes())).expect("hexadecimal digits"),
             secret,
             own_urls: ArcSwap::from_pointee(url_header(&own_urls)),
+            accepted_streams: AtomicUsize::new(0),
+            wrong_address: WrongAddress::default(),
             dial_timeout,
             common_settings: HeaderValue::try_from(wiring.common_settings).expect("the text is ASCII"),
             own_report: wiring.own_report,
@@ -126,6 +132,10 @@ impl TransportState {
     pub fn report_header(&self) -> HeaderValue {
         let json = serde_json::to_string(&(self.own_report)()).expect("a struct of simple values is valid JSON");
         HeaderValue::try_from(json).expect("the text is ASCII")
+    }
+
+    pub fn own_urls(&self) -> Vec<Url> {
+        self.own_urls.load().to_str().unwrap_or_default().split(',').filter_map(|url| Url::parse(url).ok()).collect()
     }
 
     pub fn set_own_urls(&self, urls: &[String]) {

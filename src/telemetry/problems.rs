@@ -93,6 +93,10 @@ problems! {
         "Members have different revisions after the same log entry",
         "Their data differs, so answers depend on the member that a client asks.",
         "Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members.";
+    WRONG_ADDRESS, Critical, "wrong_address", "actdWrongAddress",
+        "A member is not the process at its peer URL",
+        "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
+        "If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory.";
     CORRUPT, Critical, "corrupt", "actdCorruptAlarm",
         "The data of the members differs (alarm CORRUPT)",
         "All changes of keys and leases fail.",

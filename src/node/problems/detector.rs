@@ -111,6 +111,8 @@ pub struct MemberObservation {
     pub is_connected: bool,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
+    /// The member's peer URLs, if it runs but they do not lead to its process.
+    pub wrong_urls: Option<String>,
     /// How many revisions the member had more than this one after the same log entry. `None` if that is unknown now.
     pub revision_difference: Option<i32>,
     /// The member's release of actd. `None` if it is unknown, or if the member runs etcd.
@@ -181,6 +183,8 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
         "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
         "no_quorum" | "no_leader" | "slow_requests" => 1_000,
         "member_away" => 2_000,
+        // After a partition, connections in the two directions do not open at the same moment.
+        "wrong_address" => 3_000,
         // A replacement takes a moment, and so does the first report of a leader.
         "voter_missing" | "leader_runs_etcd" => 5_000,
         _ => 0,
@@ -421,6 +425,11 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
             };
             found.push((&kinds::MEMBER_AWAY, format!("{} missing, {details}", names(away))));
         }
+    }
+    let elsewhere = now.members.iter().filter_map(|m| Some(format!("{} is not at {}", m.name, m.wrong_urls.as_ref()?)));
+    let elsewhere: Vec<_> = elsewhere.collect();
+    if !elsewhere.is_empty() {
+        found.push((&kinds::WRONG_ADDRESS, elsewhere.join(", ")));
     }
     let with_full_disk: Vec<_> =
         now.members.iter().filter(|member| member.is_disk_full && member.id != now.own_id).collect();

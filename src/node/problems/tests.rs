@@ -311,3 +311,9 @@ fn different_revisions_are_reported_until_they_are_known_to_be_equal() {
     now.members[1].revision_difference = Some(0);
     assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
 }
+
+#[test]
+fn a_member_that_is_not_at_its_peer_url() {
+    let text = check(&["wrong_address"], |now| now.members[1].wrong_urls = Some("http://b:2380".to_owned()));
+    assert_eq!(text, "A member is not the process at its peer URL: b is not at http://b:2380");
+}
