@@ -189,6 +189,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
           description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
+      - alert: actdEntriesLost
+        expr: actd_problem{problem="entries_lost"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: The cluster has lost committed log entries that a member still has"
+          description: "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads. Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m

@@ -14,6 +14,7 @@ use super::{
     group_commit::GroupCommit,
     log::MemLog,
     logger::TracingDrain,
+    lost_entries,
     membership::{self, Membership},
     message_bytes,
     proposals::{ProposalBatch, Proposals},
@@ -123,6 +124,8 @@ pub struct Core {
     /// When this member last handed over the leadership because of its disk.
     handed_over_at: Option<Instant>,
     is_stopping: bool,
+    /// See [`CurrentState::lost_by_cluster`].
+    lost_by_cluster: Option<u64>,
     /// Whether this member accepts new log entries of other members. It still votes if it does not.
     pub accepts_entries: bool,
 }
@@ -194,6 +197,7 @@ impl Core {
             ticks: 0,
             handed_over_at: None,
             is_stopping: false,
+            lost_by_cluster: None,
             accepts_entries: true,
             options,
         })
@@ -229,6 +233,17 @@ impl Core {
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), &'static str> {
         let bytes = message_bytes(&message);
         let message = convert::message_from_pb(message, self.options.id)?;
+        if message.msg_type == MessageType::MsgAppend
+            && self.is_from_leader(&message)
+            && let Some(index) = lost_entries::replaced_by_leader(&self.node.raft.raft_log, &message)
+        {
+            self.lost_by_cluster.get_or_insert(index);
+            self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
+        }
+        if self.lost_by_cluster.is_some() {
+            // raft-rs would acknowledge the leader's other entries, and a snapshot would replace the only copy.
+            return Err("the cluster has lost entries that are committed on this member");
+        }
         self.unreachable_leader = self.unreachable_leader.filter(|leader| *leader != message.from);
         self.note_transfer(&message);
         self.silence.on_message(&message);
@@ -258,7 +273,7 @@ impl Core {
             MessageType::MsgReadIndex => self.step_read(message),
             _ => {
                 if message.msg_type == MessageType::MsgHeartbeat && self.is_from_leader(&message) {
-                    self.assert_no_entries_lost(&message);
+                    lost_entries::assert_none_here(&self.node.raft.raft_log, &message);
                 }
                 // raft-rs returns errors only for proposals, and proposals are handled above.
                 let _ = self.node.raft.step(message);
@@ -295,21 +310,6 @@ impl Core {
         }
     }
 
-    /// Panics if the commit index of a leader's heartbeat is above the end of this member's log. In that case the log
-    /// has lost entries, because the commit index in a heartbeat is never above the last entry that its receiver has
-    /// acknowledged.
-    fn assert_no_entries_lost(&self, heartbeat: &rs::Message) {
-        let last = self.node.raft.raft_log.last_index();
-        assert!(
-            heartbeat.commit <= last,
-            "cannot continue: the leader {:x} says that entry {} is committed and acknowledged by this member, but \
-             the log here ends at {last}. Acknowledged entries were lost, so this member could help to elect a leader \
-             without them. Remove it from the cluster, empty its data directory and add it as a new member",
-            heartbeat.from,
-            heartbeat.commit
-        );
-    }
-
     /// Whether too many bytes of entries wait for the log writer or for the applier. If so, this member accepts no
     /// further entries.
     fn has_backlog(&self) -> bool {
@@ -321,8 +321,8 @@ impl Core {
         convert::conf_state_to_pb(&self.node.raft.prs().conf().to_conf_state())
     }
 
-    /// Whether a heartbeat comes from the leader of the current term or a later term. False if this member itself leads
-    /// in the term of the heartbeat.
+    /// Whether a message comes from the leader of the current term or a later term. False if this member itself leads
+    /// in the term of the message.
     fn is_from_leader(&self, message: &rs::Message) -> bool {
         let term = self.node.raft.term;
         message.term > term || message.term == term && !self.is_leader()
@@ -429,7 +429,9 @@ impl Core {
     /// installed, because it would read entries that the snapshot has replaced. It would also panic if the only voter
     /// won an election before its log is durable.
     fn can_campaign(&self) -> bool {
-        !self.dispatch.is_installing() && !membership::is_sole_voter_with_unsynced_log(&self.node.raft)
+        self.lost_by_cluster.is_none()
+            && !self.dispatch.is_installing()
+            && !membership::is_sole_voter_with_unsynced_log(&self.node.raft)
     }
 
     /// Starts an election at once if this member is the only voter. Waits for committed membership changes to take
@@ -896,6 +898,7 @@ impl Core {
             is_only_member: membership::is_only_member(raft),
             only_member_since_index: self.membership.only_member_since_index(),
             is_leadership_transferred: self.transfer_term == raft.term,
+            lost_by_cluster: self.lost_by_cluster,
         }
     }
 

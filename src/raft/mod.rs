@@ -23,6 +23,7 @@
 //! | `silence` | counts how long the other members have not responded to this leader |
 //! | `snapshots` | snapshots that are being sent to other members |
 //! | `log` | the recent log entries in memory, from which raft-rs reads |
+//! | `lost_entries` | notices that this member or the leader has lost entries |
 //! | `logger` | passes raft-rs's log messages to `tracing` |
 //! | `convert` | converts messages between raft-rs's and etcd's types, and checks them |
 //! | `status` | raft's current state, readable from all threads |
@@ -61,6 +62,7 @@ mod forwarded;
 mod group_commit;
 mod log;
 mod logger;
+mod lost_entries;
 mod membership;
 mod proposals;
 mod reads;

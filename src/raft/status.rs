@@ -33,6 +33,8 @@ pub struct Status {
     is_only_member: AtomicBool,
     only_member_since_index: AtomicU64,
     is_leadership_transferred: AtomicBool,
+    /// 0 stands for `None`.
+    lost_by_cluster: AtomicU64,
     pub leader_changes: AtomicU64,
     pub proposals_pending: AtomicU64,
     pub proposals_failed: AtomicU64,
@@ -77,6 +79,9 @@ pub struct CurrentState {
     pub only_member_since_index: u64,
     /// Whether the previous leader has chosen the leader of this term, for example because it was stopping.
     pub is_leadership_transferred: bool,
+    /// The index of an entry that is committed here, but that a leader has replaced. This member then keeps its data, and
+    /// takes no part in the cluster.
+    pub lost_by_cluster: Option<u64>,
 }
 
 impl Status {
@@ -126,6 +131,7 @@ impl Status {
         self.only_member_since_index.store(state.only_member_since_index, Relaxed);
         self.is_only_member.store(state.is_only_member, Relaxed);
         self.is_leadership_transferred.store(state.is_leadership_transferred, Relaxed);
+        self.lost_by_cluster.store(state.lost_by_cluster.unwrap_or(0), Relaxed);
         self.term.store(state.term, Release);
         if changed {
             self.changed.notify_waiters();
@@ -144,6 +150,7 @@ impl Status {
             is_only_member: self.is_only_member.load(Relaxed),
             only_member_since_index: self.only_member_since_index.load(Relaxed),
             is_leadership_transferred: self.is_leadership_transferred.load(Relaxed),
+            lost_by_cluster: Some(self.lost_by_cluster.load(Relaxed)).filter(|index| *index > 0),
         }
     }
 

@@ -23,6 +23,7 @@ use crate::{
     mvcc::growth,
     node::{Error, Node, load, raise_space_alarms},
     raft, request,
+    telemetry::problems::{Problem, Severity},
 };
 
 /// If there is no leader for this number of election timeouts, the server ends streams that require a leader (W-48).
@@ -255,7 +256,10 @@ pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow:
             Ok(Err(e)) => tracing::warn!(
                 "cannot register this member's name and client URLs in the cluster yet: {e}; trying again"
             ),
-            Err(_) => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
+            Err(_) => match node.problems.current().first().filter(|worst| worst.severity == Severity::Critical) {
+                Some(Problem { text, advice, .. }) => tracing::info!(advice, "not serving clients yet: {text}"),
+                None => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
+            },
         }
     }
     if let Some(term) = node.replica.raft_status.term_if_only_member() {

@@ -81,6 +81,10 @@ problems! {
         "Two clusters with different data have the same ID",
         "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
         "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details.";
+    ENTRIES_LOST, Critical, "entries_lost", "actdEntriesLost",
+        "The cluster has lost committed log entries that a member still has",
+        "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",
+        "Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         "No quorum: too few members are connected",
         "All writes and linearizable reads fail.",

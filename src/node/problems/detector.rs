@@ -63,6 +63,8 @@ pub struct Observation {
     pub last_index: u64,
     pub commit: u64,
     pub applied: u64,
+    /// The index of an entry that is committed here, but that a leader has replaced.
+    pub lost_by_cluster: Option<u64>,
     pub has_corrupt_alarm: bool,
     pub has_space_alarm: bool,
     pub store_bytes: u64,
@@ -414,7 +416,7 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
         let needed = quorum - connected.len();
         found.push((&kinds::NO_QUORUM, format!("{} missing, {needed} of them needed", names(missing))));
     } else {
-        if now.leader == 0 && !now.members.is_empty() {
+        if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
             found.push((&kinds::NO_LEADER, String::new()));
         }
         let away: Vec<_> = now.members.iter().filter(|member| !member.is_connected).collect();
@@ -425,6 +427,10 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
             };
             found.push((&kinds::MEMBER_AWAY, format!("{} missing, {details}", names(away))));
         }
+    }
+    if let Some(index) = now.lost_by_cluster {
+        let details = format!("{} has entries {index} to {}", now.name_of(now.own_id), now.commit);
+        found.push((&kinds::ENTRIES_LOST, details));
     }
     let elsewhere = now.members.iter().filter_map(|m| Some(format!("{} is not at {}", m.name, m.wrong_urls.as_ref()?)));
     let elsewhere: Vec<_> = elsewhere.collect();

@@ -317,3 +317,9 @@ fn a_member_that_is_not_at_its_peer_url() {
     let text = check(&["wrong_address"], |now| now.members[1].wrong_urls = Some("http://b:2380".to_owned()));
     assert_eq!(text, "A member is not the process at its peer URL: b is not at http://b:2380");
 }
+
+#[test]
+fn entries_that_the_cluster_has_lost() {
+    let text = check(&["entries_lost"], |now| (now.lost_by_cluster, now.leader) = (Some(61), 0));
+    assert_eq!(text, "The cluster has lost committed log entries that a member still has: a has entries 61 to 100");
+}

@@ -153,3 +153,28 @@ fn follower_cannot_acknowledge_entries_that_were_never_sent() {
     assert_eq!(cluster.outcome(id), None);
     assert_eq!(cluster.nodes[&leader].core.current_state().commit, now.commit);
 }
+
+#[test]
+fn member_does_not_follow_a_leader_that_has_replaced_committed_entries() {
+    let (mut cluster, member) = Cluster::with_leader(3);
+    let other = find_other_member(&cluster, member);
+    cluster.propose(member, "a");
+    cluster.run_ticks(2);
+    let now = cluster.nodes[&member].core.current_state();
+    let append = |term, entry_term| raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgApp.into()),
+        to: Some(member),
+        from: Some(other),
+        term: Some(term),
+        index: Some(now.commit - 1),
+        log_term: Some(now.term),
+        entries: vec![raftpb::Entry { index: Some(now.commit), term: Some(entry_term), ..Default::default() }],
+        ..Default::default()
+    };
+    let core = &mut cluster.node(member).core;
+    core.step(append(now.term + 1, now.term)).expect("the same entry again");
+    core.step(append(now.term + 1, now.term + 1)).unwrap_err();
+    core.step(append(now.term + 1, now.term)).expect_err("later messages are ignored, too");
+    let after = core.current_state();
+    assert_eq!((after.lost_by_cluster, after.leader, after.last_index), (Some(now.commit), 0, now.last_index));
+}
