@@ -26,6 +26,7 @@ mod snapshots;
 mod sockets;
 mod standbys;
 mod suspended_leader;
+mod wrong_data;
 
 use std::time::{Duration, Instant};
 
