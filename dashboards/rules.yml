@@ -230,14 +230,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
-          description: "Puts fail on all members. Reads and deletions work. Free space on these disks, or enlarge them. Writes then go on by themselves."
+          description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, or free space on these disks, or enlarge them. Writes then go on by themselves."
       - alert: actdDiskFull
         expr: actd_problem{problem="disk_full"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: The disk is almost full"
-          description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself."
+          description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, deleting keys does not free it: while all other voters work, delete keys and run `actdctl compaction now` there. Then stop this member, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdWritesPaused
         expr: actd_problem{problem="writes_paused"} == 1
         for: 1m

@@ -26,7 +26,7 @@ use crate::{
         etcdserverpb::{self as pb, alarm_request::AlarmAction},
         raftpb,
     },
-    request::{LoggedRequest, NewToken, Replicated, Request, Response},
+    request::{LoggedRequest, NewToken, Replicated, Request, Response, log_format::Mark},
     sim::{self, Bug},
     storage::{Bucket, Storage, WriteBatch},
     telemetry::requests::RequestKind,
@@ -41,8 +41,9 @@ pub const APPLIED_TERM_KEY: &[u8] = b"term";
 /// The result of a request that cannot be refused and has no response.
 const DONE: Result<(), Error> = Ok(());
 
-/// Settings of the applier. Some of them affect the results of requests, so all members must have the same values. As
-/// in etcd, nothing enforces this, but members compare their values and log a warning if they differ (`peer::probe`).
+/// Settings of the applier. As in etcd, some of them affect the results of entries. If all members run actd, such entries are
+/// marked with the values of the proposing member, which are used instead. Otherwise all members must have the same values,
+/// and log a warning if they differ (`peer::probe`).
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub member_id: u64,
@@ -233,7 +234,7 @@ impl Core {
 
     /// Checks whether a request is allowed, and executes it. `has_caller` means that a caller waits for the response.
     fn execute(&mut self, logged: LoggedRequest, index: u64, has_caller: bool) -> Outcome {
-        let LoggedRequest { header, request } = logged;
+        let LoggedRequest { header, request, mark } = logged;
         if let Request::V2(request) = &request
             && self.v2.index() == 0
             && request.supported_by.is_empty()
@@ -262,10 +263,10 @@ impl Core {
                 let header = self.response_header();
                 compaction.outcome(compacted.map(|()| pb::CompactionResponse { header }))
             }
-            Request::LeaseGrant(grant) => grant.outcome(self.grant_lease(&grant)),
+            Request::LeaseGrant(grant) => grant.outcome(self.grant_lease(&grant, mark)),
             Request::LeaseRevoke(revoke) => revoke.outcome(self.revoke_lease(revoke.id)),
             Request::LeaseCheckpoint(checkpoint) => {
-                self.set_lease_checkpoints(&checkpoint);
+                self.set_lease_checkpoints(&checkpoint, mark);
                 checkpoint.outcome(DONE)
             }
             Request::Alarm(alarm) => alarm.outcome(self.apply_alarm_request(&alarm)),
@@ -332,8 +333,9 @@ impl Core {
     }
 
     /// If a lease does not exist anymore, its checkpoint has no effect.
-    fn set_lease_checkpoints(&mut self, request: &pb::LeaseCheckpointRequest) {
-        let persist = self.settings.persist_lease_checkpoints || self.members.storage_version().is_some();
+    fn set_lease_checkpoints(&mut self, request: &pb::LeaseCheckpointRequest, mark: Option<Mark>) {
+        let is_requested = mark.map_or(self.settings.persist_lease_checkpoints, |mark| mark.persist_lease_checkpoints);
+        let persist = is_requested || self.members.storage_version().is_some();
         for checkpoint in &request.checkpoints {
             let _ = self.leases.checkpoint(checkpoint.id, checkpoint.remaining_ttl, persist, &mut self.batch);
         }
@@ -386,8 +388,16 @@ impl Core {
         Ok(NewToken { token, auth_revision: self.auth.revision() })
     }
 
-    fn grant_lease(&mut self, grant: &pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Error> {
-        let ttl = self.leases.grant(grant.id, grant.ttl, &mut self.batch).map_err(|e| match e {
+    fn grant_lease(
+        &mut self,
+        grant: &pb::LeaseGrantRequest,
+        mark: Option<Mark>,
+    ) -> Result<pb::LeaseGrantResponse, Error> {
+        let granted = match mark {
+            Some(mark) => self.leases.grant_exactly(grant.id, grant.ttl.max(mark.min_lease_ttl), &mut self.batch),
+            None => self.leases.grant(grant.id, grant.ttl, &mut self.batch),
+        };
+        let ttl = granted.map_err(|e| match e {
             lease::Error::TtlTooLarge => Error::LeaseTtlTooLarge,
             lease::Error::Exists => Error::LeaseExists,
             lease::Error::NotFound => Error::LeaseNotFound,

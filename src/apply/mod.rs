@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //! * Applying is deterministic. Clocks, random numbers, the order of hash maps and failed reads do not affect the
-//!   result. Of the local settings, only those in [`Settings`] do, as in etcd.
+//!   result. Of the local settings, only those in [`Settings`] do, and only for entries without a mark.
 //! * An entry that has been applied is not applied again.
 //! * An unknown entry ends the process. It must never be skipped.
 

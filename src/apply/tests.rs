@@ -21,7 +21,7 @@ use crate::{
     },
     pb::membershippb::ClusterVersionSetRequest,
     pb::text,
-    request::{LoggedRequest, Request},
+    request::{LoggedRequest, Request, log_format::Mark},
     storage::{Bucket, Storage, mem::MemStorage},
     v2,
 };
@@ -44,7 +44,7 @@ fn open_core(storage: &Arc<MemStorage>) -> Core {
 }
 
 fn logged(request: &Request) -> LoggedRequest {
-    LoggedRequest { header: RequestHeader::default(), request: request.clone() }
+    LoggedRequest { header: RequestHeader::default(), request: request.clone(), mark: None }
 }
 
 fn entry(index: u64, request: &Request) -> CommittedEntry {
@@ -322,7 +322,7 @@ fn requests_without_permission_are_rejected() {
     core.commit().unwrap();
     assert_eq!(core.view().kv.revision, 1);
     let header = RequestHeader { id: 1, username: "root".into(), auth_revision: core.view().auth.revision() };
-    let data = LoggedRequest { header, request: put_request("allowed", 0) }.encode(Version::own()).into();
+    let data = LoggedRequest { header, request: put_request("allowed", 0), mark: None }.encode(Version::own()).into();
     core.apply(CommittedEntry { data, ..entry(6, &put_request("", 0)) });
     core.commit().unwrap();
     assert_eq!(core.view().kv.revision, 2);
@@ -471,5 +471,30 @@ fn lease_checkpoints_survive_a_restart_from_cluster_version_3_6_on() {
         core.commit().unwrap();
         assert_eq!(core.view().leases.remaining_at_checkpoint(7), Some(30));
         assert_eq!(open_core(&storage).view().leases.remaining_at_checkpoint(7), Some(remaining));
+    }
+}
+
+#[test]
+fn only_entries_without_a_mark_depend_on_the_settings_of_the_applier() {
+    // Returns the TTL and the checkpoint of a lease after a restart.
+    let stored_lease = |min_lease_ttl, persist_lease_checkpoints, mark| {
+        let storage = Arc::new(MemStorage::default());
+        let settings = Settings { min_lease_ttl, persist_lease_checkpoints, ..settings() };
+        let mut core = Core::open(storage.clone(), settings).unwrap();
+        let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
+        let requests = [LeaseGrantRequest { id: 7, ttl: 3 }.into(), LeaseCheckpointRequest { checkpoints }.into()];
+        for (index, request) in (1..).zip(&requests) {
+            let data = LoggedRequest { mark, ..logged(request) }.encode(Version::own()).into();
+            core.apply(CommittedEntry { data, ..entry(index, request) });
+        }
+        core.commit().unwrap();
+        let leases = open_core(&storage).view().leases;
+        (leases.ttl(7).unwrap(), leases.remaining_at_checkpoint(7).unwrap())
+    };
+    assert_eq!([stored_lease(2, false, None), stored_lease(9, true, None)], [(3, 0), (9, 1)]);
+    for persist_lease_checkpoints in [false, true] {
+        let mark = Some(Mark { min_lease_ttl: 4, persist_lease_checkpoints });
+        let expected = (4, i64::from(persist_lease_checkpoints));
+        assert_eq!([stored_lease(2, false, mark), stored_lease(9, true, mark)], [expected; 2]);
     }
 }

@@ -12,6 +12,12 @@ use crate::pb::raftpb::{ConfChange, ConfChangeType};
 pub enum Change {
     /// Adds a member. It becomes a learner if `is_learner` is set, otherwise a voter.
     Add(Member),
+    /// Adds a learner. The entry is marked with the `--max-learners` of the proposing member, which the appliers use instead
+    /// of their own. See [`super::learners`].
+    AddWithLimit {
+        learner: Member,
+        learners_max: usize,
+    },
     /// Turns the learner with this id into a voter.
     Promote(u64),
     /// Changes the peer URLs of a member.
@@ -43,12 +49,14 @@ struct ChangeContext {
     member: MemberJson,
     #[serde(rename = "isPromote", default, skip_serializing_if = "std::ops::Not::not")]
     is_promote: bool,
+    #[serde(rename = "maxLearners", default, skip_serializing_if = "Option::is_none")]
+    learners_max: Option<usize>,
 }
 
 impl Change {
     pub fn member_id(&self) -> u64 {
         match self {
-            Change::Add(member) => member.id,
+            Change::Add(member) | Change::AddWithLimit { learner: member, .. } => member.id,
             Change::Replace(replacement) => replacement.id,
             Change::Promote(id) | Change::Update { id, .. } | Change::Remove(id) => *id,
         }
@@ -58,7 +66,7 @@ impl Change {
     /// belong to a client request.
     pub fn encode(&self, request_id: u64) -> ConfChange {
         let member = match self {
-            Change::Add(member) => Some(member.clone()),
+            Change::Add(member) | Change::AddWithLimit { learner: member, .. } => Some(member.clone()),
             Change::Promote(id) => Some(Member { id: *id, ..Member::default() }),
             Change::Update { id, peer_urls } => {
                 Some(Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() })
@@ -67,14 +75,17 @@ impl Change {
         };
         let change_type = match self {
             Change::Add(member) if member.is_learner => ConfChangeType::ConfChangeAddLearnerNode,
+            Change::AddWithLimit { .. } => ConfChangeType::ConfChangeAddLearnerNode,
             Change::Add(_) | Change::Promote(_) => ConfChangeType::ConfChangeAddNode,
             Change::Update { .. } => ConfChangeType::ConfChangeUpdateNode,
             Change::Remove(_) | Change::Replace(_) => ConfChangeType::ConfChangeRemoveNode,
         };
         let is_promote = matches!(self, Change::Promote(_));
+        let learners_max =
+            if let Change::AddWithLimit { learners_max, .. } = self { Some(*learners_max) } else { None };
         let context = match self {
             Change::Replace(replacement) => Some(json::to_vec(replacement)),
-            _ => member.map(|member| json::to_vec(&ChangeContext { member: member.into(), is_promote })),
+            _ => member.map(|member| json::to_vec(&ChangeContext { member: member.into(), is_promote, learners_max })),
         };
         ConfChange {
             id: (request_id != 0).then_some(request_id),
@@ -108,7 +119,10 @@ impl Change {
             _ if member.is_learner != (change_type == ConfChangeType::ConfChangeAddLearnerNode) => {
                 Err(invalid_context("its type and isLearner disagree".to_owned()))
             }
-            _ => Ok(Change::Add(member)),
+            _ => Ok(match context.learners_max.filter(|_| member.is_learner) {
+                Some(learners_max) => Change::AddWithLimit { learner: member, learners_max },
+                None => Change::Add(member),
+            }),
         }
     }
 }

@@ -19,6 +19,9 @@ pub struct Member {
     pub id: u64,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
+    /// Whether this learner has joined as a standby. So a leader can tell a dead standby from the learner of an operator.
+    /// False for a standby that an operator has added, and in a store that comes from etcd.
+    pub is_standby: bool,
     /// The name of the member. A member that was added to a running cluster has no name until it has started and
     /// published its name. Initial members have their name from the beginning.
     pub name: String,
@@ -234,13 +237,14 @@ impl Members {
         &self.0.downgrade
     }
 
-    /// Returns an error if [`Members::apply`] would refuse `change`.
+    /// Returns an error if [`Members::apply`] would refuse `change`. `learners_max` is the setting of this member.
     pub fn check(&self, change: &Change, learners_max: usize) -> Result<(), Refusal> {
         let id = change.member_id();
         if self.is_removed(id) {
             return Err(Refusal::Removed);
         }
         match change {
+            Change::AddWithLimit { learner, learners_max } => self.check(&Change::Add(learner.clone()), *learners_max),
             Change::Add(_) if self.get(id).is_some() => Err(Refusal::Exists),
             Change::Add(member) if self.is_any_url_used(&member.peer_urls, None) => Err(Refusal::PeerUrlExists),
             Change::Add(member) if member.is_learner && self.learner_count() >= learners_max => {
@@ -272,10 +276,13 @@ impl Members {
         let id = change.member_id();
         let state = Arc::make_mut(&mut self.0);
         match change {
-            Change::Add(member) => {
+            Change::Add(member) | Change::AddWithLimit { learner: member, .. } => {
                 state.members.insert(id, member);
             }
-            Change::Promote(_) => state.member_mut(id).is_learner = false,
+            Change::Promote(_) => {
+                let member = state.member_mut(id);
+                (member.is_learner, member.is_standby) = (false, false);
+            }
             Change::Update { peer_urls, .. } => state.member_mut(id).peer_urls = peer_urls,
             Change::Remove(_) => {
                 let removed = state.remove(id, batch);
@@ -432,19 +439,22 @@ pub(super) struct MemberJson {
         deserialize_with = "json::empty_if_null"
     )]
     client_urls: Vec<String>,
+    /// etcd ignores this field.
+    #[serde(rename = "isStandby", default, skip_serializing_if = "std::ops::Not::not")]
+    is_standby: bool,
 }
 
 impl From<Member> for MemberJson {
     fn from(member: Member) -> Self {
-        let Member { id, peer_urls, is_learner, name, client_urls } = member;
-        Self { id, peer_urls, is_learner, name, client_urls }
+        let Member { id, peer_urls, is_learner, is_standby, name, client_urls } = member;
+        Self { id, peer_urls, is_learner, is_standby, name, client_urls }
     }
 }
 
 impl From<MemberJson> for Member {
     fn from(member: MemberJson) -> Self {
-        let MemberJson { id, peer_urls, is_learner, name, client_urls } = member;
-        Self { id, peer_urls, is_learner, name, client_urls }
+        let MemberJson { id, peer_urls, is_learner, is_standby, name, client_urls } = member;
+        Self { id, peer_urls, is_learner, is_standby, name, client_urls }
     }
 }
 

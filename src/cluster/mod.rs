@@ -6,6 +6,7 @@
 //! * [`first_start`] decides whether a member without data creates a cluster, joins one, or waits.
 //! * [`identity`] tells apart clusters with the same cluster id.
 //! * [`discovery`] and [`srv`] find the initial members in the key space of another cluster, or in DNS.
+//! * [`learners`] decides how many learners may be added while `--max-learners` differs between members.
 //! * [`reconfig`] contains the rules of `--strict-reconfig-check`.
 //! * [`repair`] decides when a standby replaces a voter.
 //! * [`upgrade`] computes the cluster version. [`consistency`] finds members with corrupt data.
@@ -21,6 +22,7 @@ pub mod first_start;
 pub mod identity;
 pub mod ids;
 pub mod json;
+pub mod learners;
 mod members;
 pub mod reconfig;
 pub mod repair;

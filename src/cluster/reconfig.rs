@@ -72,10 +72,20 @@ impl Voters<'_> {
             return Err(UnsafeChange::NotEnoughStarted);
         }
         // If the removed member is not connected, its removal does not reduce the number of healthy voters.
-        if (self.is_connected)(id) && self.healthy_count() < 1 + quorum(self.count() - 1) {
+        let is_connected = id == self.own_id || (self.is_connected)(id);
+        if is_connected && self.healthy_count() < 1 + quorum(self.count() - 1) {
             return Err(UnsafeChange::Unhealthy);
         }
         Ok(())
+    }
+
+    /// Checks that the healthy voters without the member `id` are a quorum of the remaining ones. Unlike
+    /// [`Self::may_remove`], it does not matter whether that member is connected. For removals that no operator watches.
+    pub fn have_quorum_without(&self, id: u64) -> Result<(), UnsafeChange> {
+        let remaining = || self.iter().filter(|member| member.id != id);
+        let healthy = remaining().filter(|member| member.id == self.own_id || (self.is_healthy)(member.id)).count();
+        let is_voter = remaining().count() < self.count();
+        if is_voter && healthy < quorum(remaining().count()) { Err(UnsafeChange::Unhealthy) } else { Ok(()) }
     }
 
     pub fn may_promote(&self) -> Result<(), UnsafeChange> {
@@ -151,7 +161,16 @@ mod tests {
         assert_eq!(remove(3, 3, 2, 3), Ok(()), "a voter that is not connected");
         assert_eq!(remove(3, 3, 2, 2), Err(UnsafeChange::Unhealthy));
         assert_eq!(remove(3, 3, 3, 1), Ok(()), "this member itself");
+        assert_eq!(remove(3, 3, 2, 1), Err(UnsafeChange::Unhealthy), "this member itself, while another one is down");
         assert_eq!(remove(3, 2, 1, 9), Ok(()), "a learner");
+    }
+
+    #[test]
+    fn the_remaining_voters_must_be_a_healthy_quorum() {
+        let check =
+            |n, healthy, id| check_with(&members(n, n, Some(9)), healthy, |v| v.have_quorum_without(id)).is_ok();
+        assert!(check(3, 3, 1) && check(2, 2, 1) && check(3, 2, 3) && check(4, 3, 1) && check(3, 1, 9));
+        assert!(!check(3, 2, 1) && !check(1, 1, 1) && !check(3, 1, 3) && !check(5, 3, 1));
     }
 
     #[test]

@@ -8,6 +8,9 @@
 //! 1. A standby is promoted only while a [`Replacement`] says that a voter is missing.
 //! 2. A voter is removed only if a standby could be promoted at this moment.
 //! 3. After each step, a quorum of the voters responds and has the committed entries.
+//! 4. A voter that has lost its data is removed only if its successor has a place among the learners.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -68,22 +71,52 @@ pub struct Follower {
     pub matched: u64,
     /// Ticks since the member's last response, or since the leader's election if there was none.
     pub silent_ticks: u64,
+    /// Ticks in which the member has lacked committed entries and has stored none of them.
+    pub stalled_ticks: u64,
+}
+
+/// What the leader knows about another member from their connection. The default says that nothing is known.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Connection {
+    pub is_standby: bool,
+    pub is_disk_full: bool,
+    /// Changes while a snapshot for the member is prepared, sent or installed. 0 if there was none.
+    pub snapshot_progress: u64,
+    /// Number of snapshots for the member that have failed.
+    pub snapshot_failures: u64,
+}
+
+/// After so many failed snapshots, further attempts are no progress. They would keep a member with a bad disk for ever.
+const SNAPSHOT_FAILURES_MAX: u64 = 3;
+/// Members report the progress of an installation only every few seconds. So it has stopped only after this time.
+const SNAPSHOT_STALL_MS_MIN: u64 = 10_000;
+
+/// The snapshots for a member since it has last stored an entry.
+#[derive(Clone, Copy, Debug)]
+struct Snapshots {
+    matched: u64,
+    /// The values of [`Connection`]: the failures at the first observation, and the progress at the last one.
+    earlier_failures: u64,
+    progress: u64,
+    /// [`Follower::stalled_ticks`] when a snapshot has last made progress.
+    progress_tick: Option<u64>,
 }
 
 /// Chooses the steps with which a leader replaces voters.
 #[derive(Debug)]
 pub struct Repair {
     tick_ms: u64,
-    /// A voter is replaced if it is silent for longer than this. 0 means never.
+    /// A member is gone if it is silent or stores nothing for longer than this. 0 means never.
     replace_after_ms: u64,
     election_ticks: u64,
     /// Term and commit index at the previous call of [`Self::next_change`].
     previous: Option<(u64, u64)>,
+    snapshots: BTreeMap<u64, Snapshots>,
 }
 
 impl Repair {
     pub fn new(tick_ms: u64, election_ticks: u64, replace_after_ms: u64) -> Self {
-        Self { tick_ms, replace_after_ms, election_ticks, previous: None }
+        Self { tick_ms, replace_after_ms, election_ticks, previous: None, snapshots: BTreeMap::new() }
     }
 
     /// Returns the change that `leader` must propose now. Must be called regularly, and not before the previous proposal has
@@ -92,39 +125,105 @@ impl Repair {
         &mut self,
         leader: &Leader,
         members: &Members,
-        is_standby: impl Fn(u64) -> bool,
+        connection: impl Fn(u64) -> Connection,
         unix_secs: u64,
     ) -> Option<Change> {
         // While clients write, followers always lack the newest entries. So compare with an earlier commit index.
-        let (_, commit) =
-            self.previous.replace((leader.term, leader.commit)).filter(|(term, _)| *term == leader.term)?;
+        let previous = self.previous.replace((leader.term, leader.commit)).filter(|(term, _)| *term == leader.term);
+        if previous.is_none() {
+            self.snapshots.clear();
+        }
+        self.observe_snapshots(leader, &connection);
+        let (_, commit) = previous?;
         let follower = |id| leader.followers.iter().find(|follower| follower.id == id);
         let is_live = |member: &&Member| {
-            let is_up_to_date = |f: &Follower| f.silent_ticks <= self.election_ticks / 2 && f.matched >= commit;
+            let is_up_to_date = |f: &Follower| {
+                f.silent_ticks <= self.election_ticks / 2
+                    && f.stalled_ticks <= self.election_ticks
+                    && f.matched >= commit
+            };
             member.id == leader.id || follower(member.id).is_some_and(is_up_to_date)
         };
         let voters = || members.iter().filter(|member| !member.is_learner);
         let live_voters = voters().filter(is_live).count();
-        let is_quorum = |live: usize, voters: usize| live > voters / 2 || sim::has(Bug::ReplacementWithoutQuorum);
+        let has_quorum = |live: usize, voters: usize| live > voters / 2 || sim::has(Bug::ReplacementWithoutQuorum);
+        let replace = |member, reason| Change::Replace(Replacement::of(member, members, reason, unix_secs));
 
-        let standbys =
-            members.iter().filter(|member| member.is_learner && member.is_started() && is_standby(member.id));
-        let standby = standbys.filter(is_live).max_by_key(|member| follower(member.id).map(|f| f.matched))?;
-        if members.missing_voters() > 0 {
-            return is_quorum(live_voters + 1, members.voter_count() + 1).then_some(Change::Promote(standby.id));
+        let learners = || members.iter().filter(|member| member.is_learner);
+        let usable = learners().filter(is_live).filter(|member| {
+            let Connection { is_standby, is_disk_full, .. } = connection(member.id);
+            member.is_started() && is_standby && !is_disk_full
+        });
+        if let Some(standby) = usable.max_by_key(|member| follower(member.id).map(|f| f.matched)) {
+            if members.missing_voters() > 0 {
+                return has_quorum(live_voters + 1, members.voter_count() + 1).then_some(Change::Promote(standby.id));
+            }
+            // A voter that has never started is not gone. An operator has added it, and may still be preparing its machine.
+            let started = voters().filter(|member| member.is_started());
+            let gone = started.filter_map(|member| Some((self.absence(follower(member.id)?)?, member)));
+            if let Some(((_, reason), gone)) = gone.max_by_key(|((ms, _), _)| *ms) {
+                return has_quorum(live_voters, members.voter_count() - 1).then(|| replace(gone, reason));
+            }
         }
-        // A voter that has never started is not gone. An operator has added it, and may still be preparing its machine.
-        let started = voters().filter(|member| member.is_started());
-        let silences = started.filter_map(|member| Some((follower(member.id)?.silent_ticks, member)));
-        let (silent_ticks, gone) = silences.max_by_key(|(ticks, _)| *ticks)?;
-        let silent_ms = silent_ticks.saturating_mul(self.tick_ms);
-        let is_due =
-            self.replace_after_ms > 0 && silent_ms > self.replace_after_ms && silent_ticks > self.election_ticks;
-        (is_due && is_quorum(live_voters, members.voter_count() - 1)).then(|| {
-            let reason = format!("was gone for {} s", silent_ms / 1000);
-            Change::Replace(Replacement::of(gone, members, reason, unix_secs))
+        // A dead standby must not keep a place that another member needs. One that responds stays, even if its disk is
+        // bad, because it would only join again.
+        let mut standbys = learners().filter(|member| member.is_standby || connection(member.id).is_standby);
+        let ((_, reason), dead) = standbys.find_map(|member| Some((self.silence(follower(member.id)?)?, member)))?;
+        has_quorum(live_voters, members.voter_count()).then(|| replace(dead, reason))
+    }
+
+    fn observe_snapshots(&mut self, leader: &Leader, connection: impl Fn(u64) -> Connection) {
+        let observe = |follower: &Follower| {
+            let Connection { snapshot_progress: progress, snapshot_failures: failures, .. } = connection(follower.id);
+            let known = self.snapshots.get(&follower.id).filter(|known| known.matched == follower.matched);
+            // At the first observation, an earlier snapshot may still be in progress.
+            let new =
+                Snapshots { matched: follower.matched, earlier_failures: failures, progress: 0, progress_tick: None };
+            let mut snapshots = known.copied().unwrap_or(new);
+            let has_changed = std::mem::replace(&mut snapshots.progress, progress) != progress;
+            if has_changed && failures < snapshots.earlier_failures + SNAPSHOT_FAILURES_MAX {
+                snapshots.progress_tick = Some(follower.stalled_ticks);
+            }
+            (follower.id, snapshots)
+        };
+        self.snapshots = leader.followers.iter().map(observe).collect();
+    }
+
+    /// If a member is gone, returns for how many milliseconds, and the reason for its record.
+    fn absence(&self, follower: &Follower) -> Option<(u64, String)> {
+        self.silence(follower).or_else(|| {
+            let progress_tick = self.snapshots.get(&follower.id)?.progress_tick;
+            let ms = self.overdue_ms(follower.stalled_ticks.saturating_sub(progress_tick.unwrap_or(0)))?;
+            let may_install = progress_tick.is_some() && ms <= SNAPSHOT_STALL_MS_MIN;
+            (!may_install).then(|| (ms, format!("stored nothing for {} s", ms / 1000)))
         })
     }
+
+    /// Like [`Self::absence`], but only for a member that does not respond.
+    fn silence(&self, follower: &Follower) -> Option<(u64, String)> {
+        self.overdue_ms(follower.silent_ticks).map(|ms| (ms, format!("was gone for {} s", ms / 1000)))
+    }
+
+    /// Converts ticks to milliseconds if they are more than `--replace-after`.
+    fn overdue_ms(&self, ticks: u64) -> Option<u64> {
+        let ms = ticks.saturating_mul(self.tick_ms);
+        (self.replace_after_ms > 0 && ms > self.replace_after_ms && ticks > self.election_ticks).then_some(ms)
+    }
+}
+
+/// Returns whether the successor of the member `id` has a place among the learners after the removal of that member.
+/// `will_promote` tells whether a learner is a standby that the leader promotes as soon as a voter is missing.
+pub fn has_place_for_successor(
+    members: &Members,
+    id: u64,
+    learners_max: usize,
+    will_promote: impl Fn(u64) -> bool,
+) -> bool {
+    let learners = || members.iter().filter(|member| member.is_learner && member.id != id);
+    let is_voter = members.get(id).is_some_and(|member| !member.is_learner);
+    let promotions =
+        usize::from(is_voter && learners().any(|learner| learner.is_started() && will_promote(learner.id)));
+    learners().count() - promotions < learners_max
 }
 
 /// The next step for a member without data that asks to join.

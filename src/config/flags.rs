@@ -381,8 +381,8 @@ pub static TABLE: &[Group] = &[
                 "join the running cluster as a learner that takes the place of a lost voter; --initial-cluster must \
                  contain at least one of its members"),
             flag("replace-after", Duration(|c| &mut c.replace_after), "10m0s",
-                "time after which this member, as the leader, replaces a voter that does not respond by a standby; 0 means \
-                 never"),
+                "time after which this member, as the leader, replaces a voter that does not respond or stores nothing \
+                 by a standby, and removes a dead standby; 0 means never"),
             flag("strict-reconfig-check", Bool(|c| &mut c.strict_reconfig_check), "true",
                 "reject membership changes that would leave the cluster without a quorum"),
             flag("pre-vote", Bool(|c| &mut c.pre_vote), "true",

@@ -3,11 +3,11 @@
 use http::{Method, Request, StatusCode};
 use serde_json::json;
 
-use super::actors::authorized_client;
+use super::{actors::authorized_client, connection::Connection};
 use crate::{
     api::Handler,
     node::Error,
-    web::{self, Response},
+    web::{self, Response, clients::Clients},
 };
 
 pub const PATH: &str = "/leave";
@@ -33,21 +33,43 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     tracing::info!(client, "leaving the cluster, as a client requested");
     let clients = handler.client.all();
     let drain = async || clients.drain(replica.settings.request_timeout, || replica.has_proposals()).await;
+    // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
+    let disconnected = async {
+        match request.extensions().get::<Connection>() {
+            Some(connection) => connection.clone().disconnected().await,
+            None => std::future::pending().await,
+        }
+    };
+    let resume = ResumeOnDrop(clients);
     let left = tokio::select! {
-        left = handler.node.members.leave(drain) => left,
+        biased;
         // The others do not talk to a removed member, so the response of the leader may be lost.
         _ = handler.node.removed.wait() => Ok(()),
+        () = disconnected => {
+            tracing::warn!(client, "stopped leaving the cluster, because the client has disconnected");
+            return refused(StatusCode::BAD_REQUEST, "the client has disconnected".to_owned());
+        }
+        left = handler.node.members.leave(drain) => left,
     };
     match left {
-        Ok(()) => web::ok("application/json", "{}\n"),
-        Err(e) => {
-            clients.resume();
-            let status = if matches!(e, Error::Unhealthy | Error::NotEnoughStarted) {
-                StatusCode::CONFLICT
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
-            };
-            refused(status, format!("this member cannot leave its cluster: {e}"))
+        Ok(()) => {
+            std::mem::forget(resume);
+            web::ok("application/json", "{}\n")
         }
+        Err(Error::Unhealthy) => {
+            let text = "this member cannot leave its cluster: the others would have no quorum that works; start the \
+                        missing members, or remove them with `actdctl member remove`";
+            refused(StatusCode::CONFLICT, text.to_owned())
+        }
+        Err(e) => refused(StatusCode::SERVICE_UNAVAILABLE, format!("this member cannot leave its cluster: {e}")),
+    }
+}
+
+/// Accepts clients again if the member stays.
+struct ResumeOnDrop<'a>(&'a Clients);
+
+impl Drop for ResumeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.resume();
     }
 }

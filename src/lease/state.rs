@@ -64,6 +64,11 @@ impl Leases {
 
     /// Grants a lease. Returns its actual TTL, which can be higher than the requested one.
     pub fn grant(&mut self, id: i64, ttl: i64, batch: &mut WriteBatch) -> Result<i64, Error> {
+        self.grant_exactly(id, ttl.max(self.min_ttl), batch)
+    }
+
+    /// Like [`Self::grant`], but ignores the minimum TTL of this member.
+    pub fn grant_exactly(&mut self, id: i64, ttl: i64, batch: &mut WriteBatch) -> Result<i64, Error> {
         if ttl > TTL_MAX {
             return Err(Error::TtlTooLarge);
         }
@@ -75,7 +80,6 @@ impl Leases {
         if self.set.contains(id) {
             return Err(Error::Exists);
         }
-        let ttl = ttl.max(self.min_ttl);
         self.set.insert(id, ttl, 0);
         put_row(batch, id, ttl, 0);
         Ok(ttl)

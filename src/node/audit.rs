@@ -54,7 +54,9 @@ pub(super) fn describe(request: &Request) -> Option<Event> {
 /// Returns the event for a membership change.
 pub(super) fn describe_change(change: &Change) -> Event {
     let text = match change {
-        Change::Add(member) => format!("MemberAdd {} {}", hex(member.id), member.peer_urls.join(",")),
+        Change::Add(member) | Change::AddWithLimit { learner: member, .. } => {
+            format!("MemberAdd {} {}", hex(member.id), member.peer_urls.join(","))
+        }
         Change::Promote(id) => format!("MemberPromote {}", hex(*id)),
         Change::Update { id, peer_urls } => format!("MemberUpdate {} {}", hex(*id), peer_urls.join(",")),
         Change::Remove(id) => format!("MemberRemove {}", hex(*id)),

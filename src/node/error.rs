@@ -73,6 +73,17 @@ pub enum Invalid {
     MemberUrls,
     #[error("a member with this peer URL is running")]
     MemberRuns,
+    #[error(
+        "the cluster cannot reach this member at its peer URL, so it is not certain that its data is lost; check the network, or run `actdctl member remove`"
+    )]
+    MemberUnreachable,
+    #[error("this member still leads, and no other one has taken over")]
+    MemberLeads,
+    #[error(
+        "only one learner can be added while a member runs etcd or is down, because its --max-learners is unknown; start \
+         that member, or if it runs etcd, add the learner with `actdctl member add --learner`"
+    )]
+    LearnerLimitUnknown,
     #[error("the member with this peer URL was replaced, so it can only join as a standby")]
     MemberWasReplaced,
     #[error(

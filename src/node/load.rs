@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     fn entries_wait_for_the_member_that_completes_a_quorum() {
-        let progress = |id, matched| Progress { id, matched, next: 0, state: "", silent_ticks: 0 };
+        let progress = |id, matched| Progress { id, matched, next: 0, state: "", silent_ticks: 0, stalled_ticks: 0 };
         let waits = |progress: Vec<Progress>| {
             let raft = Inspection { id: 1, term: 1, vote: 1, commit: 1, leader: 1, progress, ..Inspection::default() };
             count_waiting_entries(&raft, 100, |id| id < 9)

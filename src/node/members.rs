@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use futures_util::future::join_all;
@@ -18,8 +18,9 @@ use super::{Caller, Error, Invalid, Replica};
 use crate::{
     cluster::{
         Change, Member, Members, Refusal, ids,
+        learners::LearnerLimit,
         reconfig::{UnsafeChange, Voters},
-        repair::{self, Admission, Repair},
+        repair::{self, Admission, Connection, Repair},
     },
     config::Url,
     pb::etcdserverpb::{
@@ -27,8 +28,9 @@ use crate::{
         MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
         ResponseHeader,
     },
-    peer::client,
+    peer::{MemberReport, client},
     raft, request,
+    telemetry::problems::{DISK_HANGS, WRITES_PAUSED},
 };
 
 /// A member counts as healthy after it has been connected for this time.
@@ -36,23 +38,15 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// How many tenths of the leader's log a learner must have before it can be promoted.
 const IN_SYNC_TENTHS: u128 = 9;
 
-/// How long a member tries to leave its cluster.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-const LEAVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long a leader that stops waits for the others to say whether they stop, too.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Whether another member goes on running. The first variant is the best for a new leader.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Plan {
-    Stays,
-    Unknown,
-    Stops,
-}
+/// How long this member waits for the others to say how they are.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The members of the cluster, and their releases.
 pub struct Membership {
     pub(super) replica: Arc<Replica>,
+    /// Lets one member join at a time. Otherwise two could both find the last place free, and appliers with different
+    /// settings would disagree about an addition without a mark.
+    pub(super) admissions: tokio::sync::Semaphore,
 }
 
 impl Membership {
@@ -73,8 +67,28 @@ impl Membership {
         let id = ids::member_id_for_add(&peer_urls, unix_secs());
         let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
         let added = (&member).into();
-        let members = self.replica.change_members(caller, Change::Add(member)).await?;
+        let change = match member.is_learner {
+            true => {
+                let members = &self.replica.linearizable_view(caller).await?.members;
+                // The applier would find this first, too.
+                if members.with_any_url(&member.peer_urls).is_some() {
+                    return Err(Refusal::PeerUrlExists.into());
+                }
+                let limit = self.learner_limit(members, &[], false);
+                limit.add(member, members).ok_or_else(|| no_place(limit))?
+            }
+            false => Change::Add(member),
+        };
+        let members = self.replica.change_members(caller, change).await?;
         Ok(MemberAddResponse { header: self.member_header(), member: Some(added), members: members.list() })
+    }
+
+    /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before that, so
+    /// its settings do not count.
+    fn learner_limit(&self, members: &Members, replaced_urls: &[String], is_automatic: bool) -> LearnerLimit {
+        let replaced = members.with_any_url(replaced_urls).map(|member| member.id);
+        let appliers = self.replica.appliers(members.iter().filter(|member| Some(member.id) != replaced));
+        LearnerLimit::new(self.replica.settings.max_learners, &appliers, is_automatic)
     }
 
     pub async fn member_remove(
@@ -176,20 +190,20 @@ impl Membership {
     pub async fn admit(&self, peer_urls: Vec<String>, as_standby: bool) -> Result<Members, Error> {
         let caller = &Caller::MEMBER;
         let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
+        let _turn = self.admissions.acquire().await.map_err(|_| request::Error::Stopped)?;
         let mut members = self.replica.linearizable_view(caller).await?.members.clone();
         loop {
-            match repair::admit(&members, &peer_urls, as_standby, self.replica.settings.max_learners, unix_secs()) {
+            let limit = self.learner_limit(&members, &peer_urls, true);
+            match repair::admit(&members, &peer_urls, as_standby, limit.max, unix_secs()) {
                 Admission::Listed => return Ok(members),
                 Admission::Remove(change) => {
                     let id = change.member_id();
-                    if self.replica.connected_since(id).is_some() {
-                        return Err(Invalid::MemberRuns.into());
-                    }
-                    self.check_reconfig(|voters| voters.may_remove(id))?;
+                    self.check_replacement(&members, id, limit).await?;
                     tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it by a new one");
                     members = self.replica.change_members(caller, change).await?;
                 }
                 Admission::OnlyAsStandby => return Err(Invalid::MemberWasReplaced.into()),
+                Admission::Refuse(Refusal::TooManyLearners) => return Err(no_place(limit)),
                 Admission::Refuse(refusal) => return Err(refusal.into()),
                 Admission::AddLearner => {
                     // A standby is needed most while a voter is down. Its promotion has checks of its own.
@@ -197,10 +211,42 @@ impl Membership {
                         self.check_reconfig(|voters| voters.may_add(true))?;
                     }
                     let id = ids::member_id_for_add(&peer_urls, unix_secs());
-                    let member = Member { id, peer_urls, is_learner: true, ..Member::default() };
-                    return self.replica.change_members(caller, Change::Add(member)).await;
+                    let member =
+                        Member { id, peer_urls, is_learner: true, is_standby: as_standby, ..Member::default() };
+                    let change = limit.add(member, &members).ok_or_else(|| no_place(limit))?;
+                    return self.replica.change_members(caller, change).await;
                 }
             }
+        }
+    }
+
+    /// Fails unless the member `id` has lost its data, the others work without it, and its successor can join.
+    async fn check_replacement(&self, members: &Members, id: u64, limit: LearnerLimit) -> Result<(), Error> {
+        // Anybody can name a URL, and the member may only be cut off. So the process at its URL must confirm the loss.
+        let urls = members.get(id).map_or(&[][..], |member| &member.peer_urls);
+        let answers = join_all(urls.iter().map(|url| self.replica.peer_client.members(url, REPORT_TIMEOUT))).await;
+        if self.replica.connected_since(id).is_some() || answers.iter().any(Result::is_ok) {
+            return Err(Invalid::MemberRuns.into());
+        }
+        if !answers.iter().any(|answer| matches!(answer, Err(client::Error::NoData { .. }))) {
+            return Err(Invalid::MemberUnreachable.into());
+        }
+        let reports = self.current_reports().await;
+        self.check_removal(id, &reports)?;
+        let raft = self.replica.raft_status.read();
+        let leader_runs_actd =
+            raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.release.is_some());
+        let will_promote = |id| {
+            let is_ready = match id == self.replica.settings.member_id {
+                true => self.replica.settings.is_standby && !self.replica.is_disk_full.load(Relaxed),
+                false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
+            };
+            is_ready && leader_runs_actd
+        };
+        if repair::has_place_for_successor(members, id, limit.max, will_promote) {
+            Ok(())
+        } else {
+            Err(no_place(limit))
         }
     }
 
@@ -209,18 +255,20 @@ impl Membership {
     pub async fn repair(&self, repair: &mut Repair) -> Result<bool, Error> {
         let Some(leader) = self.inspect_raft().await?.idle_leader() else { return Ok(false) };
         let members = self.replica.view.load().members.clone();
-        let is_usable_standby = |id| {
-            let report = self.replica.member_connections.report(id);
-            report.is_standby && !report.is_disk_full
+        let connection = |id| {
+            let MemberReport { is_standby, is_disk_full, .. } = self.replica.member_connections.report(id);
+            let (snapshot_progress, snapshot_failures) = self.replica.member_connections.snapshot_progress(id);
+            Connection { is_standby, is_disk_full, snapshot_progress, snapshot_failures }
         };
-        let Some(change) = repair.next_change(&leader, &members, is_usable_standby, unix_secs()) else {
+        let Some(change) = repair.next_change(&leader, &members, connection, unix_secs()) else {
             return Ok(false);
         };
         self.replica.change_members_as_leader(leader.term, change.clone()).await?;
         let id = ids::hex(change.member_id());
-        let name = members.get(change.member_id()).map_or("", |member| &member.name);
+        let Member { name, is_learner, .. } = members.get(change.member_id()).cloned().unwrap_or_default();
         if let Change::Replace(replaced) = change {
-            tracing::warn!(id, "removed the voter {name}, which {} (--replace-after)", replaced.reason);
+            let role = if is_learner { "standby" } else { "voter" };
+            tracing::warn!(id, "removed the {role} {name}, which {} (--replace-after)", replaced.reason);
         } else {
             self.replica.metrics.promotions.increment(1);
             tracing::warn!(id, "promoted the standby {name}, because a voter was missing");
@@ -233,73 +281,23 @@ impl Membership {
         self.promote_and_count(&Caller::MEMBER, id).await
     }
 
-    /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).
-    pub async fn hand_over_leadership(&self) {
-        self.replica.is_stopping.store(true, Relaxed);
-        let status = &self.replica.raft_status;
-        let now = status.read();
-        if !now.is_leader || now.is_only_member {
-            return;
-        }
-        let plans = self.plans_of_others().await;
-        let Some((to, _)) = self.replica.successor(|id| plans.get(&id).unwrap_or(&Plan::Unknown)) else { return };
-        tracing::info!(to = ids::hex(to), "transferring leadership");
-        self.replica.raft.control(raft::Control::TransferLeadership { to });
-        let transferred = status.until(|now| !now.is_leader && now.leader != 0);
-        if tokio::time::timeout(self.replica.settings.request_timeout, transferred).await.is_err() {
-            tracing::warn!("leadership was not transferred in time");
-        }
-    }
-
-    /// Asks the other members whether they stop. Their last reports are too old, because members often stop at the same time.
-    async fn plans_of_others(&self) -> BTreeMap<u64, Plan> {
+    /// Asks the other members how they are now. The result lacks those that do not respond. A connection proves less: it stays
+    /// open for seconds after a machine has failed.
+    pub(super) async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
         let asked = others.map(|member| async move {
             let reports = member.peer_urls.iter().map(|url| self.replica.peer_client.report(url, REPORT_TIMEOUT));
-            let report = join_all(reports).await.into_iter().flatten().next()?;
-            Some((member.id, if report.is_stopping { Plan::Stops } else { Plan::Stays }))
+            Some((member.id, join_all(reports).await.into_iter().flatten().next()?))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they
-    /// get no errors. The process ends after the removal.
-    pub async fn leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
-        self.replica.is_stopping.store(true, Relaxed);
-        let left = self.try_to_leave(drain_clients).await;
-        self.replica.is_stopping.store(left.is_ok(), Relaxed);
-        left
-    }
-
-    async fn try_to_leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
-        let id = self.replica.settings.member_id;
-        let deadline = Instant::now() + LEAVE_TIMEOUT;
-        // The cluster can be unhealthy for a moment, for example because another member has just left.
-        while let Err(e) = self.check_reconfig(|voters| voters.may_remove(id)) {
-            if Instant::now() > deadline {
-                return Err(e);
-            }
-            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
-        }
-        self.hand_over_leadership().await;
-        drain_clients().await;
-        loop {
-            // Another member may have handed over to this one meanwhile. A leader that removes itself loses the writes that
-            // others have forwarded to it.
-            self.hand_over_leadership().await;
-            // While another member is being removed, the leader drops the request without a response.
-            let removal = self.member_remove(&Caller::MEMBER, MemberRemoveRequest { id });
-            let removed = tokio::time::timeout(2 * self.replica.settings.election_timeout, removal).await;
-            match removed.unwrap_or_else(|_| Err(request::Error::Timeout.into())) {
-                Ok(_) | Err(Error::Request(request::Error::Member(Refusal::NotFound | Refusal::Removed))) => {
-                    return Ok(());
-                }
-                Err(e) if Instant::now() > deadline => return Err(e),
-                Err(e) => tracing::info!("cannot leave the cluster yet: {e}"),
-            }
-            tokio::time::sleep(LEAVE_RETRY_PAUSE).await;
-        }
+    /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does nothing
+    /// without `--strict-reconfig-check`.
+    pub(super) fn check_removal(&self, id: u64, reports: &BTreeMap<u64, MemberReport>) -> Result<(), Error> {
+        let is_healthy = |id| reports.get(&id).is_some_and(can_store);
+        self.check_reconfig(|voters| Voters { is_healthy: &is_healthy, ..*voters }.have_quorum_without(id))
     }
 
     /// Fails if the cluster could lose its quorum after a membership change. Does nothing without
@@ -327,6 +325,16 @@ impl Membership {
     fn member_header(&self) -> Option<ResponseHeader> {
         Some(self.replica.header(0, self.replica.raft_status.read().term))
     }
+}
+
+/// Returns whether a member with this report can store log entries.
+fn can_store(report: &MemberReport) -> bool {
+    !report.is_disk_full && !report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()))
+}
+
+/// Returns the error for a learner that has no place.
+fn no_place(limit: LearnerLimit) -> Error {
+    if limit.is_provisional { Invalid::LearnerLimitUnknown.into() } else { Refusal::TooManyLearners.into() }
 }
 
 /// Returns the current Unix time in seconds. It is used for the ids of new members and for the expiry of JSON web

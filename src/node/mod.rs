@@ -20,6 +20,7 @@ mod key_sizes;
 mod kv;
 mod leader;
 pub mod lease;
+mod leave;
 pub mod limits;
 pub mod load;
 mod maintenance;
@@ -130,7 +131,7 @@ impl Node {
         let replica = Arc::new(replica);
         let keys = Keys { replica: replica.clone() };
         let leases = Arc::new(Leases::new(replica.clone(), leases));
-        let members = Arc::new(Membership { replica: replica.clone() });
+        let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
         let watches = Arc::new(Watches { replica: replica.clone(), hubs });
         let problems = Problems::new(replica.clone(), registry.clone(), snapshotter.clone(), watched_files);
         Self {

@@ -75,8 +75,8 @@ pub struct Problems {
     /// The newest state of the files. It is read on another thread, because a disk may not respond.
     file_state: Mutex<FileState>,
     is_reading_files: AtomicBool,
-    /// Whether raft was told to accept log entries of other members.
-    accepts_entries: AtomicBool,
+    /// Whether a quorum of other members has disk space, so that this member need not store log entries.
+    others_have_space: AtomicBool,
 }
 
 #[derive(Clone, Default)]
@@ -93,7 +93,7 @@ impl Problems {
         snapshotter: Snapshotter,
         files: WatchedFiles,
     ) -> Self {
-        Self {
+        let problems = Self {
             current: ArcSwap::default(),
             detector: Mutex::default(),
             split: ArcSwapOption::default(),
@@ -104,8 +104,11 @@ impl Problems {
             files,
             file_state: Mutex::default(),
             is_reading_files: AtomicBool::new(false),
-            accepts_entries: AtomicBool::new(true),
-        }
+            others_have_space: AtomicBool::new(true),
+        };
+        // A member that starts with a full disk must not accept all entries that it has missed.
+        problems.protect_disks(&problems.files.read_disks());
+        problems
     }
 
     /// Returns all problems that exist now, the worst first.
@@ -266,7 +269,7 @@ impl Problems {
         let problems = self.clone();
         tokio::task::spawn_blocking(exit_on_thread_panic("disk check", move || {
             let mut state = problems.lock_file_state().clone();
-            state.disks = problems.files.dirs.iter().filter_map(|dir| problems.files.read_disk(dir)).collect();
+            state.disks = problems.files.read_disks();
             problems.protect_disks(&state.disks);
             if state.certificates_read_at.is_none_or(|at| at.elapsed() >= CERTIFICATE_INTERVAL) {
                 state.certificates_read_at = Some(Instant::now());
@@ -277,21 +280,29 @@ impl Problems {
         }));
     }
 
-    /// While a disk is almost full, this member accepts no writes of its clients.
+    /// While a disk is almost full, this member accepts no writes of its clients. It accepts log entries only if the quorum
+    /// needs it, and only as many as fit. It still votes.
     fn protect_disks(&self, disks: &[DiskObservation]) {
-        let was_full = self.replica.is_disk_full.load(Relaxed);
-        self.replica.is_disk_full.store(disks.iter().any(|disk| disk.is_full(was_full)), Relaxed);
+        let replica = &self.replica;
+        let was_full = replica.is_disk_full.load(Relaxed);
+        let is_full = disks.iter().any(|disk| disk.is_full(was_full));
+        replica.is_disk_full.store(is_full, Relaxed);
+        // Entries that are not applied yet will need more of the space that is free now.
+        let is_applying = replica.view.load().applied_index < replica.raft_status.read().commit;
+        let bytes = match (was_full, is_full) {
+            (false, false) => return,
+            (true, false) => None,
+            (_, true) if is_applying || self.others_have_space.load(Relaxed) => Some(0),
+            (_, true) => disks.iter().map(DiskObservation::room_for_entries).min(),
+        };
+        replica.raft.control(raft::Control::LimitEntries(bytes));
     }
 
-    /// Adapts this member to the disk space of all members. If its own disk is almost full, and a quorum of others has
-    /// space, it drops new log entries and hands over the leadership. It still votes. If no quorum has space, all members
-    /// refuse new data, but accept log entries, so that clients can delete and compact keys.
+    /// Adapts this member to the disk space of all members. If its own disk is almost full, it hands over the leadership. If
+    /// no quorum has space, all members refuse new data, but clients can still delete and compact keys.
     fn adapt_to_disk_space(&self, now: &Observation) {
         self.replica.lacks_space_quorum.store(now.lacks_space_quorum(), Relaxed);
-        let accepts_entries = !(now.is_disk_full && now.others_have_space());
-        if self.accepts_entries.swap(accepts_entries, Relaxed) != accepts_entries {
-            self.replica.raft.control(raft::Control::AcceptEntries(accepts_entries));
-        }
+        self.others_have_space.store(now.others_have_space(), Relaxed);
         if now.is_disk_full
             && self.replica.raft_status.read().is_leader
             && let Some((to, false)) = self.replica.successor(|_| ())
@@ -311,6 +322,10 @@ impl WatchedFiles {
         let authorities =
             self.ca_files.iter().filter_map(|file| Some((file, certificate_ends(file).into_iter().max()?)));
         own.chain(authorities).map(|(file, end)| (file.clone(), end)).collect()
+    }
+
+    fn read_disks(&self) -> Vec<DiskObservation> {
+        self.dirs.iter().filter_map(|dir| self.read_disk(dir)).collect()
     }
 
     fn read_disk(&self, dir: &str) -> Option<DiskObservation> {

@@ -12,10 +12,10 @@ use super::{Caller, Error, Replica, audit, pending_write::PendingWrite};
 use crate::{
     apply,
     auth::{ROOT, User},
-    cluster::{Change, Members, Version, ids},
+    cluster::{Change, Members, Version, ids, learners},
     pb::etcdserverpb::{AlarmRequest, AlarmType, RequestHeader, alarm_request::AlarmAction},
-    raft::{Input, Proposal},
-    request::{self, LoggedRequest, Replicated, Request, Response, Ticket},
+    raft::{Input, NOT_LEADER, Proposal},
+    request::{self, LoggedRequest, Replicated, Request, Response, Ticket, log_format::Mark},
     telemetry::{requests::RequestKind, stages::Stage},
 };
 
@@ -79,6 +79,12 @@ impl Replica {
         self.propose_change(&Caller::MEMBER, change, Some(term)).await
     }
 
+    /// Proposes the removal of this member. Raft rejects the proposal if this member leads, because a leader that removes
+    /// itself loses the writes that others have forwarded to it.
+    pub(super) async fn remove_self_as_follower(&self, caller: &Caller) -> Result<Members, Error> {
+        self.propose_change(caller, Change::Remove(self.settings.member_id), Some(NOT_LEADER)).await
+    }
+
     async fn propose_change(
         &self,
         caller: &Caller,
@@ -138,7 +144,13 @@ impl Replica {
             Request::ClusterMemberAttrSet(_) => ids::random(),
             _ => self.request_ids.next_id(),
         };
-        LoggedRequest { header: RequestHeader { id, username: username.to_owned(), auth_revision }, request }
+        let depends_on_settings = matches!(request, Request::LeaseGrant(_) | Request::LeaseCheckpoint(_));
+        let is_marked = depends_on_settings && learners::all_use_marks(&self.appliers(view.members.iter()));
+        let mark = is_marked.then_some(Mark {
+            min_lease_ttl: self.settings.min_lease_ttl,
+            persist_lease_checkpoints: self.settings.persist_lease_checkpoints,
+        });
+        LoggedRequest { header: RequestHeader { id, username: username.to_owned(), auth_revision }, request, mark }
     }
 
     /// Waits for a permit, proposes a log entry with the content `data`, and waits for the result. `request` is the

@@ -17,7 +17,12 @@ use crate::{
     apply::{View, ViewCell},
     auth::Logins,
     backup::BackupState,
-    cluster::{Member, Version, ids::RequestIds, upgrade},
+    cluster::{
+        Member, Version,
+        ids::RequestIds,
+        learners::{self, Applier},
+        upgrade,
+    },
     pb::etcdserverpb::ResponseHeader,
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
@@ -42,6 +47,7 @@ pub struct Settings {
     pub request_timeout: Duration,
     /// Minimum time to live of a lease in seconds.
     pub min_lease_ttl: i64,
+    pub persist_lease_checkpoints: bool,
     pub strict_reconfig_check: bool,
     pub max_learners: usize,
     /// Whether this member takes the place of a lost voter. Has no meaning while it is a voter itself.
@@ -130,6 +136,16 @@ impl Replica {
                 true => self.settings.is_standby,
                 false => self.member_connections.report(member.id).is_standby,
             }
+    }
+
+    /// Returns how those of `members` apply entries that are not this member.
+    pub(super) fn appliers<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<Applier> {
+        let others = members.filter(|member| member.id != self.settings.member_id);
+        learners::appliers(others, |id| match self.member_connections.report(id).learners_max {
+            Some(learners_max) => Applier::UsesMarks { learners_max },
+            None if self.connected_since(id).is_some() => Applier::IgnoresMarks,
+            None => Applier::Unknown,
+        })
     }
 
     /// Returns whether writes of this member's clients are in progress.

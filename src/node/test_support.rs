@@ -56,6 +56,7 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
             configured_quota_bytes: 0,
             request_timeout: Duration::from_secs(5),
             min_lease_ttl: 2,
+            persist_lease_checkpoints: false,
             strict_reconfig_check: true,
             max_learners: 1,
             is_standby: false,

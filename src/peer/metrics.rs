@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -66,6 +69,9 @@ pub struct PeerMetrics {
     pub process_id: Mutex<Option<String>>,
     /// What the member says in its probes.
     pub wrong_address: WrongAddress,
+    /// Grows while a snapshot for the member is prepared or sent.
+    pub snapshot_steps: AtomicU64,
+    pub snapshot_failures: AtomicU64,
     pub snapshots_sent: SnapshotMetrics,
     pub snapshots_received: SnapshotMetrics,
 }
@@ -79,6 +85,12 @@ impl PeerMetrics {
     /// Returns whether a stream from the process at the member's URL is open.
     pub(super) fn answers_at_url(&self) -> bool {
         self.process_id.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
+    /// See [`super::MemberConnections::snapshot_progress`].
+    pub(super) fn snapshot_progress(&self) -> (u64, u64) {
+        let installed = self.report.lock().unwrap_or_else(PoisonError::into_inner).snapshot_bytes;
+        (self.snapshot_steps.load(Relaxed).wrapping_add(installed), self.snapshot_failures.load(Relaxed))
     }
 
     fn new(metrics: &Metrics, local: &str, remote: &str) -> Self {
@@ -95,6 +107,8 @@ impl PeerMetrics {
             report: Mutex::default(),
             process_id: Mutex::default(),
             wrong_address: WrongAddress::default(),
+            snapshot_steps: AtomicU64::new(0),
+            snapshot_failures: AtomicU64::new(0),
             snapshots_sent: SnapshotMetrics {
                 in_progress: metrics.snapshots_sending.with(&to_label),
                 succeeded: metrics.snapshots_sent.with(&to_label),

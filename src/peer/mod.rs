@@ -115,6 +115,10 @@ pub struct MemberReport {
     pub identity: Identity,
     /// The member's revisions after some recent log entries.
     pub revisions: Vec<RevisionMark>,
+    /// The member's `--max-learners`. Set only by releases that understand marked entries (`cluster::learners`).
+    pub learners_max: Option<usize>,
+    /// Grows while the member receives a snapshot and builds a store from it.
+    pub snapshot_bytes: u64,
 }
 
 impl MemberReport {
@@ -147,6 +151,12 @@ pub trait MemberConnections: Send + Sync + 'static {
     /// Returns whether `secret` belongs to the process at the peer URL of a member.
     fn is_secret_of_member(&self, _secret: &[u8]) -> bool {
         false
+    }
+
+    /// Returns a number that changes while a snapshot for the member `id` makes progress, and the number of snapshots that
+    /// have failed.
+    fn snapshot_progress(&self, _id: u64) -> (u64, u64) {
+        (0, 0)
     }
 
     /// Returns the measured round-trip times to the member.

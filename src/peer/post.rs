@@ -9,6 +9,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -197,8 +198,14 @@ impl PostTarget {
         let transfer = self.metrics.snapshots_sent.start();
         let peer = hex(self.id);
         let sent = async {
-            let (message, database) =
-                self.shared.databases.open(request).await.map_err(|e| format!("cannot open the database: {e}"))?;
+            let mut opening = self.shared.databases.open(request);
+            let (message, database) = loop {
+                // The other member is not to blame for this time, so it counts as progress.
+                self.metrics.snapshot_steps.fetch_add(1, Relaxed);
+                if let Ok(opened) = tokio::time::timeout(Duration::from_secs(1), &mut opening).await {
+                    break opened.map_err(|e| format!("cannot open the database: {e}"))?;
+                }
+            };
             tracing::info!(peer, index = snapshot_index(&message), "sending a database snapshot");
             self.post_snapshot(&message, database).await
         };
@@ -216,6 +223,7 @@ impl PostTarget {
             }
         };
         if !delivered {
+            self.metrics.snapshot_failures.fetch_add(1, Relaxed);
             self.shared.events.on_unreachable(self.id);
         }
         self.shared.events.on_snapshot_sent(self.id, delivered);
@@ -276,6 +284,7 @@ impl Body for SnapshotBody {
         };
         next.map_ok(|bytes| {
             self.sent_bytes.fetch_add(bytes.len(), Relaxed);
+            self.metrics.snapshot_steps.fetch_add(1, Relaxed);
             self.metrics.sent_bytes.increment(bytes.len() as u64);
             Frame::data(bytes)
         })

@@ -107,8 +107,8 @@ impl Prober {
                         if let Some(settings) = other.as_ref().filter(|_| !settings_differed) {
                             tracing::warn!(
                                 peer = hex(self.id),
-                                "a peer has other settings, so the data of the members can differ; start all members \
-                                 with the same values. This member has {own}; the peer has {settings}"
+                                "a peer has other settings, so the data can differ if a member runs etcd; give all \
+                                 members the same values. This member has {own}; the peer has {settings}"
                             );
                         }
                         settings_differed = other.is_some();

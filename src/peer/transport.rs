@@ -286,6 +286,10 @@ impl MemberConnections for Transport {
         self.peers.load().values().any(|peer| !peer.is_unlisted && has_id(peer))
     }
 
+    fn snapshot_progress(&self, id: u64) -> (u64, u64) {
+        self.peers.load().get(&id).map_or((0, 0), |peer| peer.metrics.snapshot_progress())
+    }
+
     fn latency(&self, id: u64) -> Latency {
         let peers = self.peers.load();
         let latency = peers.get(&id).map(|peer| *peer.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner));

@@ -215,7 +215,7 @@ impl Actor for RaftActor {
             Control::StoreIdle(_) => {}
             Control::CompactLog(index) => self.core.compact_log(index),
             Control::TransferLeadership { to } => self.core.transfer_leadership(to),
-            Control::AcceptEntries(accepts_entries) => self.core.accepts_entries = accepts_entries,
+            Control::LimitEntries(bytes) => self.core.entry_bytes_left = bytes,
             Control::Inspect(answer) => {
                 let _ = answer.send(self.core.inspect());
             }

@@ -5,6 +5,7 @@ mod invalid_messages;
 mod overload;
 mod random_faults;
 mod snapshots;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -153,7 +154,7 @@ impl Cluster {
         let (id, ticket) = self.new_ticket();
         let header = RequestHeader { id, ..Default::default() };
         let put = PutRequest { key: key.to_owned().into(), ..Default::default() };
-        let data = LoggedRequest { header, request: put.into() }.encode(Version::own()).into();
+        let data = LoggedRequest { header, request: put.into(), mark: None }.encode(Version::own()).into();
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: None, ticket };
         self.node(member).core.propose(proposal);
         id

@@ -41,6 +41,15 @@ pub fn entry_from_pb(entry: &raftpb::Entry) -> Option<rs::Entry> {
     })
 }
 
+/// Returns whether an entry is the removal of the member `id`.
+pub fn removes(entry: &rs::Entry, id: u64) -> bool {
+    let is_removal = |change: raftpb::ConfChange| {
+        change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode && change.node_id() == id
+    };
+    entry.entry_type == rs::EntryType::EntryConfChange
+        && raftpb::ConfChange::decode(entry.data.clone()).is_ok_and(is_removal)
+}
+
 pub fn hard_state_to_pb(hs: &rs::HardState) -> raftpb::HardState {
     raftpb::HardState { term: Some(hs.term), vote: Some(hs.vote), commit: Some(hs.commit) }
 }

@@ -21,6 +21,7 @@ use super::{
     reads::{PendingReads, ReadRequest},
     silence::Silence,
     snapshots::OutgoingSnapshots,
+    transfer::{self, Transfer},
     writes::LogWrites,
 };
 use crate::{
@@ -118,16 +119,15 @@ pub struct Core {
     /// Other members can answer some of their clients only when they know that the entries up to this index are
     /// committed. Until then, this leader sends each new commit index at once, and not only with the next entries.
     index_awaited_by_others: u64,
-    /// The newest term in which a leader has asked another member to take over. 0 if there was none.
-    transfer_term: u64,
+    transfer: Transfer,
     ticks: u64,
     /// When this member last handed over the leadership because of its disk.
     handed_over_at: Option<Instant>,
     is_stopping: bool,
     /// See [`CurrentState::lost_by_cluster`].
     lost_by_cluster: Option<u64>,
-    /// Whether this member accepts new log entries of other members. It still votes if it does not.
-    pub accepts_entries: bool,
+    /// If set, this member accepts only so many more bytes of log entries from the leader. It still votes.
+    pub entry_bytes_left: Option<usize>,
 }
 
 /// Limits for the bytes of one append message and for the number of append messages in flight to one follower. etcd has
@@ -193,12 +193,12 @@ impl Core {
             unreachable_leader: None,
             sent_commit: 0,
             index_awaited_by_others: 0,
-            transfer_term: 0,
+            transfer: Transfer::default(),
             ticks: 0,
             handed_over_at: None,
             is_stopping: false,
             lost_by_cluster: None,
-            accepts_entries: true,
+            entry_bytes_left: None,
             options,
         })
     }
@@ -245,7 +245,7 @@ impl Core {
             return Err("the cluster has lost entries that are committed on this member");
         }
         self.unreachable_leader = self.unreachable_leader.filter(|leader| *leader != message.from);
-        self.note_transfer(&message);
+        self.transfer.on_message(&message);
         self.silence.on_message(&message);
         match message.msg_type {
             // A member with a backlog drops only messages with entries. It must still respond to heartbeats and vote
@@ -254,7 +254,7 @@ impl Core {
                 sim::count_branch("a follower drops entries that it has no room for");
                 return Err("too many entries wait for the log's disk or for the applier; the leader sends them again");
             }
-            MessageType::MsgAppend if !message.entries.is_empty() && !self.accepts_entries => {
+            MessageType::MsgAppend if !self.take_disk_space(&message) => {
                 return Err("the disk is almost full; the leader sends the entries again");
             }
             MessageType::MsgAppendResponse if self.acknowledges_unknown_entries(&message) => {
@@ -264,6 +264,7 @@ impl Core {
             // `MsgTimeoutNow` asks this member to start an election. It is ignored, because the member cannot start one
             // now.
             MessageType::MsgTimeoutNow if !self.can_campaign() => {}
+            MessageType::MsgTimeoutNow => self.transfer.queue_request(message, &self.node.raft, self.ticks),
             MessageType::MsgPropose => return self.queue_forwarded_proposal(message, bytes),
             // A new leader must commit an entry of its term before it can answer reads. Until then raft-rs would
             // silently drop a read request, so the request is queued.
@@ -282,16 +283,11 @@ impl Core {
         Ok(())
     }
 
-    /// Remembers the term of an election that the leader has asked for. The member that takes over gets `MsgTimeoutNow`,
-    /// and marks its requests for votes.
-    fn note_transfer(&mut self, message: &rs::Message) {
-        match message.msg_type {
-            MessageType::MsgTimeoutNow => self.transfer_term = message.term + 1,
-            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
-                self.transfer_term = message.term;
-            }
-            _ => {}
-        }
+    /// Counts the entries of an append message against [`Self::entry_bytes_left`]. Returns false if they do not fit.
+    fn take_disk_space(&mut self, message: &rs::Message) -> bool {
+        let Some(left) = &mut self.entry_bytes_left else { return true };
+        let bytes = message.entries.iter().map(|entry| entry.data.len()).sum();
+        left.checked_sub(bytes).map(|rest| *left = rest).is_some()
     }
 
     /// Queues proposals from another member until a leader is known. Without the queue the proposals would be lost, and
@@ -299,6 +295,11 @@ impl Core {
     fn queue_forwarded_proposal(&mut self, mut message: rs::Message, bytes: usize) -> Result<(), &'static str> {
         let (accepted, refused): (Vec<_>, Vec<_>) =
             std::mem::take(&mut message.entries).into_iter().partition(convert::can_apply);
+        // This member has asked for its own removal, but the leader has handed over to it meanwhile. As the leader, it
+        // would lose the writes that others forward to it.
+        let is_returned = |entry: &rs::Entry| message.from == self.options.id && convert::removes(entry, message.from);
+        let (returned, accepted): (Vec<_>, Vec<_>) = accepted.into_iter().partition(is_returned);
+        self.proposals.reject_dropped(returned.iter().map(convert::request_id), &mut self.answers);
         if !accepted.is_empty() {
             message.entries = accepted.into();
             self.proposals.queue_forwarded(message, bytes, self.ticks);
@@ -400,11 +401,7 @@ impl Core {
         let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
             return;
         };
-        let members = self.node.raft.prs();
-        let voters = members.conf().voters().ids();
-        let others = members.iter().filter(|(id, _)| **id != self.options.id && voters.contains(**id));
-        let successor = others.filter(|(_, progress)| progress.matched >= index).max_by_key(|(_, p)| p.matched);
-        if let Some(to) = successor.map(|(id, _)| *id) {
+        if let Some((to, _)) = transfer::best_successor(&self.node.raft).filter(|(_, matched)| *matched >= index) {
             tracing::warn!(
                 to = format!("{to:x}"),
                 "handing over the leadership, because this member's disk stands still"
@@ -554,6 +551,9 @@ impl Core {
     /// votes and commits continue. `applied` is the index of the last entry whose effects are visible to readers. If
     /// `applied` is too far behind the commit index, proposals are rejected.
     pub fn poll(&mut self, applied: u64, room: InboxRoom, output: &mut Output) {
+        if self.can_campaign() {
+            self.transfer.campaign_if_due(&mut self.node.raft, self.ticks);
+        }
         self.send_heartbeats(output);
         if room.log {
             if !self.has_backlog() && !self.group_commit.is_collecting() {
@@ -897,7 +897,7 @@ impl Core {
             is_learner: raft.prs().conf().learners().contains(&self.options.id),
             is_only_member: membership::is_only_member(raft),
             only_member_since_index: self.membership.only_member_since_index(),
-            is_leadership_transferred: self.transfer_term == raft.term,
+            is_leadership_transferred: self.transfer.term == raft.term,
             lost_by_cluster: self.lost_by_cluster,
         }
     }
@@ -907,11 +907,7 @@ impl Core {
         if !self.is_leader() {
             return;
         }
-        let members = self.node.raft.prs();
-        let voters = members.conf().voters().ids();
-        let others = members.iter().filter(|(id, _)| **id != self.options.id && voters.contains(**id));
-        let best = others.max_by_key(|(_, progress)| progress.matched).map(|(id, _)| *id);
-        let to = if to == 0 { best } else { Some(to) };
+        let to = if to == 0 { transfer::best_successor(&self.node.raft).map(|(id, _)| id) } else { Some(to) };
         if let Some(to) = to {
             self.node.transfer_leader(to);
         }
@@ -973,7 +969,8 @@ impl Core {
             matched: p.matched,
             next: p.next_idx,
             state: state(p.state),
-            silent_ticks: self.silence.ticks_of(*id, self.node.raft.term),
+            silent_ticks: self.silence.ticks_of(*id, self.node.raft.term).silent,
+            stalled_ticks: self.silence.ticks_of(*id, self.node.raft.term).stalled,
         };
         self.node.raft.prs().iter().map(progress).collect()
     }

@@ -20,7 +20,8 @@
 //! | `write_times` | measures how long entries wait for the disk and for other members |
 //! | `dispatch` | the queue of committed entries for the applier, and the reasons why it is blocked |
 //! | `membership` | proposes and applies membership changes, and makes a removed leader step down |
-//! | `silence` | counts how long the other members have not responded to this leader |
+//! | `silence` | counts how long the other members have not responded to this leader, or have stored nothing |
+//! | `transfer` | transfers of the leadership |
 //! | `snapshots` | snapshots that are being sent to other members |
 //! | `log` | the recent log entries in memory, from which raft-rs reads |
 //! | `lost_entries` | notices that this member or the leader has lost entries |
@@ -71,6 +72,7 @@ mod snapshots;
 mod status;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod write_times;
 mod writes;
 
@@ -96,6 +98,9 @@ use crate::{
     wal,
 };
 
+/// As [`Proposal::required_leader_term`], makes a proposal valid only while another member leads. No leader has this term.
+pub const NOT_LEADER: u64 = 0;
+
 /// A request to put into the log.
 #[derive(Debug)]
 pub struct Proposal {
@@ -104,7 +109,7 @@ pub struct Proposal {
     pub is_conf_change: bool,
     /// The request id inside `data`. When the entry is committed, raft finds the ticket by this id.
     pub id: u64,
-    /// If set, the proposal is valid only while this member is the leader in this term.
+    /// If set, the proposal is valid only while this member is the leader in this term. See also [`NOT_LEADER`].
     pub required_leader_term: Option<u64>,
     pub ticket: Ticket,
 }
@@ -179,8 +184,9 @@ pub enum Control {
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
     /// member is not the leader. The new leader appears in [`Status`].
     TransferLeadership { to: u64 },
-    /// Whether this member accepts new log entries of other members. It does not while its disk is almost full.
-    AcceptEntries(bool),
+    /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
+    /// `None` ends the limit.
+    LimitEntries(Option<usize>),
     /// Requests a copy of raft's state.
     Inspect(tokio::sync::oneshot::Sender<Inspection>),
     /// Stops the raft actor. Before it stops, it rejects all pending requests and hands over its last log writes and
@@ -214,7 +220,12 @@ impl Inspection {
     pub fn idle_leader(&self) -> Option<repair::Leader> {
         let is_idle = self.leader == self.id && self.transferee == 0 && !self.has_pending_change;
         let others = self.progress.iter().filter(|progress| progress.id != self.id);
-        let followers = others.map(|p| repair::Follower { id: p.id, matched: p.matched, silent_ticks: p.silent_ticks });
+        let followers = others.map(|p| repair::Follower {
+            id: p.id,
+            matched: p.matched,
+            silent_ticks: p.silent_ticks,
+            stalled_ticks: p.stalled_ticks,
+        });
         is_idle.then(|| repair::Leader {
             id: self.id,
             term: self.term,
@@ -235,6 +246,8 @@ pub struct Progress {
     pub state: &'static str,
     /// Ticks since the member's last response, or since the leader's election if there was none.
     pub silent_ticks: u64,
+    /// Ticks in which the member has lacked committed entries and has stored none of them.
+    pub stalled_ticks: u64,
 }
 
 pub type RaftSender = Sender<Input, Control>;

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use raft::eraftpb as rs;
 
-use super::{Answer, Proposal, convert, forwarded::ForwardedRequests};
+use super::{Answer, NOT_LEADER, Proposal, convert, forwarded::ForwardedRequests};
 use crate::{
     request::{Error, Ticket},
     sim::{self, Bug},
@@ -61,7 +61,8 @@ impl Proposals {
     /// longer the case. `leader_term` is the current term if this member is the leader now, and `None` otherwise.
     pub fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
         if !sim::has(Bug::RevocationByFormerLeader) {
-            let is_outdated = |p: &Proposal| p.required_leader_term.is_some_and(|term| leader_term != Some(term));
+            let is_outdated =
+                |p: &Proposal| p.required_leader_term.is_some_and(|term| leader_term.unwrap_or(NOT_LEADER) != term);
             self.reject_queued(is_outdated, &Error::NotLeader, answers);
         }
     }
@@ -180,7 +181,7 @@ mod tests {
     };
 
     fn logged(id: u64, request: impl Into<Request>) -> LoggedRequest {
-        LoggedRequest { header: RequestHeader { id, ..Default::default() }, request: request.into() }
+        LoggedRequest { header: RequestHeader { id, ..Default::default() }, request: request.into(), mark: None }
     }
 
     fn proposal(id: u64, request: impl Into<Request>, deadline: Instant) -> Proposal {
@@ -250,6 +251,16 @@ mod tests {
         assert!(answers.is_empty());
         proposals.reject_if_leadership_changed(None, &mut answers);
         assert_eq!(errors(answers), [Error::NotLeader]);
+        assert_eq!(proposals.next_batch(usize::MAX).unwrap().request_ids, [1, 3]);
+    }
+
+    #[test]
+    fn proposal_that_requires_another_leader_is_rejected_on_the_leader() {
+        let (mut proposals, mut answers) = (queue_three_proposals(Instant::now()), Vec::new());
+        proposals.queued[1].required_leader_term = Some(NOT_LEADER);
+        proposals.reject_if_leadership_changed(None, &mut answers);
+        assert!(answers.is_empty());
+        proposals.reject_if_leadership_changed(Some(7), &mut answers);
         assert_eq!(proposals.next_batch(usize::MAX).unwrap().request_ids, [1, 3]);
     }
 

@@ -1,4 +1,4 @@
-//! Counts how long the other members have not responded to this leader.
+//! Counts how long the other members have not responded to this leader, and how long they have stored nothing.
 //!
 //! The unit is ticks and not time, so a leader whose process was suspended does not blame the others for it. A new leader
 //! starts at 0, because it does not know how long a member was gone before.
@@ -16,7 +16,17 @@ use super::log::MemLog;
 pub struct Silence {
     /// The term to which the numbers belong.
     term: u64,
-    ticks: BTreeMap<u64, u64>,
+    members: BTreeMap<u64, Ticks>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct Ticks {
+    /// Ticks since the member's last response.
+    pub silent: u64,
+    /// Ticks in which the member has lacked committed entries and has stored none of them.
+    pub stalled: u64,
+    /// The end of the member's log at the last tick.
+    matched: u64,
 }
 
 impl Silence {
@@ -25,9 +35,12 @@ impl Silence {
             return;
         }
         let is_same_term = std::mem::replace(&mut self.term, raft.term) == raft.term;
-        self.ticks.retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
-        for (id, _) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
-            *self.ticks.entry(*id).or_default() += 1;
+        self.members.retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
+        for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+            let ticks = self.members.entry(*id).or_default();
+            let is_stalled = progress.matched == ticks.matched && progress.matched < raft.raft_log.committed;
+            let stalled = if is_stalled { ticks.stalled + 1 } else { 0 };
+            *ticks = Ticks { silent: ticks.silent + 1, stalled, matched: progress.matched };
         }
     }
 
@@ -36,14 +49,17 @@ impl Silence {
             matches!(message.msg_type, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
         if is_response
             && message.term == self.term
-            && let Some(ticks) = self.ticks.get_mut(&message.from)
+            && let Some(ticks) = self.members.get_mut(&message.from)
         {
-            *ticks = 0;
+            ticks.silent = 0;
+            if message.msg_type == MessageType::MsgAppendResponse && !message.reject && message.index > ticks.matched {
+                ticks.stalled = 0;
+            }
         }
     }
 
-    /// Returns the ticks in `term` since the last response of the member `id`.
-    pub fn ticks_of(&self, id: u64, term: u64) -> u64 {
-        self.ticks.get(&id).copied().filter(|_| term == self.term).unwrap_or(0)
+    /// Returns the numbers of the member `id` in `term`.
+    pub fn ticks_of(&self, id: u64, term: u64) -> Ticks {
+        self.members.get(&id).copied().filter(|_| term == self.term).unwrap_or_default()
     }
 }

@@ -107,7 +107,7 @@ impl TestMember {
         self.last_request_id += 1;
         let (reply, _) = ReplySender::new(0);
         let permit = self.gate.try_enter(data.len()).unwrap();
-        let logged = LoggedRequest { header: RequestHeader::default(), request };
+        let logged = LoggedRequest { header: RequestHeader::default(), request, mark: None };
         let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline, permit };
         self.core.propose(Proposal {
             data: Bytes::from_static(data),

@@ -25,6 +25,17 @@ pub struct LoggedRequest {
     /// The id of the request, and the user who sent it.
     pub header: RequestHeader,
     pub request: Request,
+    pub mark: Option<Mark>,
+}
+
+/// The settings of the proposing member on which the effect of a request about leases depends. Appliers use them instead of
+/// their own. etcd would skip this field, so it is set only if all members understand it (`cluster::learners`).
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Mark {
+    #[prost(int64, tag = "1")]
+    pub min_lease_ttl: i64,
+    #[prost(bool, tag = "2")]
+    pub persist_lease_checkpoints: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +52,8 @@ pub enum Error {
 const ID_FIELD: u32 = 1;
 const HEADER_FIELD: u32 = 100;
 const TXN_FIELD: u32 = 6;
+/// Only actd has this field. Its number is far above those of etcd.
+const MARK_FIELD: u32 = 30_000;
 /// The field of v2 requests that contains the method, for example `PUT`.
 const V2_METHOD_FIELD: u32 = 2;
 
@@ -112,17 +125,21 @@ fields! {
 impl LoggedRequest {
     /// Encodes the request so that `oldest_release` and all newer releases can read it.
     pub fn encode(&self, oldest_release: Version) -> Vec<u8> {
-        v2::encode_for_old_members(self, oldest_release).unwrap_or_else(|| self.encode_fields())
+        let mut data = v2::encode_for_old_members(self, oldest_release).unwrap_or_else(|| self.encode_fields());
+        if let Some(mark) = &self.mark {
+            message::encode(MARK_FIELD, mark, &mut data);
+        }
+        data
     }
 
     pub fn decode(data: &Bytes) -> Result<Self, Error> {
         if is_v2_request(data.clone()) {
             return v2::decode(data);
         }
-        let (header, request) = decode_fields(data.clone())
+        let (header, request, mark) = decode_fields(data.clone())
             .or_else(|_| decode_rejected_by_prost(data))
             .map_err(|e| Error::Invalid(e.to_string()))?;
-        Ok(Self { header, request: request.ok_or(Error::Unknown)? })
+        Ok(Self { header, request: request.ok_or(Error::Unknown)?, mark })
     }
 }
 
@@ -155,14 +172,17 @@ fn encode_fields(field: u32, request: &impl Message, header: &RequestHeader) -> 
     data
 }
 
-/// Decodes the header and the request. Skips unknown fields, as etcd does.
-fn decode_fields(mut data: Bytes) -> Result<(RequestHeader, Option<Request>), DecodeError> {
-    let (mut id, mut header, mut found) = (0, RequestHeader::default(), None);
+type Fields = (RequestHeader, Option<Request>, Option<Mark>);
+
+/// Decodes the header, the request and the mark. Skips unknown fields, as etcd does.
+fn decode_fields(mut data: Bytes) -> Result<Fields, DecodeError> {
+    let (mut id, mut header, mut found, mut mark) = (0, RequestHeader::default(), None, None::<Mark>);
     while data.has_remaining() {
         let ((field, wire_type), context) = (decode_key(&mut data)?, DecodeContext::default());
         match field {
             ID_FIELD => encoding::uint64::merge(wire_type, &mut id, &mut data, context)?,
             HEADER_FIELD => message::merge(wire_type, &mut header, &mut data, context)?,
+            MARK_FIELD => message::merge(wire_type, mark.get_or_insert_default(), &mut data, context)?,
             _ => match decode_request(field, wire_type, &mut data, context.clone())? {
                 Some(request) => found = Some(request),
                 None => skip_field(wire_type, field, &mut data, context)?,
@@ -172,18 +192,18 @@ fn decode_fields(mut data: Bytes) -> Result<(RequestHeader, Option<Request>), De
     if header.id == 0 {
         header.id = id;
     }
-    Ok((header, found))
+    Ok((header, found, mark))
 }
 
 /// Decodes a request that prost rejects because its text is not valid UTF-8 or its transactions are nested deeply.
-fn decode_rejected_by_prost(data: &Bytes) -> Result<(RequestHeader, Option<Request>), DecodeError> {
+fn decode_rejected_by_prost(data: &Bytes) -> Result<Fields, DecodeError> {
     let data = text::repair_strings("etcdserverpb.InternalRaftRequest", data)?;
     decode_fields(data.clone()).or_else(|e| {
         let (rest, txn) = deep_txn::split_fields(&data, &[TXN_FIELD])?;
         // If there is no transaction, deep nesting cannot be the reason for the error.
         let [(_, txn)] = &txn[..] else { return Err(e) };
-        let (header, _) = decode_fields(rest)?;
-        Ok((header, Some(Request::Txn(deep_txn::decode(txn)?))))
+        let (header, _, mark) = decode_fields(rest)?;
+        Ok((header, Some(Request::Txn(deep_txn::decode(txn)?)), mark))
     })
 }
 
@@ -219,7 +239,7 @@ mod tests {
 
     fn logged(request: impl Into<Request>) -> LoggedRequest {
         let header = RequestHeader { id: 7, username: "alice".into(), auth_revision: 3 };
-        LoggedRequest { header, request: request.into() }
+        LoggedRequest { header, request: request.into(), mark: None }
     }
 
     fn encode(logged: &LoggedRequest) -> Bytes {
@@ -295,6 +315,15 @@ mod tests {
         assert_eq!(LoggedRequest::decode(&with_unknown_field), Ok(logged(PutRequest::default())));
         assert_eq!(LoggedRequest::decode(&Bytes::from_static(unknown_field)), Err(Error::Unknown));
         assert!(matches!(LoggedRequest::decode(&Bytes::from_static(b"\xff")), Err(Error::Invalid(_))));
+    }
+
+    #[test]
+    fn a_mark_is_a_field_that_etcd_skips() {
+        let plain = logged(crate::pb::etcdserverpb::LeaseGrantRequest { id: 1, ttl: 2 });
+        let mark = Some(Mark { min_lease_ttl: 2, persist_lease_checkpoints: true });
+        let marked = LoggedRequest { mark, ..plain.clone() };
+        assert_eq!(InternalRaftRequest::decode(encode(&marked)), InternalRaftRequest::decode(encode(&plain)));
+        assert_eq!(LoggedRequest::decode(&encode(&marked)), Ok(marked));
     }
 
     #[test]

@@ -266,8 +266,8 @@ async fn join_running(
         was_replaced = true;
     }
     let as_standby = config.standby || was_replaced;
-    // The applier of this member would refuse its own addition if there were too many learners for its setting.
-    let has_room = !own.is_empty() || others.iter().filter(|member| member.is_learner).count() < config.learners_max();
+    // The cluster's limit decides. But if the addition has no mark, the applier of this member must allow one learner.
+    let has_room = config.learners_max() > 0;
     let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None, as_standby };
     let joined = match actd {
         _ if !has_room => Err(Error::Refused(Refusal::TooManyLearners.into())),

@@ -34,7 +34,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(100);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_ATTEMPTS: u32 = 3;
 
-/// Replaces voters that are gone, while this member leads.
+/// Replaces voters that are gone and removes dead standbys, while this member leads.
 pub async fn replace_voters(node: Arc<Node>, mut repair: Repair) {
     let replica = &node.replica;
     loop {

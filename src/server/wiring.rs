@@ -209,7 +209,9 @@ pub fn transport(
     let contacts = shared.identity.contacts_tx.clone();
     let raft_forwarder =
         peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), contacts, registry);
+    let imported_bytes = Arc::new(AtomicU64::new(0));
     let databases = StoreTransfers {
+        imported_bytes: imported_bytes.clone(),
         snapshotter: shared.snapshotter.clone(),
         raft: raft.clone(),
         view: view.clone(),
@@ -223,10 +225,13 @@ pub fn transport(
     let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
     let (budgets, backup, view) = (shared.budgets.clone(), shared.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), shared.is_stopping.clone());
+    let learners_max = Some(config.learners_max());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let is_disk_full = is_disk_full.load(Ordering::Relaxed);
             let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
+            let report =
+                MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
             MemberReport { is_standby, is_stopping, revisions, backup: **backup.shipper_state.load(), ..report }
@@ -238,7 +243,7 @@ pub fn transport(
         local_address: config.local_address(),
         tls,
         election_timeout: Duration::from_millis(config.election_timeout_ms),
-        // As in etcd, each member uses its own values when it applies entries. See `apply::Settings`.
+        // As in etcd, each member uses its own values for entries without a mark. See `apply::Settings`.
         common_settings: format!(
             "--max-learners={}, minimum TTL of leases {} s (from --election-timeout and --heartbeat-interval)",
             config.max_learners,
@@ -345,6 +350,7 @@ pub fn node(
         configured_quota_bytes: config.quota_backend_bytes,
         request_timeout: request_timeout(config),
         min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
+        persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
         strict_reconfig_check: config.strict_reconfig_check,
         max_learners: config.learners_max(),
         is_standby: standby::is_standby(config),

@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Error, Snapshotter,
+    bbolt::Source,
     checksum::Checksum,
     export::Export,
     import::{self, ExpectedSnapshot},
@@ -71,6 +72,9 @@ pub struct StoreTransfers {
     pub current_store: Arc<CurrentStore>,
     /// Whether so little disk space is left that this member accepts no new data.
     pub is_disk_full: Arc<AtomicBool>,
+    /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader sees the progress
+    /// by this. Its own count is not enough, because the network buffers megabytes.
+    pub imported_bytes: Arc<AtomicU64>,
     /// The directory in which the store of a received snapshot is built.
     pub dir: Arc<StoreDir>,
     /// The file for a database that is being received.
@@ -211,14 +215,32 @@ impl StoreTransfers {
         while let Some(chunk) = chunks.blocking_recv() {
             let chunk = chunk?;
             written_bytes += chunk.len() as u64;
+            self.imported_bytes.fetch_add(chunk.len() as u64, Relaxed);
             if written_bytes > checked_bytes {
                 check_free_space(&file, SPACE_CHECK_BYTES)?;
                 checked_bytes = written_bytes + SPACE_CHECK_BYTES;
             }
             file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
         }
+        let file = CountedFile { file, read_bytes: self.imported_bytes.clone() };
         import::prepare_store(Box::new(file), &self.dir, Some(expected))?;
         Ok(())
+    }
+}
+
+struct CountedFile {
+    file: File,
+    read_bytes: Arc<AtomicU64>,
+}
+
+impl Source for CountedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_bytes.fetch_add(buffer.len() as u64, Relaxed);
+        self.file.read_exact_at(buffer, offset)
     }
 }
 

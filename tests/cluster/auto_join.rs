@@ -12,7 +12,7 @@ use std::{
 
 use actd::{
     client::Client,
-    pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest},
+    pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, StatusRequest},
 };
 
 use crate::{
@@ -148,6 +148,38 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
         }
         let refused = leave(&staying[0]).expect_err("the only member stays");
         assert!(refused.contains("this is the only member of its cluster"), "{refused}");
+    });
+}
+
+/// The leader hands over while its successor has not applied the removal of the first member yet.
+#[test]
+fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
+    let Some(strace) = common::require_tool("strace") else { return };
+    run(|| async {
+        let mut servers = prepare(3, 2);
+        servers.iter_mut().for_each(|server| server.add_flags(&["--election-timeout=3000"]));
+        let journal = servers[2].data_dir().join("member/store/0/rows/0.jnl");
+        servers[2].delay_writes(&strace, &journal, Duration::from_millis(300));
+        // The last member joins later, so that it does not lead.
+        common::start_all(&mut servers[..2]);
+        servers[2].restart();
+        wait_for_voters(&client(&servers[2..]), &["n0", "n1", "n2"]).await;
+        let status = client(&servers[..1]).status(StatusRequest {}).await.expect("the member responds");
+        let leader = usize::from(status.leader != status.header.expect("a header").member_id);
+        let (last, stop) = (client(&servers[2..]), Arc::new(AtomicBool::new(false)));
+        let must_stop = stop.clone();
+        let writer = tokio::spawn(async move {
+            while !must_stop.load(Relaxed) {
+                last.put("k", "v").await.expect("the write succeeds");
+            }
+        });
+        for member in [1 - leader, leader] {
+            leave(&servers[member]).expect("the member leaves");
+        }
+        stop.store(true, Relaxed);
+        writer.await.expect("no write fails");
+        assert!(!servers[leader].log().contains("leadership was not transferred"), "{}", servers[leader].stderr_tail());
+        wait_for_voters(&client(&servers[2..]), &["n2"]).await;
     });
 }
 

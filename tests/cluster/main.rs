@@ -21,6 +21,7 @@ mod membership;
 mod mixed_clusters;
 mod problems;
 mod relay;
+mod repair;
 mod site;
 mod snapshots;
 mod sockets;

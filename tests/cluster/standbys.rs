@@ -286,6 +286,20 @@ fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
 }
 
 #[test]
+fn only_one_standby_joins_by_itself_while_a_member_runs_etcd() {
+    let Some(etcd) = common::require_tool("etcd") else { return };
+    run(|| async {
+        let flags = ["--max-learners=2"];
+        let servers = start_voters(&[Path::new(ACTD), Path::new(ACTD), &etcd], &flags);
+        let mut standbys = ["s", "s"].map(|name| standby(name, &servers[0], &flags));
+        standbys.iter_mut().for_each(Server::spawn);
+        let waits = |standby: &Server| standby.log().contains("only one learner can be added while a member runs etcd");
+        eventually(async || standbys.iter().any(waits).then_some(()).ok_or("no standby waits")).await;
+        wait_until_applied(&servers, "n0 n1 n2 s?").await;
+    });
+}
+
+#[test]
 fn an_operator_adds_the_standby_of_a_cluster_of_etcd() {
     let Some(etcd) = common::require_tool("etcd") else { return };
     run(|| async {

@@ -267,9 +267,11 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
     pods[2].start();
     pods[2].wait_until_ready();
 
-    // Older charts remove each pod that stops.
-    pods[1].run("/opt/bitnami/scripts/etcd/prestop.sh");
-    assert_eq!(pods[0].etcdctl("member list").lines().count(), 2);
+    // Older charts remove each pod that stops. Again, the members must have been connected for five seconds.
+    assert!(wait_until(|| {
+        pods[1].run("/opt/bitnami/scripts/etcd/prestop.sh");
+        pods[0].etcdctl("member list").lines().count() == 2
+    }));
     pods[1].stop(Signal::TERM);
     pods[1].start();
     pods[1].wait_until_ready();

@@ -3,6 +3,7 @@
 //! if the disk is full.
 
 use crate::common;
+use crate::common::disk::SmallFileSystem;
 
 use std::{
     fs::{self, File},
@@ -404,30 +405,6 @@ fn a_stopped_member_exits_with_the_signal_it_received() {
         assert_eq!((status.signal(), status.code()), (Some(signal.as_raw()), None), "{}", server.stderr_tail());
         // The member has shut down cleanly before it ended with the signal.
         assert!(server.log().contains("stopped"), "{}", server.stderr_tail());
-    }
-}
-
-/// A small file system for the test of a full disk. `new` returns `None` if the test has no permission to mount one.
-struct SmallFileSystem(tempfile::TempDir);
-
-impl SmallFileSystem {
-    fn new(megabytes: u32) -> Option<Self> {
-        let dir = tempfile::tempdir().expect("create a directory");
-        let size = format!("size={megabytes}m");
-        let mount = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(dir.path()).output();
-        mount.is_ok_and(|output| output.status.success()).then_some(Self(dir))
-    }
-
-    fn grow(&self, megabytes: u32) {
-        let size = format!("remount,size={megabytes}m");
-        let done = Command::new("mount").args(["-o", &size]).arg(self.0.path()).status().expect("mount runs");
-        assert!(done.success());
-    }
-}
-
-impl Drop for SmallFileSystem {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg(self.0.path()).status();
     }
 }
 

@@ -148,7 +148,7 @@ impl Member {
         let value = format!("{}-{}", world.last_request_id, "x".repeat(world.rng.random_range(0..600)));
         let put = PutRequest { key: key.clone().into(), value: value.clone().into(), ..Default::default() };
         let header = RequestHeader { id: world.last_request_id, ..Default::default() };
-        let logged = LoggedRequest { header, request: put.into() };
+        let logged = LoggedRequest { header, request: put.into(), mark: None };
         let data = logged.encode(Version::own()).into();
         let permit = gate.try_enter(1).expect("the receiver exists");
         let (reply, _) = ReplySender::new(0);

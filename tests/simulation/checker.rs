@@ -364,7 +364,7 @@ mod tests {
 
     fn encode(id: u64, request: impl Into<Request>) -> Bytes {
         let header = RequestHeader { id, ..Default::default() };
-        LoggedRequest { header, request: request.into() }.encode(Version::own()).into()
+        LoggedRequest { header, request: request.into(), mark: None }.encode(Version::own()).into()
     }
 
     fn encoded_put(id: u64, value: &str) -> Bytes {

@@ -449,7 +449,7 @@ impl World {
             (name.to_owned(), revision)
         };
         let header = RequestHeader { id, username, auth_revision };
-        let logged = LoggedRequest { header, request: request.into() };
+        let logged = LoggedRequest { header, request: request.into(), mark: None };
         let data = Bytes::from(logged.encode(Version::own()));
         let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
         let (reply, answer) = ReplySender::new(0);
@@ -652,7 +652,7 @@ impl World {
         let is_voter = |id| active.voters.contains(&id);
         let is_learner = |id| active.learners.contains(&id);
         let is_active = match change {
-            Change::Add(member) => {
+            Change::Add(member) | Change::AddWithLimit { learner: member, .. } => {
                 let id = member.id;
                 // After it was added, the member may already have been promoted or removed.
                 is_voter(id) || member.is_learner && is_learner(id) || self.checker.is_removed(id)

@@ -9,7 +9,7 @@ use actd::{
     apply::Outcome,
     cluster::{
         Change, Member as ClusterMember, Members,
-        repair::{self, Admission, Repair},
+        repair::{self, Admission, Connection, Repair},
     },
     pb::raftpb::{Message, MessageType},
 };
@@ -55,6 +55,8 @@ pub struct StandbyState {
     ticks: u64,
     /// The tick at which the last response of each other member has arrived.
     responses: BTreeMap<u64, u64>,
+    /// For each other member, the term and index of its newest acknowledgement, and the tick at which it has arrived.
+    stored: BTreeMap<u64, ((u64, u64), u64)>,
     /// The decisions of the process with this epoch, and the result of its last proposal.
     task: Option<(u64, Repair, Option<oneshot::Receiver<Outcome>>)>,
     last_proposal_at: u64,
@@ -158,6 +160,11 @@ impl World {
         if self.has_standbys() && is_response && message.term() == self.process(m).raft_state().term {
             let state = &mut self.members[m].standby;
             state.responses.insert(message.from(), state.ticks);
+            let (stored, position) =
+                (state.stored.entry(message.from()).or_default(), (message.term(), message.index()));
+            if message.r#type() == MessageType::MsgAppResp && !message.reject() && position > stored.0 {
+                *stored = (position, state.ticks);
+            }
         }
     }
 
@@ -195,9 +202,10 @@ impl World {
         result.take_if(|result| !matches!(result.try_recv(), Err(TryRecvError::Empty)));
         let leader = self.process(m).raft.stepped.core().core().inspect().idle_leader();
         let members = self.process(m).members();
-        let is_standby = |id| self.purpose_of(id) == Purpose::Standby;
+        let connection =
+            |id| Connection { is_standby: self.purpose_of(id) == Purpose::Standby, ..Connection::default() };
         if let Some(leader) = leader.filter(|_| result.is_none())
-            && let Some(change) = repair.next_change(&leader, &members, is_standby, 0)
+            && let Some(change) = repair.next_change(&leader, &members, connection, 0)
         {
             self.add_to_timeline(|| format!("m{m} proposes {change:?}"));
             self.check_step(m, &members, &change);
@@ -220,12 +228,20 @@ impl World {
         let is_removal = matches!(change, Change::Replace(_));
         if is_removal {
             voters.retain(|id| *id != changed);
-            let is_gone = (silence(changed) + TICK_TOLERANCE) * TICK > self.plan.config.replace_after;
-            assert!(is_gone, "m{m} replaces {changed:x}, which has responded {} ticks ago", silence(changed));
+            let is_voter = members.get(changed).is_some_and(|member| !member.is_learner);
+            let stall = state.ticks - state.stored.get(&changed).map_or(0, |(_, tick)| *tick);
+            let is_stall = matches!(change, Change::Replace(record) if record.reason.starts_with("stored nothing"));
+            let ticks = if is_voter && is_stall { stall } else { silence(changed) };
+            let is_gone = (ticks + TICK_TOLERANCE) * TICK > self.plan.config.replace_after;
+            assert!(is_gone, "m{m} replaces {changed:x}, which has worked {ticks} ticks ago");
+            assert!(
+                is_voter || self.purpose_of(changed) == Purpose::Standby,
+                "m{m} removes the learner of the operator"
+            );
             let mut learners = members.iter().filter(|member| member.is_learner);
             let has_standby =
                 learners.any(|learner| self.purpose_of(learner.id) == Purpose::Standby && is_live(learner.id));
-            assert!(has_standby, "m{m} removes {changed:x}, but no standby can take its place");
+            assert!(has_standby || !is_voter, "m{m} removes {changed:x}, but no standby can take its place");
         } else {
             voters.push(changed);
         }

@@ -392,7 +392,7 @@ mod tests {
         let txn = TxnRequest { success: put_ops.to_vec(), ..Default::default() };
         let mut model = Model::new(2);
         for (index, request) in (1..).zip([put("a", "1").into(), txn.into(), put("b", "3").into()]) {
-            let logged = LoggedRequest { header: RequestHeader::default(), request };
+            let logged = LoggedRequest { header: RequestHeader::default(), request, mark: None };
             model.execute(&logged, index).expect("the request is valid");
         }
         model

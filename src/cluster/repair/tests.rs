@@ -13,7 +13,18 @@ fn urls(id: u64) -> Vec<String> {
 }
 
 fn started(id: u64, is_learner: bool) -> Member {
-    Member { id, peer_urls: urls(id), is_learner, name: format!("m{id}"), client_urls: urls(id + 100) }
+    Member {
+        id,
+        peer_urls: urls(id),
+        is_learner,
+        name: format!("m{id}"),
+        client_urls: urls(id + 100),
+        is_standby: false,
+    }
+}
+
+fn connection(id: u64) -> Connection {
+    Connection { is_standby: id == STANDBY, ..Connection::default() }
 }
 
 /// A member list and its store.
@@ -51,14 +62,14 @@ impl Cluster {
         let followers = self.members.iter().filter(|member| member.id != 1).map(|member| {
             let found = unusual.iter().find(|(id, ..)| *id == member.id);
             let (id, matched, silent_ticks) = found.copied().unwrap_or((member.id, COMMIT, 0));
-            Follower { id, matched, silent_ticks }
+            Follower { id, matched, silent_ticks, stalled_ticks: 0 }
         });
         Leader { id: 1, term: 2, commit: COMMIT, followers: followers.collect() }
     }
 
     fn decide_with(&self, replace_after_ms: u64, unusual: &[(u64, u64, u64)]) -> Option<Change> {
         let mut repair = Repair::new(100, 10, replace_after_ms);
-        let mut decide = || repair.next_change(&self.leader(unusual), &self.members, |id| id == STANDBY, 7);
+        let mut decide = || repair.next_change(&self.leader(unusual), &self.members, connection, 7);
         assert_eq!(decide(), None, "the first observation does not show who has caught up");
         decide()
     }
@@ -114,12 +125,74 @@ fn some_absent_voters_are_never_replaced() {
     assert_eq!(cluster.decide(&[(4, 0, GONE)]), None, "it has never started");
 }
 
+/// Returns the decisions about the voter 3, which responds but stores nothing. Each observation has its stalled ticks, the
+/// progress of snapshots, and their failures.
+fn decide_about_stalled<const N: usize>(replace_after_ms: u64, seen: [(u64, u64, u64); N]) -> [Option<String>; N] {
+    let (cluster, mut repair) = (Cluster::new(3, &[STANDBY]), Repair::new(100, 10, replace_after_ms));
+    seen.map(|(stalled_ticks, snapshot_progress, snapshot_failures)| {
+        let mut leader = cluster.leader(&[(3, 5, 0)]);
+        leader.followers[1].stalled_ticks = stalled_ticks;
+        let connection = |id| Connection { snapshot_progress, snapshot_failures, ..connection(id) };
+        match repair.next_change(&leader, &cluster.members, connection, 0)? {
+            Change::Replace(Replacement { id: 3, reason, .. }) => Some(reason),
+            other => panic!("unexpected change {other:?}"),
+        }
+    })
+}
+
+#[test]
+fn a_voter_that_stores_nothing_is_gone_unless_a_snapshot_makes_progress() {
+    let gone = || Some("stored nothing for 600 s".to_owned());
+    assert_eq!(decide_about_stalled(600_000, [(0, 0, 0), (GONE - 1, 0, 0), (GONE, 0, 0)]), [None, None, gone()]);
+    let slow_snapshot = [(0, 0, 0), (GONE, 1, 0), (2 * GONE, 2, 0), (3 * GONE - 1, 2, 0), (3 * GONE, 2, 0)];
+    assert_eq!(decide_about_stalled(600_000, slow_snapshot), [None, None, None, None, gone()]);
+    let failing_snapshots = [(0, 0, 7), (GONE, 1, 9), (GONE + 1, 2, 10), (2 * GONE, 3, 11)];
+    assert_eq!(decide_about_stalled(600_000, failing_snapshots), [None, None, None, gone()]);
+    let between_reports = decide_about_stalled(2_000, [(0, 0, 0), (10, 1, 0), (110, 1, 0), (111, 1, 0)]);
+    assert_eq!(between_reports.map(|reason| reason.is_some()), [false, false, false, true]);
+}
+
+#[test]
+fn a_stalled_voter_does_not_count_towards_the_quorum() {
+    let (cluster, mut repair) = (Cluster::new(3, &[STANDBY]), Repair::new(100, 10, 600_000));
+    let mut leader = cluster.leader(&[(3, 5, GONE)]);
+    assert_eq!(repair.next_change(&leader, &cluster.members, connection, 0), None);
+    (leader.commit, leader.followers[0].stalled_ticks) = (COMMIT + 1, 11);
+    assert_eq!(repair.next_change(&leader, &cluster.members, connection, 0), None);
+}
+
+#[test]
+fn a_dead_standby_is_removed_but_not_the_learner_of_an_operator() {
+    let mut cluster = Cluster::new(3, &[LEARNER]);
+    assert_eq!(cluster.decide(&[(LEARNER, 5, GONE)]), None);
+    // This leader has never been connected to the standby.
+    cluster.apply(Change::Add(Member { is_standby: true, ..started(7, true) }));
+    assert_eq!(cluster.decide(&[(7, 5, GONE - 1)]), None);
+    assert_eq!(cluster.decide(&[(7, 5, GONE), (2, COMMIT, 6), (3, COMMIT, 6)]), None);
+    let removal = cluster.decide(&[(7, 5, GONE), (3, 5, GONE)]).unwrap();
+    cluster.apply(removal);
+    assert!(cluster.members.is_removed(7) && was_replaced(cluster.members.replacements(), &urls(7)));
+    assert_eq!(cluster.members.missing_voters(), 0);
+}
+
+#[test]
+fn a_successor_needs_a_free_place_or_a_standby_that_will_be_promoted() {
+    let members = Cluster::new(3, &[STANDBY]).members;
+    assert!(!has_place_for_successor(&members, 3, 1, |_| false));
+    assert!(has_place_for_successor(&members, 3, 1, |_| true));
+    assert!(has_place_for_successor(&members, 3, 2, |_| false));
+    assert!(has_place_for_successor(&members, STANDBY, 1, |_| false));
+    assert!(!has_place_for_successor(&Cluster::new(3, &[]).members, 3, 0, |_| true));
+    assert!(!has_place_for_successor(&Cluster::new(3, &[STANDBY, LEARNER]).members, LEARNER, 1, |_| true));
+}
+
 #[test]
 fn a_new_term_needs_a_new_observation() {
     let mut cluster = Cluster::new(3, &[STANDBY]);
     cluster.replace(3);
     let mut repair = Repair::new(100, 10, 0);
-    let mut decide = |term| repair.next_change(&Leader { term, ..cluster.leader(&[]) }, &cluster.members, |_| true, 0);
+    let mut decide =
+        |term| repair.next_change(&Leader { term, ..cluster.leader(&[]) }, &cluster.members, connection, 0);
     assert_eq!([2, 3, 3].map(&mut decide), [None, None, Some(Change::Promote(STANDBY))]);
 }
 

@@ -138,6 +138,19 @@ impl DiskObservation {
     pub fn is_full(&self, was_full: bool) -> bool {
         self.free_bytes < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
     }
+
+    /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
+    pub fn room_for_entries(&self) -> usize {
+        /// Stays free for the next segment of the log and the next table of the store.
+        const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
+        /// An entry is written to the log, to the store's journal, and to tables, which are merged.
+        const COPIES: u64 = 4;
+        /// Enough for deletions and membership changes, but not for the batches with which a member catches up.
+        const SMALL_ENTRIES_BYTES: u64 = 4 << 10;
+        let usable = self.free_bytes.saturating_sub(UNTOUCHED_BYTES_MAX.min(self.reserve_bytes / 2));
+        let small = if self.free_bytes >= 1 << 20 { SMALL_ENTRIES_BYTES } else { 0 };
+        usize::try_from((usable / COPIES).max(small)).unwrap_or(usize::MAX)
+    }
 }
 
 #[derive(Clone, Debug, Default)]

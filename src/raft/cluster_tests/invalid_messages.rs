@@ -7,7 +7,7 @@ fn leader_refuses_proposals_that_it_cannot_apply() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let follower = find_other_member(&cluster, leader);
     let before = cluster.nodes[&leader].core.current_state();
-    let put = LoggedRequest { header: RequestHeader::default(), request: PutRequest::default().into() };
+    let put = LoggedRequest { header: RequestHeader::default(), request: PutRequest::default().into(), mark: None };
     let valid_data = Bytes::from(put.encode(Version::own()));
     // Field 2000 is unknown to this version. It stands for a request type of a later version.
     let unknown_data = Bytes::from_static(b"\xa2\x06\x02\x08\x07\x82\x7d\x00");

@@ -63,7 +63,7 @@ pub fn encode_for_old_members(logged: &LoggedRequest, oldest_release: Version) -
 pub fn decode(data: &Bytes) -> Result<LoggedRequest, Error> {
     let request = v2::Request::decode_lossy(data).map_err(|e| Error::Invalid(e.to_string()))?;
     let header = RequestHeader { id: request.id, ..Default::default() };
-    Ok(LoggedRequest { header, request: current_form(request)? })
+    Ok(LoggedRequest { header, request: current_form(request)?, mark: None })
 }
 
 /// Converts a v2 request to the request in the current format that has the same effect.
@@ -131,7 +131,7 @@ mod tests {
         let attributes = Attributes { name: "n".into(), client_urls: vec!["http://h:1".into()] };
         let publish = ClusterMemberAttrSetRequest { member_id: 0xa1, member_attributes: Some(attributes) };
         let header = RequestHeader { id: 7, ..Default::default() };
-        let logged = |request: Request| LoggedRequest { header: header.clone(), request };
+        let logged = |request: Request| LoggedRequest { header: header.clone(), request, mark: None };
         let (old, new) = (Version::new(3, 4, 0), Version::new(3, 5, 0));
         let bytes = encode_for_old_members(&logged(publish.clone().into()), old).unwrap();
         // The first field is the request id. Fields with default values are written, too.

@@ -1,0 +1,116 @@
+//! Decides how a learner is added, so that all members get the same result although their `--max-learners` differs.
+//!
+//! In etcd, each member applies the addition with its own limit. A member that refuses it while the others accept it ends
+//! at the first entry of the new learner, and again after each restart. So actd marks the entry with the limit of the
+//! proposing member, which all appliers then use. etcd would ignore the mark, so it is set only if all members understand it.
+
+use super::{Change, Member, Members};
+
+/// The default of `--max-learners`, and the fixed limit of etcd 3.4.
+const ETCD_LEARNERS_MAX: usize = 1;
+
+/// What is known about the way in which another member applies entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applier {
+    /// It has reported that it understands marks. It applies entries without a mark with this limit.
+    UsesMarks { learners_max: usize },
+    /// It is connected and has not reported this, for example because it runs etcd.
+    IgnoresMarks,
+    /// It has not been connected since this process started, or it runs etcd and is down.
+    Unknown,
+}
+
+/// Returns how the other members apply entries. Skips those that have never started: like members that are added later, they
+/// run no program yet that could be asked.
+pub fn appliers<'a>(others: impl Iterator<Item = &'a Member>, applier_of: impl Fn(u64) -> Applier) -> Vec<Applier> {
+    let all = others.map(|member| (member, applier_of(member.id)));
+    all.filter(|(member, applier)| member.is_started() || *applier != Applier::Unknown).map(|(_, a)| a).collect()
+}
+
+/// Returns whether entries may be marked.
+pub fn all_use_marks(appliers: &[Applier]) -> bool {
+    appliers.iter().all(|applier| matches!(applier, Applier::UsesMarks { .. }))
+}
+
+/// How many learners the cluster may have after an addition that this member proposes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LearnerLimit {
+    pub max: usize,
+    /// Whether `max` is only so low because the limit of another member is unknown.
+    pub is_provisional: bool,
+    is_marked: bool,
+}
+
+impl LearnerLimit {
+    /// `is_automatic` is false if an operator adds the learner. As in etcd, the operator then answers for the settings of
+    /// the members that run etcd.
+    pub fn new(own_max: usize, appliers: &[Applier], is_automatic: bool) -> Self {
+        if all_use_marks(appliers) {
+            return Self { max: own_max, is_provisional: false, is_marked: true };
+        }
+        let reported = appliers.iter().filter_map(|applier| match applier {
+            Applier::UsesMarks { learners_max } => Some(*learners_max),
+            Applier::IgnoresMarks | Applier::Unknown => None,
+        });
+        let known_max = reported.fold(own_max, usize::min);
+        let is_uncertain = is_automatic || appliers.contains(&Applier::Unknown);
+        let max = if is_uncertain { known_max.min(ETCD_LEARNERS_MAX) } else { known_max };
+        Self { max, is_provisional: max < known_max, is_marked: false }
+    }
+
+    /// Returns the change that adds `learner`, or `None` if there is no place for it.
+    pub fn add(&self, learner: Member, members: &Members) -> Option<Change> {
+        match self.is_marked {
+            // The appliers check the limit.
+            true => Some(Change::AddWithLimit { learner, learners_max: self.max }),
+            false => (members.learner_count() < self.max).then_some(Change::Add(learner)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Applier::*, *};
+    use crate::{cluster::Refusal, storage::WriteBatch};
+
+    fn learner(id: u64) -> Member {
+        Member { id, peer_urls: vec![format!("http://h:{id}")], is_learner: true, ..Member::default() }
+    }
+
+    #[test]
+    fn a_marked_addition_has_the_same_effect_with_every_setting() {
+        let limit = LearnerLimit::new(2, &[UsesMarks { learners_max: 1 }], true);
+        for own_max in 0..4 {
+            let mut members = Members::default();
+            let results = [1, 2, 3].map(|id| {
+                let logged = limit.add(learner(id), &members).unwrap().encode(id);
+                members.apply(Change::decode(&logged).unwrap(), own_max, &mut WriteBatch::default())
+            });
+            assert_eq!(results, [Ok(()), Ok(()), Err(Refusal::TooManyLearners)]);
+        }
+    }
+
+    #[test]
+    fn an_addition_without_a_mark_stays_within_the_limits_of_all_members() {
+        let actd = |learners_max| UsesMarks { learners_max };
+        let max = |appliers: &[Applier], is_automatic| {
+            let limit = LearnerLimit::new(3, appliers, is_automatic);
+            assert_eq!(limit.add(learner(1), &Members::default()), Some(Change::Add(learner(1))));
+            (limit.max, limit.is_provisional)
+        };
+        assert_eq!(max(&[actd(3), IgnoresMarks], true), (1, true));
+        assert_eq!(max(&[actd(3), IgnoresMarks], false), (3, false));
+        assert_eq!(max(&[actd(2), IgnoresMarks], false), (2, false));
+        assert_eq!(max(&[actd(3), Unknown], false), (1, true));
+        assert_eq!(max(&[actd(1), Unknown], true), (1, false));
+    }
+
+    #[test]
+    fn only_members_that_have_never_run_are_skipped() {
+        let members = [learner(1), learner(2), Member { name: "m3".to_owned(), ..learner(3) }];
+        assert_eq!(
+            appliers(members.iter(), |id| if id == 2 { IgnoresMarks } else { Unknown }),
+            [IgnoresMarks, Unknown]
+        );
+    }
+}
