@@ -57,25 +57,12 @@ async fn start_and_save_snapshot() -> (Site, PathBuf) {
     (site, file)
 }
 
-fn restore(site: &Site, i: usize, file: &Path) {
-    let (member, all) = (&site.members[i], site.members.iter().map(Member::name_and_url).collect::<Vec<_>>());
-    let flags = [
-        format!("--name={}", member.name),
-        format!("--data-dir={}", member.data_dir().display()),
-        format!("--initial-cluster={}", all.join(",")),
-        format!("--initial-advertise-peer-urls={}", member.peer_url()),
-    ];
-    let file = file.to_string_lossy();
-    let args: Vec<&str> = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
-    site.actdctl(i, &args, "").expect("the snapshot is restored");
-}
-
 #[test]
 fn an_empty_member_gets_the_data_of_a_restored_quorum() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
         wipe(&mut site, &[0, 1, 2]);
-        [0, 1].into_iter().for_each(|i| restore(&site, i, &file));
+        [0, 1].into_iter().for_each(|i| site.restore(i, &file));
         start(&mut site, &[0, 1, 2]);
         expect_serving(&mut site, &[0, 1, 2]).await;
         site.wait_for_members(2, ALL_THREE).await;
@@ -87,11 +74,11 @@ fn empty_members_wait_beside_a_restored_minority() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
         wipe(&mut site, &[0, 1, 2]);
-        restore(&site, 0, &file);
+        site.restore(0, &file);
         start(&mut site, &[0, 1, 2]);
         expect_waiting(&mut site, 1, "run the same `actdctl snapshot restore`").await;
         wipe(&mut site, &[1]);
-        restore(&site, 1, &file);
+        site.restore(1, &file);
         start(&mut site, &[1]);
         expect_serving(&mut site, &[0, 1, 2]).await;
     });
@@ -102,7 +89,7 @@ fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
         wipe(&mut site, &[0, 1]);
-        [0, 1].into_iter().for_each(|i| restore(&site, i, &file));
+        [0, 1].into_iter().for_each(|i| site.restore(i, &file));
         start(&mut site, &[0, 1]);
         site.write(0, 5).await;
         site.wait_for_doctor(0, SPLIT).await;

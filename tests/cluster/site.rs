@@ -5,7 +5,7 @@ use std::{
     collections::BTreeSet,
     fmt::Debug,
     io::Write,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
@@ -71,6 +71,21 @@ impl Site {
     pub fn wipe(&mut self, i: usize) {
         self.members[i].kill();
         self.members[i].wipe();
+    }
+
+    /// Creates the data directory of the member `i` from a snapshot file.
+    pub fn restore(&self, i: usize, file: impl AsRef<Path>) {
+        let (member, all) = (&self.members[i], self.members.iter().map(Member::name_and_url).collect::<Vec<_>>());
+        let flags = [
+            format!("--name={}", member.name),
+            format!("--data-dir={}", member.data_dir().display()),
+            format!("--initial-cluster={}", all.join(",")),
+            format!("--initial-advertise-peer-urls={}", member.peer_url()),
+        ];
+        let file = file.as_ref().to_string_lossy();
+        let args: Vec<&str> =
+            ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str)).collect();
+        self.actdctl(i, &args, "").expect("the snapshot is restored");
     }
 
     /// Cuts all links between these members and the others.

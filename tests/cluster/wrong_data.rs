@@ -31,19 +31,6 @@ async fn wait_for_problem(member: &Member, problem: &str, exists: bool) {
     eventually(async || (reports(member, problem) == exists).then_some(()).ok_or(&error)).await;
 }
 
-fn restore(site: &Site, i: usize, file: &str) {
-    let initial: Vec<String> = site.members.iter().map(Member::name_and_url).collect();
-    let member = &site.members[i];
-    let flags = [
-        format!("--name={}", member.name),
-        format!("--data-dir={}", member.data_dir().display()),
-        format!("--initial-cluster={}", initial.join(",")),
-        format!("--initial-advertise-peer-urls={}", member.peer_url()),
-    ];
-    let args: Vec<&str> = ["snapshot", "restore", file].into_iter().chain(flags.iter().map(String::as_str)).collect();
-    site.actdctl(i, &args, "").expect("the restore succeeds");
-}
-
 #[test]
 fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
     run(|| async {
@@ -56,7 +43,11 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
         site.acknowledged = source.acknowledged.clone();
         drop(source);
 
-        restore(&site, 0, &first);
+        site.restore(0, &first);
+        // Its own identity would keep this member away from the others. Clusters that etcd or an older release has created
+        // have none.
+        let identity = site.members[0].data_dir().join("member/identity.json");
+        std::fs::write(identity, r#"{"first_revision":1}"#).expect("write the identity of an empty member");
         site.members[1..].iter_mut().for_each(Member::start);
         site.wait_until_serving(1).await;
         site.wait_until_serving(2).await;
@@ -90,7 +81,7 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
         site.actdctl(0, &["snapshot", "save", &second], "").expect("a snapshot");
         for i in 0..3 {
             site.wipe(i);
-            restore(&site, i, &second);
+            site.restore(i, &second);
         }
         site.members.iter_mut().for_each(Member::start);
         for i in 0..3 {
