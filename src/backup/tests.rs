@@ -262,6 +262,11 @@ fn the_timeline_knows_only_the_times_in_its_periods() {
     timeline.extend_period(15);
     assert_eq!([10, 11, 12, 13, 15, 16, 17].map(index_at), [None, Some(6), Some(6), Some(8), Some(8), Some(9), None]);
     assert_eq!(timeline.marks_for(10, 13).iter().map(|mark| mark.second).collect::<Vec<_>>(), [12, 15]);
+    let next_known = |(second, revision)| timeline.next_known_second(second, revision);
+    assert_eq!(
+        [(0, 1), (0, 7), (14, 7), (0, 9), (17, 1)].map(next_known),
+        [Some(11), Some(13), Some(14), Some(16), None]
+    );
     (100..300).for_each(|second| add(second, second));
     timeline.extend_period(300);
     assert_eq!([199, 200].map(index_at), [None, Some(200)]);

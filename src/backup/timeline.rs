@@ -107,6 +107,16 @@ impl Timeline {
         Some(self.marks_for(second - 1, second).first().map_or(current, |mark| mark.position))
     }
 
+    /// Returns the first known second from `second` on at whose beginning the store had reached `revision`.
+    pub fn next_known_second(&self, second: u64, revision: i64) -> Option<u64> {
+        let state = self.0.load();
+        let too_old = state.marks.iter().rev().find(|mark| mark.position.revision < revision);
+        let from = second.max(too_old.map_or(0, |mark| mark.second + 1));
+        let first_in =
+            |period: &Period| Some(from.max(period.start.second + 1)).filter(|first| *first <= period.last + 1);
+        state.periods.iter().find_map(first_in)
+    }
+
     /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the first mark
     /// that is not earlier. If there is no such mark, nothing has changed since.
     pub fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {

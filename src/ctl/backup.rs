@@ -15,7 +15,7 @@ use super::{
 };
 use crate::backup::{
     self,
-    catalog::{self, Goal, Object, Plan, Series, Span},
+    catalog::{self, Goal, Object, Plan, Series, SeriesId, Span},
     current_second, format_second,
     object::{Key, Reader},
     target::Target,
@@ -67,6 +67,15 @@ impl Backup {
             (true, "") => Err(Exit::failed(format!("there is no backup at {url}"))),
             (true, _) => Err(Exit::failed(format!("the backup at {url} has no series {wanted}"))),
             (false, _) => Ok(Self { url, target, catalog }),
+        }
+    }
+
+    /// Ignores the series of other clusters from now on.
+    pub fn retain_series(&mut self, is_own: impl Fn(SeriesId) -> bool) -> Result<(), Exit> {
+        self.catalog.retain(|series| is_own(series.id));
+        match self.catalog.is_empty() {
+            true => Err(Exit::failed(format!("the backup at {} has no series of this cluster", self.url))),
+            false => Ok(()),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
+    fmt::{self, Write as _},
     io::{BufRead, IsTerminal},
     sync::Arc,
 };
@@ -12,7 +12,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     backup::{Backup, KEY_FILE, SERIES, ask_member},
@@ -23,7 +23,11 @@ use super::{
     times::past_second,
 };
 use crate::{
-    backup::{catalog::Goal, format_second, replay::replay},
+    backup::{
+        catalog::{Goal, Plan, SeriesId},
+        format_second,
+        replay::replay,
+    },
     client::{self, Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest},
     lease::Leases,
     mvcc::{self, KeyRange, Revision},
@@ -51,13 +55,16 @@ pub static DIFF: Command = Command::new(
 .remote(|call| Box::pin(diff(call)));
 
 pub static UNDO: Command = Command::new(
-    "undo --prefix PREFIX --since TIME",
-    "Reverts the keys with a prefix to their values at a time.\n\nShows what it would write, and asks first. Keys that \
-     somebody changes after that stay as they are. Keys whose lease has ended are not reverted.",
+    "undo --prefix PREFIX (--since TIME | --revision REVISION)",
+    "Reverts the keys with a prefix to their values at a time or revision, and deletes newer keys.\n\nShows what it \
+     would write, and asks first. Keys that somebody changes after that stay as they are. Keys whose lease has ended are \
+     not reverted.",
 )
 .flags(&[
     Flag::text("prefix", "", "the keys to revert; '' means all"),
     Flag::text("since", "", "undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'"),
+    Flag::int("revision", "0", "revision to go back to; to undo a change that `blame` shows, use the one before it"),
+    Flag::switch("only-deleted", "only put back deleted keys; do not change or delete existing ones"),
     Flag::switch("dry-run", "only show what would be written"),
     Flag::switch("yes", "do not ask"),
     BACKUP_URL,
@@ -74,78 +81,152 @@ const TXN_BYTES_MAX: usize = 512 << 10;
 /// Longer values are shortened in the output.
 const SHOWN_VALUE_BYTES: usize = 100;
 
+/// A state in the past.
+#[derive(Clone, Copy)]
+enum Moment {
+    Second(u64),
+    Revision(i64),
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Second(second) => f.write_str(&format_second(*second)),
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+        }
+    }
+}
+
 /// The running cluster and its backup.
 struct History<'a> {
     call: &'a Call,
     target: Target,
     /// Opened when it is needed.
     backup: Option<Backup>,
+    /// Whether the end of the backup may be read instead of a time shortly after it.
+    accepts_backup_end: bool,
 }
 
 impl<'a> History<'a> {
     async fn new(call: &'a Call) -> Result<Self, Exit> {
-        Ok(Self { call, target: call.target().await?, backup: None })
+        Ok(Self { call, target: call.target().await?, backup: None, accepts_backup_end: true })
     }
 
     async fn client(&self) -> Result<Client, Exit> {
         Ok(self.call.client_of(self.target.clone()).await?.with_timeout(self.call.timeout()))
     }
 
-    /// Asks all members for the revision at `second`. A member that was behind reports a lower one, so the highest counts.
-    async fn revision_at(&self, client: &Client, second: u64) -> Result<i64, Exit> {
+    /// Asks all members what they know about `second`. Returns the answers of those that respond.
+    async fn ask_members(&self, client: &Client, second: u64) -> Result<Vec<Value>, client::Error> {
         let members = match client.member_list(MemberListRequest::default()).await {
             Err(client::Error::PermissionDenied(_)) => Vec::new(),
             response => response?.members,
         };
         let listed = members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
         let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
-        let answers = join_all(
-            endpoints.into_iter().map(|endpoint| ask_member(self.call, self.target.clone(), endpoint, second)),
-        )
-        .await;
-        let revision = answers.iter().flatten().filter_map(|answer| answer["revision"].as_i64()).max();
-        revision.ok_or_else(|| {
-            Exit::failed("no member knows the revision at this time (they were not running, were behind, or run etcd)")
-        })
+        let ask = |endpoint| ask_member(self.call, self.target.clone(), endpoint, second);
+        Ok(join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten().collect())
     }
 
-    /// Reads with `from_store` at the revision of `second`. If the store does not have it, reads `request` from the backup.
+    /// Reads with `from_store` at the revision of `moment`. If the store does not have it, reads `request` from the backup.
     async fn read(
         &mut self,
-        second: u64,
+        moment: Moment,
         request: RangeRequest,
         from_store: impl AsyncFn(&Client, RangeRequest) -> Result<RangeResponse, client::Error>,
     ) -> Result<RangeResponse, Exit> {
+        let mut answers = Vec::new();
         let found = async {
-            let client = self.client().await?;
-            let revision = self.revision_at(&client, second).await?;
-            Ok::<_, Exit>(from_store(&client, request.clone().at_revision(revision)).await)
+            let client = self.call.lazy_client(self.target.clone())?.with_timeout(self.call.timeout());
+            let read = async {
+                client.log_in().await?;
+                // The backup must not answer a user whom the cluster refuses.
+                let RangeRequest { key, range_end, .. } = request.clone();
+                let (count_only, serializable) = (true, true);
+                client.range(RangeRequest { key, range_end, count_only, serializable, ..Default::default() }).await?;
+                let second = if let Moment::Second(second) = moment { second } else { 0 };
+                answers = self.ask_members(&client, second).await?;
+                let revision = match moment {
+                    // A member that was behind reports a lower revision, so the highest counts.
+                    Moment::Second(_) => answers.iter().filter_map(|answer| answer["revision"].as_i64()).max(),
+                    Moment::Revision(revision) => Some(revision),
+                };
+                let Some(revision) = revision else { return Ok(None) };
+                from_store(&client, request.clone().at_revision(revision)).await.map(Some)
+            };
+            Ok::<_, Exit>(read.await)
         };
-        let reason = match found.await {
-            Ok(Err(client::Error::Compacted(_))) => "the store has compacted it".to_owned(),
-            Ok(Err(e @ (client::Error::NoLeader(_) | client::Error::Timeout(_) | client::Error::Unavailable(_)))) => {
+        let reason = match found.await? {
+            Ok(Some(response)) => return Ok(response),
+            Ok(None) => {
+                "no member knows the revision at this time (they were not running, were behind, or run etcd)".to_owned()
+            }
+            Err(client::Error::Compacted(_)) => "the store has compacted it".to_owned(),
+            Err(e @ (client::Error::NoLeader(_) | client::Error::Timeout(_) | client::Error::Unavailable(_))) => {
                 Exit::from(e).text
             }
-            Ok(result) => return Ok(result?),
-            Err(e) => e.text,
+            Err(e) => return Err(e.into()),
         };
-        let explain =
-            |e: Exit| Exit::failed(format!("cannot read {}: {reason}, and {}", format_second(second), e.text));
-        let backup = match &mut self.backup {
-            Some(backup) => backup,
-            None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await.map_err(explain)?),
-        };
-        read_backup(backup, second, &request).map_err(explain)
+        self.read_backup(moment, &request, &answers).await.map_err(|e| {
+            Exit::failed(format!("cannot read {moment}: {reason}, and {}{}", e.text, oldest_in_store(&answers)))
+        })
     }
 
-    /// Returns the keys with `prefix` at `second`, or now.
-    async fn keys(&mut self, prefix: &str, second: Option<u64>) -> Result<BTreeMap<Bytes, KeyValue>, Exit> {
+    async fn read_backup(
+        &mut self,
+        moment: Moment,
+        request: &RangeRequest,
+        answers: &[Value],
+    ) -> Result<RangeResponse, Exit> {
+        let backup = match &mut self.backup {
+            Some(backup) => backup,
+            None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await?),
+        };
+        let goal = match moment {
+            Moment::Second(second) => Goal::Second(second),
+            Moment::Revision(revision) => {
+                // In another cluster, the same revision has other data.
+                backup.retain_series(|id| answers.iter().any(|answer| is_own_series(answer, id)))?;
+                Goal::Revision(revision)
+            }
+        };
+        let (plan, response) = read_range(backup, goal, request)?;
+        if plan.goal != goal {
+            let end = format_second(plan.second);
+            if !self.accepts_backup_end {
+                return Err(Exit::failed(format!("the backup ends at {end}, so it may lack the writes in between")));
+            }
+            eprintln!("The backup ends at {end}.");
+        }
+        Ok(response)
+    }
+
+    /// Returns the keys with `prefix` at `moment`, or now.
+    async fn keys(&mut self, prefix: &str, moment: Option<Moment>) -> Result<BTreeMap<Bytes, KeyValue>, Exit> {
         let request = RangeRequest::prefix(prefix);
-        let response = match second {
-            Some(second) => self.read(second, request, read_pages).await?,
+        let response = match moment {
+            Some(moment) => self.read(moment, request, read_pages).await?,
             None => read_pages(&self.client().await?, request).await?,
         };
         Ok(response.kvs.iter().map(decoded).map(|kv| (kv.key.clone(), kv)).collect())
+    }
+}
+
+/// Returns whether the cluster of the member that gave this answer has written the series.
+fn is_own_series(answer: &Value, series: SeriesId) -> bool {
+    answer["cluster_id"] == format!("{:x}", series.cluster_id)
+}
+
+/// Returns a line that tells how far back the store reaches, according to the answers of the members.
+fn oldest_in_store(answers: &[Value]) -> String {
+    let second = answers.iter().filter_map(|answer| answer["next_readable_second"].as_u64()).min();
+    match (second, answers.iter().filter_map(|answer| answer["oldest_revision"].as_i64()).max()) {
+        (Some(second), Some(revision)) => format!(
+            "\nThe next time that the store has is {}. Its oldest revision is {revision}.",
+            format_second(second)
+        ),
+        (None, Some(revision)) => format!("\nThe oldest revision that the store has is {revision}."),
+        (_, None) => String::new(),
     }
 }
 
@@ -163,9 +244,9 @@ async fn read_pages(client: &Client, request: RangeRequest) -> Result<RangeRespo
     }
 }
 
-fn read_backup(backup: &mut Backup, second: u64, request: &RangeRequest) -> Result<RangeResponse, Exit> {
+fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result<(Plan, RangeResponse), Exit> {
     let range = KeyRange::new(&request.key, &request.range_end);
-    let (plan, (revision, rows)) = backup.read(Goal::Second(second), |target, plan, on_progress| {
+    let (plan, (revision, rows)) = backup.read(goal, |target, plan, on_progress| {
         let mut rows = BTreeMap::new();
         let replayed = replay(target, plan, on_progress, &mut |row_key, row| {
             let Some(record) = KeyValue::decode(row.clone()).ok().filter(|record| range.contains(&record.key)) else {
@@ -180,9 +261,6 @@ fn read_backup(backup: &mut Backup, second: u64, request: &RangeRequest) -> Resu
         })?;
         Ok((replayed.revision, rows))
     })?;
-    if plan.second != second {
-        eprintln!("The backup ends at {}.", format_second(plan.second));
-    }
     // A store with these rows applies the options of the request, such as its order and limit.
     let (storage, mut batch) = (Arc::new(MemStorage::new()), WriteBatch::default());
     rows.into_values().for_each(|(key, row)| batch.put(Bucket::Key, key, row));
@@ -191,7 +269,7 @@ fn read_backup(backup: &mut Backup, second: u64, request: &RangeRequest) -> Resu
         let view = mvcc::Store::open(storage.clone(), &mut Leases::default())?.view();
         mvcc::range::range(&mvcc::View { revision, ..view }, &*storage, request)
     };
-    read().map_err(|e| Exit::failed(e.to_string()))
+    Ok((plan, read().map_err(|e| Exit::failed(e.to_string()))?))
 }
 
 /// Executes `get --at`.
@@ -199,8 +277,8 @@ pub async fn get(call: &Call, request: RangeRequest) -> Result<RangeResponse, Ex
     if request.revision != 0 {
         return Err(Exit::bad_args("choose either --at or --rev"));
     }
-    let second = past_second(call, AT.name)?;
-    History::new(call).await?.read(second, request, async |client, request| client.range(request).await).await
+    let moment = Moment::Second(past_second(call, AT.name)?);
+    History::new(call).await?.read(moment, request, async |client, request| client.range(request).await).await
 }
 
 /// A key whose value or lease differs between two times.
@@ -256,7 +334,8 @@ async fn diff(call: Call) -> Result<(), Exit> {
         return Err(Exit::bad_args("--to is earlier than --from"));
     }
     let (mut history, prefix) = (History::new(&call).await?, call.given.text("prefix"));
-    let found = differences(history.keys(prefix, Some(from)).await?, history.keys(prefix, to).await?);
+    let [from, to] = [Some(from), to].map(|second| second.map(Moment::Second));
+    let found = differences(history.keys(prefix, from).await?, history.keys(prefix, to).await?);
     if format != Format::Json {
         return write(format_differences(&found).as_bytes());
     }
@@ -267,22 +346,30 @@ async fn diff(call: Call) -> Result<(), Exit> {
 
 async fn undo(call: Call) -> Result<(), Exit> {
     let given = &call.given;
-    if !given.args.is_empty() || !given.is_set("prefix") || !given.is_set("since") {
-        return Err(Exit::bad_args("expected: undo --prefix PREFIX --since TIME"));
+    if !given.args.is_empty() || !given.is_set("prefix") || given.is_set("since") == given.is_set("revision") {
+        return Err(Exit::bad_args("expected: undo --prefix PREFIX, and either --since TIME or --revision REVISION"));
     }
-    let (since, prefix) = (past_second(&call, "since")?, given.text("prefix"));
-    let mut history = History::new(&call).await?;
-    let (then, client) = (history.keys(prefix, Some(since)).await?, history.client().await?);
-    let all = differences(history.keys(prefix, None).await?, then);
+    let moment = match given.int("revision") {
+        _ if given.is_set("since") => Moment::Second(past_second(&call, "since")?),
+        revision @ 1.. => Moment::Revision(revision),
+        _ => return Err(Exit::bad_args("--revision must be at least 1")),
+    };
+    // An earlier state than the one that the user has named would also undo good writes.
+    let mut history = History { accepts_backup_end: false, ..History::new(&call).await? };
+    let prefix = given.text("prefix");
+    let (then, client) = (history.keys(prefix, Some(moment)).await?, history.client().await?);
+    let mut all = differences(history.keys(prefix, None).await?, then);
+    all.retain(|difference| difference.old.is_none() || !given.is_on("only-deleted"));
     let (writes, expired) = split_by_lease(&client, all).await?;
     let mut text = format_differences(&writes);
     for Difference { key, .. } in &expired {
         let _ = writeln!(text, "{} is not reverted, because its lease has ended", format_key(key));
     }
     if writes.is_empty() {
-        return write(format!("{text}Nothing to undo since {}.\n", format_second(since)).as_bytes());
+        let word = if given.is_set("since") { "since" } else { "after" };
+        return write(format!("{text}Nothing to undo {word} {moment}.\n").as_bytes());
     }
-    let _ = writeln!(text, "This reverts {} to {}.", count_keys(writes.len()), format_second(since));
+    text += &summary(&writes, moment);
     write(text.as_bytes())?;
     if given.is_on("dry-run") {
         return Ok(());
@@ -300,6 +387,18 @@ async fn undo(call: Call) -> Result<(), Exit> {
     match conflicts.len() {
         0 => Ok(()),
         count => Err(Exit::failed(format!("{} changed meanwhile", count_keys(count)))),
+    }
+}
+
+/// Counts each kind of write by itself, because a single deletion is easily missed in a long list.
+fn summary(writes: &[Difference], moment: Moment) -> String {
+    let put_back = writes.iter().filter(|write| write.old.is_none()).count();
+    let deleted = writes.iter().filter(|write| write.new.is_none()).count();
+    let (all, changed) = (count_keys(writes.len()), writes.len() - put_back - deleted);
+    let text = format!("This reverts {all} to {moment}: it puts back {put_back}, changes {changed}");
+    match deleted {
+        0 => format!("{text}, and deletes none.\n"),
+        _ => format!("{text}, and DELETES {deleted}.\nWith --only-deleted, all existing keys stay as they are.\n"),
     }
 }
 

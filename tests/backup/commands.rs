@@ -52,9 +52,7 @@ fn the_past_is_read_from_the_store_without_a_backup() {
     let second = write_and_damage(&server);
     check_looks_at_the_past(&server, second);
     run_on(&server, "compaction now");
-    let refused = |args: &str| {
-        failure(actdctl(&format!("{args} --endpoints={}", server.endpoint())).output().expect("run the tool"))
-    };
+    let refused = |args: &str| refused_by(&server, args);
     let text = refused(&format!("get /app/a --at=@{second}"));
     assert!(text.contains("the store has compacted it, and the cluster has no --backup-url"), "{text}");
     assert!(refused("get /app/a --at=2020-01-01T00:00:00Z").contains("no member knows the revision"));

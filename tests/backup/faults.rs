@@ -15,21 +15,6 @@ use crate::{
     support::*,
 };
 
-fn problems(server: &Server) -> String {
-    common::http_get(server.client_port, "/readyz?verbose").unwrap_or_default()
-}
-
-fn put(server: &Server, key: &str, value: &str) -> i64 {
-    let response = run_on(server, &format!("put {key} {value} -w json"));
-    serde_json::from_str::<serde_json::Value>(&response).expect("JSON")["header"]["revision"]
-        .as_i64()
-        .expect("a revision")
-}
-
-fn value(server: &Server, key: &str) -> String {
-    run_on(server, &format!("get {key} --print-value-only")).trim().to_owned()
-}
-
 #[test]
 fn the_backup_catches_up_after_its_target_was_away() {
     let place = Place::directory();

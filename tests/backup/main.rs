@@ -11,3 +11,4 @@ mod faults;
 mod losses;
 mod seconds;
 mod support;
+mod undo;

@@ -174,6 +174,27 @@ pub fn run_on(server: &Server, args: &str) -> String {
     stdout(actdctl(&format!("{args} --endpoints={}", server.endpoint())).output().expect("run the tool"))
 }
 
+/// Like [`run_on`], but the command must fail.
+#[track_caller]
+pub fn refused_by(server: &Server, args: &str) -> String {
+    failure(actdctl(&format!("{args} --endpoints={}", server.endpoint())).output().expect("run the tool"))
+}
+
+/// Puts a key, and returns its revision.
+pub fn put(server: &Server, key: &str, value: &str) -> i64 {
+    let response = run_on(server, &format!("put {key} {value} -w json"));
+    serde_json::from_str::<Value>(&response).expect("JSON")["header"]["revision"].as_i64().expect("a revision")
+}
+
+pub fn value(server: &Server, key: &str) -> String {
+    run_on(server, &format!("get {key} --print-value-only")).trim().to_owned()
+}
+
+/// Returns the lines of `/readyz?verbose`, which include the problems of a member.
+pub fn problems(server: &Server) -> String {
+    common::http_get(server.client_port, "/readyz?verbose").unwrap_or_default()
+}
+
 #[track_caller]
 pub fn stdout(output: Output) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
