@@ -190,7 +190,8 @@ impl Chain<'_> {
     }
 }
 
-fn merge_spans(mut spans: Vec<Span>) -> Vec<Span> {
+/// Sorts periods, and joins those that overlap or touch.
+pub fn merge_spans(mut spans: Vec<Span>) -> Vec<Span> {
     spans.sort_by_key(|span| span.first);
     spans.dedup_by(|next, previous| {
         let is_adjacent = next.first <= previous.last + 1;

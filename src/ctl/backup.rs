@@ -1,6 +1,6 @@
 //! The commands `backup list` and `backup verify`, and what all commands need to read a continuous backup.
 
-use std::{fmt::Write, time::Duration};
+use std::{collections::BTreeMap, fmt::Write, time::Duration};
 
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -210,6 +210,11 @@ fn to_json(catalog: &[Series]) -> Value {
 fn timeline(catalog: &[Series], now: u64) -> String {
     let mut text = String::new();
     let mut previous_end = None;
+    let covered = catalog::merge_spans(catalog.iter().flat_map(Series::spans).collect());
+    let count_missing = |first: u64, last: u64| {
+        let overlap = |span: &Span| (span.last.min(last) + 1).saturating_sub(span.first.max(first));
+        last + 1 - first - covered.iter().map(overlap).sum::<u64>()
+    };
     for series in catalog.iter().rev() {
         let _ = writeln!(text, "Series {} (cluster {:x})", series.id, series.id.cluster_id);
         if series.bases.is_empty() {
@@ -227,8 +232,10 @@ fn timeline(catalog: &[Series], now: u64) -> String {
             let is_inside = |object: &&Object| span.contains(object.to_second);
             let changes: Vec<_> = series.changes.iter().filter(is_inside).collect();
             // Between old bases, everything else was deleted on purpose.
-            if let Some(end) = previous_end.filter(|end| end + 1 < span.first) {
-                let _ = writeln!(text, "  {:<20}  gap of {}", "", format_age(span.first - end - 1));
+            if let Some(end) = previous_end.filter(|end| end + 1 < span.first)
+                && let missing @ 1.. = count_missing(end + 1, span.first - 1)
+            {
+                let _ = writeln!(text, "  {:<20}  gap of {}", "", format_age(missing));
             }
             for base in series.bases.iter().filter(is_inside) {
                 let (time, size) = (format_second(base.to_second), format_size(base.bytes));
@@ -271,8 +278,28 @@ async fn verify(call: Call) -> Result<(), Exit> {
     let Backup { url, target, catalog } = open_without_arguments(&call).await?;
     let objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
     let bar = progress_bar(&objects);
-    let mut problems = blocking(|| find_damaged(&target, &objects, &bar))?;
+    let mut unreadable = blocking(|| find_unreadable(&target, &objects, &bar))?;
     bar.finish_and_clear();
+    let (mut problems, mut checked) = (Vec::new(), Vec::<&Object>::new());
+    for (i, series) in catalog.iter().enumerate() {
+        let errors = unreadable.remove(&series.id).unwrap_or_default();
+        let needs_other_key = errors.len() == series.objects().count()
+            && errors.iter().all(|error| matches!(error, backup::Error::Key { .. }));
+        match errors.first().filter(|_| needs_other_key) {
+            // A restore would read the first series.
+            Some(error) if i == 0 => return Err(error.clone().into()),
+            Some(_) => {
+                let id = series.id;
+                write(
+                    format!("The series {id} is not checked: it needs its own key, and --series={id}.\n").as_bytes(),
+                )?;
+            }
+            None => {
+                problems.extend(errors.iter().map(ToString::to_string));
+                checked.extend(series.objects());
+            }
+        }
+    }
     if catalog.iter().all(|series| series.bases.is_empty()) {
         problems.push("there is no complete base".to_owned());
     }
@@ -282,8 +309,12 @@ async fn verify(call: Call) -> Result<(), Exit> {
     let unreachable = catalog.iter().flat_map(Series::unreachable_changes);
     problems.extend(unreachable.map(|object| format!("changes are missing before the object {}", object.name())));
     if problems.is_empty() {
-        let size = format_size(total_bytes(&objects));
-        return write(format!("The backup at {url} is intact: {} objects, {size}.\n", objects.len()).as_bytes());
+        let result = match checked.len() == objects.len() {
+            true => format!("The backup at {url} is intact"),
+            false => format!("The other series at {url} are intact"),
+        };
+        let (count, size) = (checked.len(), format_size(total_bytes(checked)));
+        return write(format!("{result}: {count} objects, {size}.\n").as_bytes());
     }
     write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>().as_bytes())?;
     Err(Exit::failed(format!(
@@ -291,25 +322,31 @@ async fn verify(call: Call) -> Result<(), Exit> {
     )))
 }
 
-/// Reads all objects, and returns the errors of the damaged ones.
-fn find_damaged(target: &Target, objects: &[Object], bar: &ProgressBar) -> Result<Vec<String>, backup::Error> {
+/// Reads all objects. Returns the errors of those that are damaged or need another key, for each series.
+fn find_unreadable(
+    target: &Target,
+    objects: &[Object],
+    bar: &ProgressBar,
+) -> Result<BTreeMap<SeriesId, Vec<backup::Error>>, backup::Error> {
     let download_from = |first: usize| {
         let bar = bar.clone();
         bar.set_position(total_bytes(&objects[..first]));
         target.download(&objects[first..], move |bytes| bar.inc(bytes))
     };
-    let (mut damaged, mut download) = (Vec::new(), download_from(0));
+    let (mut errors, mut download) = (BTreeMap::<_, Vec<_>>::new(), download_from(0));
     for (i, object) in objects.iter().enumerate() {
         match Reader::new(target, &mut download, object).and_then(Reader::verify) {
             Ok(()) => continue,
-            Err(e @ backup::Error::Damaged { .. }) => damaged.push(e.to_string()),
+            Err(e @ (backup::Error::Damaged { .. } | backup::Error::Key { .. })) => {
+                errors.entry(object.series).or_default().push(e);
+            }
             // A member has deleted the object meanwhile, because it is too old.
             Err(_) if !target.exists(object)? => {}
             Err(e) => return Err(e),
         }
         download = download_from(i + 1);
     }
-    Ok(damaged)
+    Ok(errors)
 }
 
 #[cfg(test)]

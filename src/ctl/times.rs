@@ -18,17 +18,25 @@ pub fn past_second(call: &Call, flag: &str) -> Result<u64, Exit> {
     /// The clocks of the user and of the members may differ by this number of seconds.
     const CLOCK_DIFFERENCE_MAX: u64 = 2;
     let (text, now) = (call.given.text(flag), current_second());
-    match parse(text, now, |second| local_time(Duration::from_secs(second)).offset()) {
+    match parse(text, now, |second| local_time(Duration::from_secs(second)).offset()).as_deref() {
         None => Err(Exit::bad_args(format!(
             "--{flag}: cannot read the time {text:?}; write '2026-12-23 12:03:07' or 12:03:07 (local time), \
              2026-12-23T12:03:07Z, or '10m ago'"
         ))),
-        Some(second) if second > now + CLOCK_DIFFERENCE_MAX => Err(Exit::bad_args(format!(
+        Some(&[second]) if second > now + CLOCK_DIFFERENCE_MAX => Err(Exit::bad_args(format!(
             "--{flag}: {} is in the future; now it is {}",
             format_second(second),
             format_second(now)
         ))),
-        Some(second) => Ok(second),
+        Some(&[second]) => Ok(second),
+        Some([]) => Err(Exit::bad_args(format!(
+            "--{flag}: the local time {text:?} does not exist, because the clocks were put forward; write it with a zone"
+        ))),
+        Some(&[first, .., last]) => Err(Exit::bad_args(format!(
+            "--{flag}: the local time {text:?} occurs twice, because the clocks were put back; write {} or {}",
+            format_second(first),
+            format_second(last)
+        ))),
     }
 }
 
@@ -39,21 +47,23 @@ pub fn is_same_everywhere(text: &str) -> bool {
     first.is_some() && first == second
 }
 
+/// Returns all seconds that `text` can mean. When daylight saving time begins or ends, a local time means none or two.
 /// `offset_at` returns the offset of the local time zone at a second.
-fn parse(text: &str, now: u64, offset_at: impl Fn(u64) -> UtcOffset) -> Option<u64> {
+fn parse(text: &str, now: u64, offset_at: impl Fn(u64) -> UtcOffset) -> Option<Vec<u64>> {
+    const DAY: u64 = 86_400;
     let text = text.trim();
     if let Some(age) = text.strip_suffix("ago") {
         // The first letter of the unit is enough.
         let (number, unit) = age.split_at(age.find(|c: char| !c.is_ascii_digit())?);
         let names = ["seconds", "minutes", "hours", "days"];
         let unit = names.into_iter().find(|name| !unit.trim().is_empty() && name.starts_with(unit.trim()))?;
-        return now.checked_sub(parse_seconds(&format!("{number}{}", &unit[..1]))?);
+        return Some(vec![now.checked_sub(parse_seconds(&format!("{number}{}", &unit[..1]))?)?]);
     }
     if let Some(second) = text.strip_prefix('@') {
-        return second.parse::<u32>().ok().map(u64::from);
+        return Some(vec![second.parse::<u32>().ok()?.into()]);
     }
     if let Ok(time) = time::OffsetDateTime::parse(&text.replace(" UTC", "Z").replacen(' ', "T", 1), &Rfc3339) {
-        return time.unix_timestamp().try_into().ok();
+        return Some(vec![time.unix_timestamp().try_into().ok()?]);
     }
     let (date, time) = match text.split_once([' ', 'T']) {
         Some((date, time)) => (Date::parse(date, format_description!("[year]-[month]-[day]")).ok()?, time),
@@ -62,11 +72,12 @@ fn parse(text: &str, now: u64, offset_at: impl Fn(u64) -> UtcOffset) -> Option<u
     let time = Time::parse(time, format_description!("[hour]:[minute]:[second]"))
         .or_else(|_| Time::parse(time, format_description!("[hour]:[minute]")))
         .ok()?;
-    let with_offset_at = |second| {
-        u64::try_from(PrimitiveDateTime::new(date, time).assume_offset(offset_at(second)).unix_timestamp()).ok()
-    };
-    // The offset may have been another one at that time than it is now.
-    with_offset_at(with_offset_at(now)?)
+    let with_offset = |offset| u64::try_from(PrimitiveDateTime::new(date, time).assume_offset(offset).unix_timestamp());
+    let roughly = with_offset(UtcOffset::UTC).ok()?;
+    let mut offsets = vec![offset_at(roughly.saturating_sub(DAY)), offset_at((roughly + DAY).min(u32::MAX.into()))];
+    offsets.dedup();
+    let if_valid = |offset| with_offset(offset).ok().filter(|second| offset_at(*second) == offset);
+    Some(offsets.into_iter().filter_map(if_valid).collect())
 }
 
 #[cfg(test)]
@@ -79,7 +90,8 @@ mod tests {
     fn times_without_a_zone_are_local() {
         // 2026-12-23T12:03:07Z. The zone is an hour ahead of UTC, and was two hours ahead in summer.
         const NOW: u64 = 1_798_027_387;
-        let parse = |text| parse(text, NOW, |second| if second > NOW - 5_000_000 { offset!(+1) } else { offset!(+2) });
+        let offset_at = |second| if second > NOW - 5_000_000 { offset!(+1) } else { offset!(+2) };
+        let parse = |text| parse(text, NOW, offset_at).map(|seconds| seconds[0]);
         for text in [
             "2026-12-23T12:03:07Z",
             "2026-12-23 12:03:07Z",

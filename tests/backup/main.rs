@@ -12,3 +12,4 @@ mod losses;
 mod seconds;
 mod support;
 mod undo;
+mod unnoticed;

@@ -1,0 +1,59 @@
+//! Faults that would go unnoticed if nobody reported them, and reports of faults that do not exist.
+
+use std::{fs, path::PathBuf};
+
+use actd::backup::catalog::Object;
+
+use crate::{
+    common::{self, Server},
+    support::*,
+};
+
+#[test]
+fn a_local_time_at_a_change_of_the_clocks_is_refused() {
+    let refusal = |time: &str| {
+        let mut tool = actdctl("restore --from=file:///nowhere");
+        failure(
+            tool.arg(format!("--at={time}")).env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3").output().expect("run the tool"),
+        )
+    };
+    let text = refusal("2024-10-27 02:30:00");
+    assert!(text.contains("write 2024-10-27T00:30:00Z or 2024-10-27T01:30:00Z"), "{text}");
+    assert!(refusal("2024-03-31 02:30:00").contains("does not exist"));
+    assert!(refusal("2024-10-27 03:00:00").contains("there is no backup"));
+}
+
+#[test]
+fn list_shows_no_gap_that_another_series_covers() {
+    // The names alone tell what a backup contains.
+    let (place, mut names) = (Place::directory(), Vec::new());
+    let mut list_with = |more: &[&'static str]| {
+        names.extend_from_slice(more);
+        for file in names.iter().map(|name| place.path().join(name)) {
+            fs::create_dir_all(file.parent().expect("a directory")).expect("create a directory");
+            fs::write(file, "").expect("create an object");
+        }
+        stdout(place.run("backup list"))
+    };
+    let first = ["9-c1-1/bases/0-5-4-10-10-1", "9-c1-1/changes/0/5-6-5-9-20-1", "9-c1-1/changes/0/6-7-6-50-60-1"];
+    assert!(list_with(&first).contains("gap of 30 s"));
+    assert!(list_with(&["19-c1-2/bases/0-6-5-20-20-2", "19-c1-2/changes/0/6-6-5-19-40-2"]).contains("gap of 10 s"));
+    let text = list_with(&["19-c1-2/changes/0/6-6-5-40-55-2"]);
+    assert!(!text.contains("gap"), "{text}");
+}
+
+#[test]
+fn verify_goes_on_after_a_series_with_an_older_key() {
+    let mut place = Place::directory();
+    place.encrypt_with("a");
+    let mut server = place.start_server(&[]);
+    server.terminate();
+    place.encrypt_with("b");
+    server.restart();
+    place.wait_for_revision(put(&server, "key", "value"));
+    server.terminate();
+    let text = stdout(place.run("backup verify"));
+    assert!(text.contains("is not checked") && text.contains("The other series at"), "{text}");
+    place.encrypt_with("a");
+    assert!(failure(place.run("backup verify")).contains("it was encrypted with a different key"));
+}
