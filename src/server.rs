@@ -123,6 +123,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
     let logins = Arc::new(wiring::logins(config)?);
+    backup::check_restore_is_complete(config)?;
     let backup = PreparedBackup::new(config)?;
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
     let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;

@@ -34,6 +34,7 @@ use crate::{
         rewrite::{BucketChanges, Changes},
         v2_member_tree,
     },
+    storage::layout::RESTORE_DIR,
     storage::{Bucket, WriteBatch},
     wal::{self, Wal},
 };
@@ -115,7 +116,7 @@ fn plan(call: &Call) -> Result<RestorePlan, Exit> {
 pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
     let is_free = match fs::read_dir(data_dir) {
         // Files of an interrupted restore are ignored and overwritten.
-        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == INCOMPLETE_DIR)),
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == RESTORE_DIR)),
         Err(e) => e.kind() == io::ErrorKind::NotFound,
     };
     match is_free {
@@ -141,7 +142,7 @@ async fn restore(call: Call) -> Result<(), Exit> {
     }
     let result = build_member(&plan);
     if result.is_err() {
-        let _ = fs::remove_dir_all(plan.data_dir.join(INCOMPLETE_DIR));
+        let _ = fs::remove_dir_all(plan.data_dir.join(RESTORE_DIR));
         // This call removes the data directory only if it is empty.
         let _ = fs::remove_dir(&plan.data_dir);
         if !plan.wal_dir.as_os_str().is_empty() {
@@ -193,12 +194,8 @@ fn print_log_lines(plan: &RestorePlan) {
     line("restored snapshot", json!({ "path": plan.backup, "data-dir": plan.data_dir }));
 }
 
-/// Temporary directory inside the data directory. The files of the member are moved out of it when they are complete,
-/// so that an interrupted restore leaves no incomplete member.
-pub const INCOMPLETE_DIR: &str = "restoring";
-
 fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
-    let temp_dir = plan.data_dir.join(INCOMPLETE_DIR);
+    let temp_dir = plan.data_dir.join(RESTORE_DIR);
     let _ = fs::remove_dir_all(&temp_dir);
     let snap = temp_dir.join("member/snap");
     DirBuilder::new().recursive(true).mode(0o700).create(&snap)?;

@@ -14,7 +14,7 @@ use super::{
     command::{Call, Command, Exit, Flag},
     export::write_database,
     output::write,
-    restore::{self, INCOMPLETE_DIR},
+    restore,
     times::{self, past_second},
 };
 use crate::{
@@ -33,7 +33,7 @@ use crate::{
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
     snapshot::export::{CONSISTENT_INDEX, Export, TERM},
-    storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch},
+    storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
 };
 
 pub static RESTORE: Command = Command::new(
@@ -137,7 +137,7 @@ async fn restore(call: Call) -> Result<(), Exit> {
     let mut backup = Backup::open(&call, FROM.name).await?;
     let result = create_members(&settings, &mut backup);
     for (_, dir) in &settings.members {
-        let _ = fs::remove_dir_all(dir.join(INCOMPLETE_DIR));
+        let _ = fs::remove_dir_all(dir.join(RESTORE_DIR));
         // This removes the data directory only if it is empty.
         let _ = fs::remove_dir(dir);
     }
@@ -160,7 +160,12 @@ async fn restore(call: Call) -> Result<(), Exit> {
 /// Returns the plan that was read, and the revision in the backup.
 fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64), Exit> {
     let new_cluster = settings.cluster.new_cluster(&settings.token);
-    let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(INCOMPLETE_DIR)).collect();
+    let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(RESTORE_DIR)).collect();
+    // No member starts while it has this directory. Otherwise the last ones could form an empty cluster after an interruption.
+    for temp_dir in &temp_dirs {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(temp_dir);
+        created.map_err(|e| Exit::failed(format!("cannot create {}: {e}", temp_dir.display())))?;
+    }
     let store_name = new_cluster.entries().len().to_string();
     let (plan, (stores, store, replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
         if settings.is_one_of_several && plan.goal != settings.goal {
@@ -168,7 +173,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             let text = format!("the backup ends at {end}; use --revision={revision} for all members");
             return Err(backup::Error::Failed(text));
         }
-        let _ = fs::remove_dir_all(&temp_dirs[0]);
+        let _ = fs::remove_dir_all(temp_dirs[0].join("member"));
         let stores = StoreDir::open(&temp_dirs[0])?;
         let store = stores.create_incomplete(&store_name, &Options { value_cache_bytes: 0, ..Options::default() })?;
         let replayed = load_keys(&store, target, plan, on_progress)?;
@@ -195,7 +200,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             stores.switch_to(&store_name)?;
         }
         for temp_dir in &temp_dirs[1..] {
-            let _ = fs::remove_dir_all(temp_dir);
+            let _ = fs::remove_dir_all(temp_dir.join("member"));
             copy_dir(&first_member, &temp_dir.join("member"))?;
         }
         for ((name, dir), temp_dir) in settings.members.iter().zip(&temp_dirs) {

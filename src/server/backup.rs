@@ -1,6 +1,7 @@
 //! Starts the continuous backup, decides twice a second whether this member ships it, and completes it at the stop.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::Ordering::Relaxed,
@@ -9,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 
 use super::{ticks, timeline::TimelineChecker};
 use crate::{
@@ -24,6 +25,7 @@ use crate::{
     },
     config::{Config, KeepRule},
     node::{Caller, Node, Replica},
+    storage::layout::RESTORE_DIR,
 };
 
 /// If all members are lost, the backup lacks the changes of this time, and of the time that their upload takes.
@@ -47,6 +49,20 @@ pub struct RunningBackup {
     sender: BackupSender,
     ticker: tokio::task::JoinHandle<()>,
     uploader_end: Receiver<()>,
+}
+
+/// Fails if a restore into the data directory has begun and not ended. The member would start with an empty store.
+pub fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
+    let temp_dir = Path::new(&config.data_dir).join(RESTORE_DIR);
+    if temp_dir.exists() && !config.member_path().exists() {
+        bail!(
+            "cannot use the data directory {}: a restore into it was interrupted or is still running; run the restore \
+             again, or delete {} to start without data",
+            config.data_dir,
+            temp_dir.display()
+        );
+    }
+    Ok(())
 }
 
 impl PreparedBackup {

@@ -24,6 +24,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+/// Temporary directory of a restore, inside the data directory. The files of the member are moved out of it when they are
+/// complete, so that an interrupted restore leaves no incomplete member.
+pub const RESTORE_DIR: &str = "restoring";
 const CURRENT_FILE: &str = "CURRENT";
 const APPLIED_FILE: &str = "APPLIED";
 const LOCK_FILE: &str = "LOCK";

@@ -57,3 +57,31 @@ fn verify_goes_on_after_a_series_with_an_older_key() {
     place.encrypt_with("a");
     assert!(failure(place.run("backup verify")).contains("it was encrypted with a different key"));
 }
+
+#[test]
+fn no_member_starts_on_a_directory_whose_restore_was_interrupted() {
+    let Some(strace) = common::require_tool("strace") else { return };
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    put(&server, "key", "value");
+    server.terminate();
+    let parent = place.dir.path().join("restored");
+    let restore = format!("restore --initial-cluster=a=http://a:1,b=http://b:1 --data-dir={}", parent.display());
+    // The tool is killed when it locks the store of the first member.
+    let tool = place.dir.path().join("actdctl");
+    std::os::unix::fs::symlink(program(), &tool).expect("create a link");
+    let mut killed = std::process::Command::new(strace);
+    killed.args(["-f", "-o", "/dev/null", "-e", "trace=flock", "-e", "inject=flock:signal=KILL"]).arg(tool);
+    failure(killed.args(restore.split(' ')).arg(format!("--from={}", place.url)).output().expect("run strace"));
+
+    for name in ["a.etcd", "b.etcd"] {
+        let flag = format!("--data-dir={}", parent.join(name).display());
+        let mut member = Server::prepare_in(&std::env::temp_dir(), &program(), &[&flag]);
+        member.spawn();
+        wait_until("the member refuses to start", || {
+            assert!(common::http_get(member.client_port, "/health").is_none(), "{name} starts without data");
+            member.log().contains("a restore into it was interrupted")
+        });
+    }
+    stdout(place.run(&restore));
+}
