@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::TryStreamExt;
 use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, local::LocalFileSystem, path::Path};
 use tokio::{runtime::Runtime, task::JoinHandle};
 
@@ -73,6 +73,10 @@ impl Target {
         }
     }
 
+    pub fn is_directory(&self) -> bool {
+        self.directory.is_some()
+    }
+
     /// Creates the directory of the backup, so that only this user can read it.
     pub fn create_directory(&self) -> Result<(), Error> {
         let Some(dir) = &self.directory else { return Ok(()) };
@@ -116,6 +120,14 @@ impl Target {
         Ok(dirs)
     }
 
+    /// Returns the changes of a series from about `second` on. They begin earlier, because the second in the name of an object
+    /// may be older than its changes.
+    pub fn changes_since(&self, series: SeriesId, second: u64) -> Result<Vec<Object>, Error> {
+        let dirs = self.change_dirs(series)?;
+        let start = dirs.iter().rposition(|(first, _)| first + CLOCK_DIFFERENCE_MAX <= second).unwrap_or(0);
+        Ok(dirs[start..].iter().map(|(_, dir)| self.list(dir)).collect::<Result<Vec<_>, _>>()?.concat())
+    }
+
     /// Returns the newest changes of a series, without listing all of them.
     pub fn newest_changes(&self, series: SeriesId) -> Result<Option<Object>, Error> {
         // A directory in the future comes from a wrong clock, and may have older changes than the others.
@@ -135,13 +147,13 @@ impl Target {
         }
     }
 
+    /// Deletes objects one after another, in their order.
     pub fn delete(&self, objects: &[Object]) -> Result<(), Error> {
-        let paths: Vec<_> = objects.iter().map(|object| Ok(self.path(&object.name()))).collect();
-        let results: Vec<_> =
-            RUNTIME.block_on(async { self.store.delete_stream(stream::iter(paths).boxed()).collect().await });
-        // Another member may have deleted the object.
-        let mut errors = results.into_iter().filter_map(Result::err);
-        errors.find(|e| !matches!(e, object_store::Error::NotFound { .. })).map_or(Ok(()), |e| Err(failed(e)))
+        objects.iter().try_for_each(|object| match RUNTIME.block_on(self.store.delete(&self.path(&object.name()))) {
+            // Another member may have deleted the object.
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(e) => Err(failed(e)),
+        })
     }
 
     /// Deletes the files of uploads that a crash has interrupted, and empty directories. Buckets have lifecycle rules for

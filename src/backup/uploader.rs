@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     Error, Position,
-    catalog::{Object, SeriesId},
+    catalog::{Object, Series, SeriesId},
     current_second,
     object::{Reader, Writer},
     queue::{Changes, Queue},
@@ -43,7 +43,8 @@ use crate::{
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// After this number of seconds, the target is checked again for the newest base. So a failed or deleted base is replaced.
+/// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
+/// missing, a new base is written.
 const BASE_CHECK_SECONDS: u64 = 60;
 /// Old objects are deleted only if the clock has not jumped for this number of seconds, or for the interval of bases.
 const STEADY_CLOCK_SECONDS: u64 = 600;
@@ -163,7 +164,12 @@ impl Uploader {
         let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
         let (object, mut writer) = self.begin_changes(object, &newest)?;
         changes.blocks.iter().try_for_each(|block| writer.add_block(block.clone()))?;
-        self.finish_changes(object, writer)
+        self.finish_changes(object, writer)?;
+        // While a file system is not mounted, writes succeed, but go to the directory below it.
+        if self.member.target.is_directory() && !self.member.target.exists(&newest).unwrap_or(false) {
+            self.seconds_without_base = 0..0;
+        }
+        Ok(())
     }
 
     /// Uploads everything that the backup lacks from the store. Starts a new series if that is not possible.
@@ -251,7 +257,7 @@ impl Uploader {
         let (now, interval) = (current_second(), self.member.rule.base_interval());
         let is_due =
             !self.seconds_without_base.contains(&now) && self.base_job.as_ref().is_none_or(JoinHandle::is_finished);
-        let Some(Object { series, .. }) = self.newest.filter(|_| is_due) else { return };
+        let Some(newest @ Object { series, .. }) = self.newest.filter(|_| is_due) else { return };
         let interval_start = now - now % interval;
         self.seconds_without_base = now..(now + BASE_CHECK_SECONDS).min(interval_start + interval);
         self.start_base_job(move |member| {
@@ -261,7 +267,8 @@ impl Uploader {
                 bases.is_empty().then(|| status.without_base_since.unwrap_or_else(Instant::now));
             drop(status);
             // The second of a base is the one after it was taken.
-            if !bases.iter().any(|base| base.to_second > interval_start && base.to_second <= now + interval) {
+            let has_base = bases.iter().any(|base| base.to_second > interval_start && base.to_second <= now + interval);
+            if !has_base || !member.is_restorable(&newest, &bases)? {
                 member.write_base(series, StoreState::read(&member.storage, 0)?)?;
             }
             let steady_since = now.saturating_sub(interval.min(STEADY_CLOCK_SECONDS));
@@ -298,6 +305,18 @@ impl Wiring {
             newest.extend(self.target.newest_changes(*series)?);
         }
         Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
+    }
+
+    /// Checks that no changes are missing between the last base and `newest`.
+    fn is_restorable(&self, newest: &Object, bases: &[Object]) -> Result<bool, Error> {
+        let Some(base) = bases.iter().max_by_key(|base| base.order()) else { return Ok(false) };
+        let mut objects = self.target.changes_since(base.series, base.last_second().min(newest.to_second))?;
+        objects.push(*base);
+        let reached = Series::group(objects)[0].chain(base).end;
+        if reached.index < newest.to.index {
+            tracing::warn!(after_revision = reached.revision, "changes are missing in the backup; writing a new base");
+        }
+        Ok(reached.index >= newest.to.index)
     }
 
     fn read_row_hash(&self, object: &Object) -> Result<Option<u64>, Error> {
@@ -366,14 +385,17 @@ impl Wiring {
             all.push(SeriesSummary { id, bases, last_second: newest.to_second, last_revision: newest.to.revision });
         }
         for (series, obsolete) in all.iter().zip(thinning::find_obsolete(&all, &self.rule, current_second())) {
+            let mut changes = Vec::new();
             for (_, dir) in target.change_dirs(series.id)?.iter().filter(|(first, _)| *first < obsolete.changes_before)
             {
-                let mut changes = target.list(dir)?;
-                changes.retain(|object| {
-                    object.to_second < obsolete.changes_before && object.to.index <= obsolete.changes_up_to_index
-                });
-                target.delete(&changes)?;
+                changes.extend(target.list(dir)?);
             }
+            changes.retain(|object| {
+                object.to_second < obsolete.changes_before && object.to.index <= obsolete.changes_up_to_index
+            });
+            // From old to new, so that an interruption leaves no hole.
+            changes.sort_by_key(Object::order);
+            target.delete(&changes)?;
             target.delete(&obsolete.bases)?;
             target.delete_leftovers(series.id);
         }

@@ -1,8 +1,8 @@
 //! Faults that would go unnoticed if nobody reported them, and reports of faults that do not exist.
 
-use std::{fs, path::PathBuf};
+use std::{fs, mem::MaybeUninit, path::PathBuf};
 
-use actd::backup::catalog::Object;
+use rustix::fs::{CWD, RenameFlags, inotify, renameat_with};
 
 use crate::{
     common::{self, Server},
@@ -84,4 +84,62 @@ fn no_member_starts_on_a_directory_whose_restore_was_interrupted() {
         });
     }
     stdout(place.run(&restore));
+}
+
+#[test]
+fn a_new_base_follows_a_hole_in_the_changes() {
+    let place = Place::directory();
+    let server = place.start_server(&[]);
+    place.wait_for_revision(put(&server, "key", "before"));
+    // While a file system is not mounted, an empty directory is in its place.
+    let other = place.dir.path().join("other");
+    fs::create_dir(&other).expect("create a directory");
+    let exchange = || renameat_with(CWD, &other, CWD, place.path(), RenameFlags::EXCHANGE).expect("exchange the paths");
+    exchange();
+    let hidden = put(&server, "hidden", "value");
+    wait_until("the change is written", || place.series().iter().any(|series| series["newest_revision"] == hidden));
+    exchange();
+    place.wait_for_revision(put(&server, "key", "after"));
+    let get = format!("restore --data-dir={}/restored", place.dir.path().display());
+    wait_until("the newest state can be restored", || place.run(&get).status.success());
+    assert_eq!(all_keys(&place.restore("")), all_keys(&server));
+}
+
+/// A member can be killed after any deletion. So this repeats its deletions in a copy, and checks the copy after each one.
+#[test]
+fn an_interrupted_deletion_of_old_objects_leaves_no_hole() {
+    let (place, copy) = (Place::directory(), Place::directory());
+    let mut server = place.start_server(&["--backup-keep=every 1s for 1h, every 2s for 1h"]);
+    (0..8).for_each(|_| place.wait_for_revision(put(&server, "key", "value")));
+    server.terminate();
+    let in_copy = |file: &PathBuf| copy.path().join(file.strip_prefix(place.path()).expect("a file of the backup"));
+    let events = inotify::init(inotify::CreateFlags::NONBLOCK).expect("create a queue of events");
+    for file in place.files("") {
+        fs::create_dir_all(in_copy(&file).parent().expect("a directory")).expect("create a directory");
+        fs::copy(&file, in_copy(&file)).expect("copy an object");
+        inotify::add_watch(&events, file.parent().expect("a directory"), inotify::WatchFlags::DELETE).expect("watch");
+    }
+    // The rule takes effect when all these objects are too old, so that they are deleted at once.
+    let changes = place.files("/changes/");
+    (0..4).for_each(|_| _ = next_second());
+    server.add_flags(&["--backup-keep=every 1s for 1s, every 2s for 2s"]);
+    server.restart();
+    wait_until("the old changes are deleted", || {
+        put(&server, "key", "value");
+        !changes.iter().any(|file| file.exists())
+    });
+    drop(server);
+    place.files("/bases/").iter().for_each(|base| _ = fs::copy(base, in_copy(base)).expect("copy a base"));
+
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let (mut events, mut deletions) = (inotify::Reader::new(events, &mut buffer), 0);
+    while let Ok(event) = events.next() {
+        let name = event.file_name().and_then(|name| name.to_str().ok()).unwrap_or("none");
+        if let Some(file) = changes.iter().find(|file| file.ends_with(name)) {
+            fs::remove_file(in_copy(file)).expect("delete an object");
+            deletions += 1;
+            stdout(copy.run("backup verify"));
+        }
+    }
+    assert_eq!(deletions, changes.len());
 }
