@@ -301,6 +301,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The continuous backup is late"
           description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
+      - alert: actdBackupSettingsDiffer
+        expr: actd_problem{problem="backup_settings_differ"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: The members have different settings for the continuous backup"
+          description: "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key. Start all members with the same --backup-url and the same key in --backup-key-file."
       - alert: actdRequestsRefused
         expr: actd_problem{problem="requests_refused"} == 1
         for: 5m

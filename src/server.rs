@@ -142,8 +142,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
-    let backup_sender = backup.as_ref().map(|backup| backup.sender.clone());
-    let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins, backup_sender);
+    let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins, backup.as_ref());
     let mut actor_threads = ActorThreads::new(shared.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.

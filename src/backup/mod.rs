@@ -31,7 +31,7 @@ pub mod timeline;
 pub mod uploader;
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -60,11 +60,14 @@ impl Position {
 pub struct BackupState {
     /// Empty if there is no continuous backup.
     pub url: String,
+    pub settings: shipper::BackupSettings,
     /// Also exists without a backup.
     pub timeline: Arc<timeline::Timeline>,
     pub shipper_state: ArcSwap<shipper::ShipperState>,
     /// Why the backup is late, if this member ships it.
     pub problem: ArcSwapOption<String>,
+    /// Whether another member has reported that it encrypts the backup, and this one has no key.
+    pub lacks_key: AtomicBool,
 }
 
 #[derive(Clone, Debug, thiserror::Error)]

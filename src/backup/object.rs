@@ -9,7 +9,7 @@
 //! also detects objects that were cut off or renamed. Encryption is AES-256-GCM. Each object has its own key, which is
 //! derived from the key file, the salt and the name. The nonce is the number of the frame.
 
-use aws_lc_rs::{aead, hkdf, rand};
+use aws_lc_rs::{aead, hkdf, hmac, rand};
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -47,6 +47,12 @@ impl Key {
             )));
         }
         Ok(Some(Self(key.to_vec())))
+    }
+
+    /// Returns a number by which members compare their keys. It does not reveal the key.
+    pub fn hash(&self) -> u32 {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), MAGIC);
+        tag.as_ref().get_u32()
     }
 }
 

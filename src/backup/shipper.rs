@@ -21,6 +21,27 @@ pub enum ShipperState {
     Shipping,
 }
 
+/// Hashes of the flags that must be equal on all members. `None` if a flag is not set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSettings {
+    pub url_hash: Option<u32>,
+    pub key_hash: Option<u32>,
+}
+
+impl BackupSettings {
+    /// Says how the settings of another member differ.
+    pub fn difference(self, other: Self) -> Option<&'static str> {
+        match (other.url_hash, other.key_hash) {
+            (None, _) => Some("has no --backup-url"),
+            (url_hash, _) if url_hash != self.url_hash => Some("has another --backup-url"),
+            (_, key_hash) if key_hash == self.key_hash => None,
+            (_, None) => Some("has no --backup-key-file"),
+            _ if self.key_hash.is_none() => Some("has a --backup-key-file, but this member has none"),
+            _ => Some("has another key in its --backup-key-file"),
+        }
+    }
+}
+
 /// The member with the lowest rank ships. The leader comes last, because all writes wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
@@ -39,6 +60,8 @@ pub struct Observation {
     pub others: Vec<(Rank, ShipperState)>,
     /// Whether this member has a leader and applies new entries in time.
     pub is_current: bool,
+    /// Whether other members encrypt the backup, and this one has no key.
+    pub lacks_key: bool,
     pub applied_index: u64,
     /// The backup contains the changes up to this index.
     pub uploaded_index: u64,
@@ -60,6 +83,7 @@ impl Shipper {
     pub fn update(&mut self, now: &Observation) -> ShipperState {
         let better = || now.others.iter().filter(|(rank, _)| *rank < now.rank).map(|(_, state)| *state);
         self.is_shipping = match self.is_shipping {
+            _ if now.lacks_key => false,
             // Continue until the better member has really taken over.
             true => better().all(|state| state != ShipperState::Shipping),
             false => now.is_current && better().all(|state| state == ShipperState::Unable),
@@ -73,7 +97,7 @@ impl Shipper {
         };
         self.delay = self.pending.map(|(_, since)| now.uptime - since).filter(|delay| *delay >= DELAY_MAX);
         match self.is_shipping {
-            _ if !now.is_current || self.delay.is_some() => ShipperState::Unable,
+            _ if !now.is_current || now.lacks_key || self.delay.is_some() => ShipperState::Unable,
             true if now.uploaded_index > 0 => ShipperState::Shipping,
             _ => ShipperState::Ready,
         }

@@ -359,6 +359,7 @@ fn the_member_with_the_best_rank_ships() {
             rank: voter(5),
             others,
             is_current: true,
+            lacks_key: false,
             applied_index,
             uploaded_index: 7,
             has_failed,

@@ -136,6 +136,9 @@ impl Uploader {
             let changes = queue.take();
             while let Err(e) = without_panic(|| self.upload(&changes)) {
                 self.member.metrics.backup_failures.increment(1);
+                if changes.is_last && matches!(e, Error::Key { .. } | Error::Storage(_)) {
+                    return tracing::warn!("cannot complete the backup: {e}");
+                }
                 self.member.status.lock().changes_error = Some(e.to_string());
                 thread::park_timeout(RETRY_PAUSE);
             }
@@ -195,9 +198,12 @@ impl Uploader {
                     Err(reason) => reason.to_owned(),
                 }
             }
+            // A member that only stops must not replace the series of the others by one with its own key.
+            Some((_, Err(e @ Error::Key { .. }))) if changes.is_last => return Err(e),
             Some((_, Err(e @ (Error::Damaged { .. } | Error::Key { .. })))) => e.to_string(),
             Some((_, Err(e))) => return Err(e),
         };
+        member.check_may_write_plain_text()?;
         let state = StoreState::read(&member.storage, 0)?;
         // The new series must sort after the old ones, even if one of them began in this second.
         let start = same_id.iter().map(|series| series.start + 1).fold(current_second(), u64::max);
@@ -305,6 +311,21 @@ impl Wiring {
             newest.extend(self.target.newest_changes(*series)?);
         }
         Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
+    }
+
+    /// Fails if this member has no key, and the backup has an encrypted series.
+    fn check_may_write_plain_text(&self) -> Result<(), Error> {
+        if self.target.key.is_some() {
+            return Ok(());
+        }
+        for series in self.target.series_ids()? {
+            if let Some(Err(e @ Error::Key { .. })) =
+                self.target.newest_changes(series)?.map(|o| self.read_row_hash(&o))
+            {
+                return Err(e);
+            }
+        }
+        Ok(())
     }
 
     /// Checks that no changes are missing between the last base and `newest`.

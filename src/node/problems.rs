@@ -182,6 +182,10 @@ impl Problems {
                 release: report.release,
                 is_disk_full: report.is_disk_full,
                 problems: report.problems,
+                backup_difference: report
+                    .backup_settings
+                    .filter(|_| !replica.backup.url.is_empty())
+                    .and_then(|other| replica.backup.settings.difference(other)),
             }
         });
         let actors = self.registry.actors();

@@ -66,7 +66,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    apply::RevisionMark, backup::shipper::ShipperState, cluster::identity::Identity, config::ACTD_VERSION, pb::raftpb,
+    apply::RevisionMark,
+    backup::shipper::{BackupSettings, ShipperState},
+    cluster::identity::Identity,
+    config::ACTD_VERSION,
+    pb::raftpb,
 };
 
 /// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
@@ -119,6 +123,8 @@ pub struct MemberReport {
     pub learners_max: Option<usize>,
     /// Grows while the member receives a snapshot and builds a store from it.
     pub snapshot_bytes: u64,
+    /// `None` if the member runs a release that does not report them.
+    pub backup_settings: Option<BackupSettings>,
 }
 
 impl MemberReport {

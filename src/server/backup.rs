@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{ticks, timeline::TimelineChecker};
 use crate::{
@@ -19,10 +20,11 @@ use crate::{
         Position,
         object::Key,
         recorder::{self, BackupSender, Input},
-        shipper::{DELAY_MAX, Observation, Rank, Shipper, ShipperState},
+        shipper::{BackupSettings, DELAY_MAX, Observation, Rank, Shipper, ShipperState},
         target::Target,
         uploader::{self, SharedStatus},
     },
+    cluster::Member,
     config::{Config, KeepRule},
     node::{Caller, Node, Replica},
     storage::layout::RESTORE_DIR,
@@ -41,6 +43,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct PreparedBackup {
     target: Target,
     rule: KeepRule,
+    pub settings: BackupSettings,
     pub sender: BackupSender,
     inbox: Inbox<Input, ()>,
 }
@@ -69,9 +72,12 @@ impl PreparedBackup {
     /// Returns `None` without `--backup-url`. Does not access the target: a member must start while it is away.
     pub fn new(config: &Config) -> anyhow::Result<Option<Self>> {
         let Some((url, rule)) = config.backup().map_err(|e| anyhow!(e))? else { return Ok(None) };
-        let target = Target::new(&url, Key::read(&config.backup_key_file)?).context("cannot use --backup-url")?;
+        let key = Key::read(&config.backup_key_file)?;
+        let url_hash = xxh3_64(config.backup_url.trim_start_matches("file://").trim_end_matches('/').as_bytes()) as u32;
+        let settings = BackupSettings { url_hash: Some(url_hash), key_hash: key.as_ref().map(Key::hash) };
+        let target = Target::new(&url, key).context("cannot use --backup-url")?;
         let (sender, inbox) = recorder::inbox();
-        Ok(Some(Self { target, rule, sender, inbox }))
+        Ok(Some(Self { target, rule, settings, sender, inbox }))
     }
 
     /// Must be called when the member has joined its cluster.
@@ -116,6 +122,9 @@ impl RunningBackup {
     /// member has not received. Must be called after the applier has stopped. Blocks.
     pub fn finish(self, replica: &Replica) {
         self.ticker.abort();
+        if replica.backup.lacks_key.load(Relaxed) {
+            return;
+        }
         let (position, second) = (Position::of(&replica.view.load()), replica.backup.timeline.last_second());
         let _ = self.sender.sender.send_unlimited(Input::Tick { position, second, is_last: true });
         if self.uploader_end.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
@@ -133,6 +142,7 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
         checker.check().await;
         let status = status.lock().clone();
         let now = observe(&replica, began.elapsed(), &status);
+        replica.backup.lacks_key.store(now.lacks_key, Relaxed);
         replica.backup.shipper_state.store(Arc::new(shipper.update(&now)));
         if backup.is_recording.swap(shipper.is_shipping, Relaxed) != shipper.is_shipping {
             match shipper.is_shipping {
@@ -177,6 +187,8 @@ fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Ob
         };
         Some((rank(member.id), state))
     });
+    let settings_of = |member: &Member| replica.member_connections.report(member.id).backup_settings;
+    let is_encrypted = || view.members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some());
     Observation {
         uptime,
         rank: rank(replica.settings.member_id),
@@ -184,6 +196,7 @@ fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Ob
         is_current: raft.leader != 0
             && raft.commit <= view.applied_index + APPLY_LAG_MAX
             && !replica.is_disk_full.load(Relaxed),
+        lacks_key: replica.backup.settings.key_hash.is_none() && is_encrypted(),
         applied_index: view.applied_index,
         uploaded_index: status.uploaded_index,
         has_failed: status.changes_error.is_some(),

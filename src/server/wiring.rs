@@ -15,6 +15,7 @@ use aws_lc_rs::rand;
 use tokio::sync::{Notify, SetOnce};
 
 use super::{
+    backup::PreparedBackup,
     data::{self, Ids, OpenedData},
     identity::OwnIdentity,
     peers,
@@ -110,7 +111,7 @@ impl SharedState {
         leases: LeaseSender,
         snapshotter: Snapshotter,
         logins: Arc<Logins>,
-        backup_sender: Option<BackupSender>,
+        backup: Option<&PreparedBackup>,
     ) -> Self {
         Self {
             ids: opened.ids,
@@ -132,8 +133,12 @@ impl SharedState {
             own_problems: Arc::default(),
             budgets: Arc::default(),
             logins,
-            backup: Arc::new(BackupState { url: config.backup_url.clone(), ..BackupState::default() }),
-            backup_sender,
+            backup: Arc::new(BackupState {
+                url: config.backup_url.clone(),
+                settings: backup.map(|backup| backup.settings).unwrap_or_default(),
+                ..BackupState::default()
+            }),
+            backup_sender: backup.map(|backup| backup.sender.clone()),
         }
     }
 }
@@ -234,7 +239,8 @@ pub fn transport(
                 MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
-            MemberReport { is_standby, is_stopping, revisions, backup: **backup.shipper_state.load(), ..report }
+            let (backup, backup_settings) = (**backup.shipper_state.load(), Some(backup.settings));
+            MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, ..report }
         }),
         cluster_id: shared.ids.cluster,
         member_id: shared.ids.member,

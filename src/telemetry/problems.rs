@@ -173,6 +173,10 @@ problems! {
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
         "Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
+    BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
+        "The members have different settings for the continuous backup",
+        "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",
+        "Start all members with the same --backup-url and the same key in --backup-key-file.";
     REQUESTS_REFUSED, Warning, "requests_refused", "actdRequestsRefused",
         "Requests of clients are refused",
         "These clients get errors.",

@@ -143,3 +143,49 @@ fn an_interrupted_deletion_of_old_objects_leaves_no_hole() {
     }
     assert_eq!(deletions, changes.len());
 }
+
+fn has_plain_text(place: &Place) -> bool {
+    // The byte after the name and the version of the format tells whether an object is encrypted.
+    place.files("").iter().any(|file| fs::read(file).is_ok_and(|content| content[12] == 0))
+}
+
+#[test]
+fn a_member_without_the_key_writes_nothing_into_an_encrypted_backup() {
+    let mut place = Place::directory();
+    place.encrypt_with("a");
+    let mut server = place.start_server(&[]);
+    server.terminate();
+    server.add_flags(&["--backup-key-file="]);
+    server.restart();
+    put(&server, "password", "correct-horse");
+    wait_until("the problem is reported", || {
+        assert!(!has_plain_text(&place), "an object is not encrypted");
+        problems(&server).contains("it is encrypted; set --backup-key-file")
+    });
+    server.terminate();
+    assert!(!has_plain_text(&place), "an object is not encrypted");
+}
+
+#[test]
+fn members_with_other_settings_are_reported_and_write_no_plain_text() {
+    let (mut place, mut elsewhere) = (Place::directory(), Place::directory());
+    place.encrypt_with("a");
+    elsewhere.encrypt_with("b");
+    let mut servers = place.prepare_cluster();
+    servers[2].add_flags(&["--backup-key-file="]);
+    common::start_all(&mut servers);
+    place.wait_for_revision(put(&servers[0], "password", "correct-horse"));
+    servers[2].terminate();
+    assert!(!has_plain_text(&place), "an object is not encrypted");
+
+    let other_key = format!("--backup-key-file={}", elsewhere.key_file.as_ref().expect("a key").display());
+    for (flag, text) in [
+        (String::from("--backup-key-file="), "n2 has no --backup-key-file"),
+        (other_key, "n2 has another key"),
+        (format!("--backup-url={}", elsewhere.url), "n2 has another --backup-url"),
+    ] {
+        servers[2].add_flags(&[flag]);
+        servers[2].restart();
+        wait_until(text, || problems(&servers[0]).contains(text));
+    }
+}

@@ -122,6 +122,8 @@ pub struct MemberObservation {
     pub is_disk_full: bool,
     /// The ids of the problems that the member reports about itself. Empty for this member.
     pub problems: Vec<String>,
+    /// How the settings of its backup differ from those of this member.
+    pub backup_difference: Option<&'static str>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -463,6 +465,11 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     let reported: Vec<_> = reported.collect();
     if !reported.is_empty() {
         found.push((&kinds::MEMBER_TROUBLE, reported.join(", ")));
+    }
+    let describe = |member: &MemberObservation| Some(format!("{} {}", member.name, member.backup_difference?));
+    let differences: Vec<_> = now.members.iter().filter(|member| member.is_connected).filter_map(describe).collect();
+    if !differences.is_empty() {
+        found.push((&kinds::BACKUP_SETTINGS_DIFFER, differences.join(", ")));
     }
     let releases: Vec<_> = now.members.iter().filter_map(|member| Some((member, member.release.as_ref()?))).collect();
     if releases.iter().any(|(_, release)| *release != releases[0].1) {
