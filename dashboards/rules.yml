@@ -231,6 +231,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
           description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, or free space on these disks, or enlarge them. Writes then go on by themselves."
+      - alert: actdStoreDamaged
+        expr: actd_problem{problem="store_damaged"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: A file of the store is damaged"
+          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. Move the data directory away and add this member to its cluster again, or restore a backup."
       - alert: actdDiskFull
         expr: actd_problem{problem="disk_full"} == 1
         for: 1m

@@ -58,7 +58,7 @@ pub struct Observation {
     pub rank: Rank,
     /// The connected members.
     pub others: Vec<(Rank, ShipperState)>,
-    /// Whether this member has a leader and applies new entries in time.
+    /// Whether this member has a leader, applies new entries in time, and has a disk that is neither full nor damaged.
     pub is_current: bool,
     /// Whether other members encrypt the backup, and this one has no key.
     pub lacks_key: bool,
@@ -84,7 +84,8 @@ impl Shipper {
         let better = || now.others.iter().filter(|(rank, _)| *rank < now.rank).map(|(_, state)| *state);
         self.is_shipping = match self.is_shipping {
             _ if now.lacks_key => false,
-            // Continue until the better member has really taken over.
+            // Continue until another member has really taken over.
+            true if !now.is_current => now.others.iter().all(|(_, state)| *state != ShipperState::Shipping),
             true => better().all(|state| state != ShipperState::Shipping),
             false => now.is_current && better().all(|state| state == ShipperState::Unable),
         };

@@ -135,7 +135,7 @@ impl Uploader {
         loop {
             let changes = queue.take();
             while let Err(e) = without_panic(|| self.upload(&changes)) {
-                self.member.metrics.backup_failures.increment(1);
+                self.member.note_failure(&e);
                 if changes.is_last && matches!(e, Error::Key { .. } | Error::Storage(_)) {
                     return tracing::warn!("cannot complete the backup: {e}");
                 }
@@ -261,8 +261,9 @@ impl Uploader {
     /// Writes a base at the beginning of each interval, and then deletes old objects.
     fn check_base(&mut self) {
         let (now, interval) = (current_second(), self.member.rule.base_interval());
-        let is_due =
-            !self.seconds_without_base.contains(&now) && self.base_job.as_ref().is_none_or(JoinHandle::is_finished);
+        let is_due = !self.seconds_without_base.contains(&now)
+            && self.base_job.as_ref().is_none_or(JoinHandle::is_finished)
+            && self.member.storage.damage().is_none();
         let Some(newest @ Object { series, .. }) = self.newest.filter(|_| is_due) else { return };
         let interval_start = now - now % interval;
         self.seconds_without_base = now..(now + BASE_CHECK_SECONDS).min(interval_start + interval);
@@ -292,9 +293,10 @@ impl Uploader {
         let member = self.member.clone();
         let run = move || {
             threads::lower_priority();
-            let error = without_panic(|| job(&member)).err().map(|e| e.to_string());
-            member.metrics.backup_failures.increment(u64::from(error.is_some()));
-            member.status.lock().base_error = error;
+            let error = without_panic(|| job(&member)).err().inspect(|e| member.note_failure(e));
+            // A damaged store is a problem of its own, and says nothing about the target.
+            member.status.lock().base_error =
+                error.filter(|_| member.storage.damage().is_none()).map(|e| e.to_string());
         };
         match thread::Builder::new().name("backup-base".to_owned()).spawn(run) {
             Ok(job) => self.base_job = Some(job),
@@ -311,6 +313,13 @@ impl Wiring {
             newest.extend(self.target.newest_changes(*series)?);
         }
         Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
+    }
+
+    fn note_failure(&self, error: &Error) {
+        self.metrics.backup_failures.increment(1);
+        if let Error::Storage(error) = error {
+            self.storage.note_error(error);
+        }
     }
 
     /// Fails if this member has no key, and the backup has an encrypted series.

@@ -34,8 +34,8 @@ use crate::{
     telemetry::{
         logs::timestamp,
         problems::{
-            DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, SLOW_REQUESTS, STORE_FILLS, STORE_FULL,
-            Severity, WRITES_PAUSED,
+            DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, SLOW_REQUESTS, STORE_DAMAGED, STORE_FILLS,
+            STORE_FULL, Severity, WRITES_PAUSED,
         },
         refusals,
     },
@@ -46,7 +46,8 @@ use crate::{
 /// second.
 const FREQUENT_CHECKS_BELOW: u64 = 8;
 /// The problems that a member tells the others, because clients of all members may notice them.
-static REPORTED_TO_OTHERS: [&ProblemKind; 5] = [&ENTRIES_LOST, &DISK_HANGS, &WRITES_PAUSED, &DISK_SLOW, &SLOW_REQUESTS];
+static REPORTED_TO_OTHERS: [&ProblemKind; 6] =
+    [&ENTRIES_LOST, &DISK_HANGS, &STORE_DAMAGED, &WRITES_PAUSED, &DISK_SLOW, &SLOW_REQUESTS];
 /// Certificates are read again after this time.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -213,6 +214,7 @@ impl Problems {
             applied: view.applied_index,
             has_corrupt_alarm: view.alarms.is_active(AlarmType::Corrupt),
             has_space_alarm: view.alarms.is_active(AlarmType::Nospace),
+            store_damage: replica.storage.damage().as_deref().cloned(),
             store_bytes,
             quota_bytes,
             largest_prefix,

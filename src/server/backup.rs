@@ -195,7 +195,8 @@ fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Ob
         others: others.collect(),
         is_current: raft.leader != 0
             && raft.commit <= view.applied_index + APPLY_LAG_MAX
-            && !replica.is_disk_full.load(Relaxed),
+            && !replica.is_disk_full.load(Relaxed)
+            && replica.storage.damage().is_none(),
         lacks_key: replica.backup.settings.key_hash.is_none() && is_encrypted(),
         applied_index: view.applied_index,
         uploaded_index: status.uploaded_index,

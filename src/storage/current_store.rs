@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 
 use super::{Bucket, Error, FjallStorage, RowVisitor, Snapshot, Storage, WriteBatch};
@@ -13,21 +13,38 @@ use super::{Bucket, Error, FjallStorage, RowVisitor, Snapshot, Storage, WriteBat
 /// Forwards each call to the current store. After a replacement, readers that still use an older `mvcc::View` read its
 /// rows from the new store. This works because the rows of `Bucket::Key` never change and are equal on all members.
 /// Only rows that a compaction has deleted can be missing.
-pub struct CurrentStore<S = FjallStorage>(ArcSwap<S>);
+pub struct CurrentStore<S = FjallStorage> {
+    store: ArcSwap<S>,
+    /// The error of the last read that has found damaged data in this store.
+    damage: ArcSwapOption<String>,
+}
 
 impl<S> CurrentStore<S> {
     pub fn new(store: S) -> Self {
-        Self(ArcSwap::from_pointee(store))
+        Self { store: ArcSwap::from_pointee(store), damage: ArcSwapOption::empty() }
     }
 
     pub fn load(&self) -> Arc<S> {
-        self.0.load_full()
+        self.store.load_full()
     }
 
     /// Replaces the store and returns the old one. When no other reference to the old store exists, its files can be
     /// deleted.
     pub fn replace(&self, store: Arc<S>) -> Arc<S> {
-        self.0.swap(store)
+        self.damage.store(None);
+        self.store.swap(store)
+    }
+
+    /// Returns the error of a read that has found damaged data, if there was one.
+    pub fn damage(&self) -> Option<Arc<String>> {
+        self.damage.load_full()
+    }
+
+    /// Remembers the error of a read, if it shows that the store is damaged.
+    pub fn note_error(&self, error: &Error) {
+        if let Error::Damaged(text) = error {
+            self.damage.store(Some(Arc::new(text.clone())));
+        }
     }
 }
 
@@ -45,15 +62,15 @@ impl<S: Storage> Snapshot for OwnedSnapshot<S> {
 
 impl<S: Storage> Storage for CurrentStore<S> {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.0.load().get(bucket, key)
+        self.store.load().get(bucket, key).inspect_err(|e| self.note_error(e))
     }
 
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        self.load().scan(bucket, from, to, visit)
+        self.load().scan(bucket, from, to, visit).inspect_err(|e| self.note_error(e))
     }
 
     fn commit(&self, batch: WriteBatch) -> Result<(), Error> {
-        self.0.load().commit(batch)
+        self.store.load().commit(batch)
     }
 
     fn sync(&self) -> Result<(), Error> {
@@ -78,6 +95,6 @@ impl<S: Storage> Storage for CurrentStore<S> {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.0.load().disk_bytes()
+        self.store.load().disk_bytes()
     }
 }

@@ -72,7 +72,13 @@ pub(super) fn read_error(keyspace: &Keyspace, from: &[u8], error: &::fjall::Erro
         tables = vec![tables[damaged]];
     }
     let paths: Vec<_> = tables.iter().map(|table| table.path.display().to_string()).collect();
-    Error::Fatal(format!("cannot read {}: {error}. If the disk works: {REMEDY}", paths.join(" or ")))
+    let text = format!("cannot read {}: {error}. If the disk works: {REMEDY}", paths.join(" or "));
+    if is_damage(error) { Error::Damaged(text) } else { Error::Fatal(text) }
+}
+
+/// Returns whether a read has failed because of the content of a file, for example because of a wrong checksum.
+pub(super) fn is_damage(error: &::fjall::Error) -> bool {
+    matches!(error, ::fjall::Error::Storage(error) if !matches!(error, lsm_tree::Error::Io(_)))
 }
 
 /// Syncs all directories of the store, because fjall syncs only its files and some directories.

@@ -91,6 +91,9 @@ pub enum Error {
     /// writes.
     #[error("storage: {0}")]
     Fatal(String),
+    /// Like `Fatal`, but the disk has returned wrong data, so the same read will fail again.
+    #[error("storage: {0}")]
+    Damaged(String),
     /// The store cannot be opened, or its tables cannot be merged because the disk is too full. The text contains the
     /// reason. If the store cannot be opened, the text also tells the operator what to do.
     #[error("storage: {0}")]

@@ -125,6 +125,10 @@ problems! {
         "The disk does not respond",
         "Writes wait until another member leads.",
         "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
+    STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
+        "A file of the store is damaged",
+        "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
+        "Check the disk. Move the data directory away and add this member to its cluster again, or restore a backup.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout.",

@@ -147,18 +147,18 @@ impl Place {
 
     /// Returns the files of the backup whose path contains `part`, from old to new.
     pub fn files(&self, part: &str) -> Vec<PathBuf> {
-        let (mut files, mut dirs) = (Vec::new(), vec![self.path()]);
-        while let Some(dir) = dirs.pop() {
-            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-                if entry.path().is_dir() { &mut dirs } else { &mut files }.push(entry.path());
-            }
-        }
+        let mut files = files_below(&self.path());
         let object =
             |file: &PathBuf| actd::backup::catalog::Object::parse(file.strip_prefix(self.path()).ok()?.to_str()?, 0);
         files.retain(|file| file.to_string_lossy().contains(part) && object(file).is_some());
         files.sort_by_key(|file| object(file).map(|object| object.order()));
         files
     }
+}
+
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
 /// Prepares a command of `actdctl`. `args` are separated by spaces.

@@ -2,6 +2,7 @@
 
 use std::{fs, mem::MaybeUninit, path::PathBuf};
 
+use rand::RngExt;
 use rustix::fs::{CWD, RenameFlags, inotify, renameat_with};
 
 use crate::{
@@ -188,4 +189,47 @@ fn members_with_other_settings_are_reported_and_write_no_plain_text() {
         servers[2].restart();
         wait_until(text, || problems(&servers[0]).contains(text));
     }
+}
+
+#[test]
+fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
+    let place = Place::directory();
+    let mut servers = place.prepare_cluster();
+    servers.iter_mut().for_each(|server| server.add_flags(&["--backup-keep=every 1s for 1h, every 2s for 1h"]));
+    common::start_all(&mut servers);
+    common::calls::block_on(async {
+        let client = client(&servers);
+        for key in 0..40 {
+            let mut value = vec![0_u8; 10_000];
+            random().fill(&mut value[..]);
+            client.put(key.to_string(), value).await.expect("put");
+        }
+    });
+    place.wait_for_revision(41);
+    let damaged = shipping_member(&servers);
+    run_on(&servers[damaged], "defrag");
+    servers[damaged].terminate();
+    let files = files_below(&servers[damaged].data_dir()).into_iter();
+    let tables = files.filter(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")));
+    let table = tables.max_by_key(|file| file.metadata().expect("read the size").len()).expect("a table");
+    let mut content = fs::read(&table).expect("read the table");
+    content[200_000] ^= 1;
+    fs::write(table, content).expect("write the table");
+    servers[damaged].restart();
+
+    let writer = &servers[(damaged + 1) % 3];
+    wait_until("the member reports the damage", || {
+        put(writer, "key", "value");
+        let text = problems(&servers[damaged]);
+        assert!(!text.contains("backup is late"), "{text}");
+        text.contains("[!]critical") && text.contains("A file of the store is damaged")
+    });
+    let revision = put(writer, "key", "last");
+    wait_until("another member writes a base, and this one stops shipping", || {
+        put(writer, "clock", "tick");
+        let bases = place.series()[0]["bases"].as_array().cloned().unwrap_or_default();
+        let log = servers[damaged].log();
+        bases.iter().any(|base| base["revision"].as_i64() > Some(revision))
+            && log.rfind("another member ships the backup") > log.rfind("this member ships the backup")
+    });
 }

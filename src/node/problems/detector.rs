@@ -67,6 +67,8 @@ pub struct Observation {
     pub lost_by_cluster: Option<u64>,
     pub has_corrupt_alarm: bool,
     pub has_space_alarm: bool,
+    /// The error of a read that has found damaged data.
+    pub store_damage: Option<String>,
     pub store_bytes: u64,
     pub quota_bytes: Option<u64>,
     /// The prefix below which most of the data is.
@@ -311,6 +313,7 @@ impl Detector {
     }
 
     fn find_store_problems(&mut self, now: &Observation, found: &mut Findings) {
+        found.extend(now.store_damage.clone().map(|details| (&kinds::STORE_DAMAGED, details)));
         if now.has_corrupt_alarm {
             found.push((&kinds::CORRUPT, String::new()));
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lsm_tree::{Guard, IterGuardImpl};
 
 use super::{
-    super::{Bucket, Error, RowWriter, deleted_rows::DeletedRows},
+    super::{Bucket, Error, RowWriter, deleted_rows::DeletedRows, engine_files::is_damage},
     FjallStorage, KEY_DUMMY, bucket_prefix, scan,
 };
 
@@ -29,8 +29,10 @@ pub struct AllRows {
     _store: Arc<FjallStorage>,
 }
 
-fn read_failed(error: impl std::fmt::Display) -> Error {
-    Error::Fatal(format!("cannot read the store: {error}"))
+fn read_failed(error: impl Into<::fjall::Error>) -> Error {
+    let error = error.into();
+    let text = format!("cannot read the store: {error}");
+    if is_damage(&error) { Error::Damaged(text) } else { Error::Fatal(text) }
 }
 
 impl FjallStorage {
