@@ -33,8 +33,17 @@ pub type KeyRowSink<'a> = &'a mut dyn FnMut(&Bytes, &Bytes) -> Result<(), Error>
 pub struct Replayed {
     pub revision: i64,
     pub rows: BTreeMap<(Bucket, Bytes), Bytes>,
-    /// Whether the keys are newer than the other rows, because a member has read these changes from its store.
-    pub has_older_users: bool,
+    /// Set if the goal lies in an interruption. Only the keys are exact then. All other rows are from before it.
+    pub interruption: Option<Interruption>,
+}
+
+/// A time whose changes a member has later read from its store. The store has no old versions of users and leases.
+#[derive(Debug)]
+pub struct Interruption {
+    /// The revisions before and after it.
+    pub revisions: (i64, i64),
+    pub has_changed_users: bool,
+    pub has_changed_leases: bool,
 }
 
 /// Reads the objects of `plan`. `on_progress` is called with the number of bytes that were read since its last call.
@@ -115,7 +124,7 @@ struct State {
     uncommitted: Vec<Record>,
     /// The leases of the keys that were accepted since the last commit. Only collected if there is a limit.
     uncommitted_leases: BTreeSet<i64>,
-    has_older_users: bool,
+    interruption: Option<Interruption>,
 }
 
 impl State {
@@ -144,7 +153,13 @@ impl State {
             return Ok(Step::Continue);
         }
         if self.index > 0 && self.limit.is_some_and(|limit| to.index > limit.index || to.revision > limit.revision) {
-            self.has_older_users = self.last_row.main > self.revision && records.contains(&Record::Reset);
+            let is_inside = self.last_row.main > self.revision
+                || self.limit.is_some_and(|limit| (self.index + 1..to.index).contains(&limit.index));
+            self.interruption = (is_inside && records.contains(&Record::Reset)).then(|| Interruption {
+                revisions: (self.revision, to.revision),
+                has_changed_users: self.differs(&records, &[Bucket::Auth, Bucket::AuthRoles, Bucket::AuthUsers]),
+                has_changed_leases: self.differs(&records, &[Bucket::Lease, Bucket::V2]),
+            });
             self.keep_leases(records, leases);
             return Ok(Step::Done);
         }
@@ -162,6 +177,17 @@ impl State {
         (self.index, self.revision) = (to.index, to.revision);
         let is_done = self.limit.is_some_and(|limit| to.index >= limit.index);
         Ok(if is_done { Step::Done } else { Step::Continue })
+    }
+
+    /// Returns whether `all_rows` has other rows in these buckets than the state.
+    fn differs(&self, all_rows: &[Record], buckets: &[Bucket]) -> bool {
+        let new = all_rows.iter().filter_map(|record| match record {
+            Record::Put(bucket, key, value) if buckets.contains(bucket) => {
+                Some(((*bucket, key.clone()), value.clone()))
+            }
+            _ => None,
+        });
+        !new.collect::<BTreeMap<_, _>>().iter().eq(self.rows.iter().filter(|((bucket, _), _)| buckets.contains(bucket)))
     }
 
     /// The limit lies inside a commit, so users and leases stay as they were before it. But its keys need their leases,
@@ -183,11 +209,7 @@ impl State {
     }
 
     fn finish(self) -> Replayed {
-        Replayed {
-            revision: self.revision.max(self.last_row.main),
-            rows: self.rows,
-            has_older_users: self.has_older_users,
-        }
+        Replayed { revision: self.revision.max(self.last_row.main), rows: self.rows, interruption: self.interruption }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
         self,
         catalog::{Goal, Plan},
         current_second, format_second,
-        replay::{Replayed, replay},
+        replay::{Interruption, Replayed, replay},
         target::Target,
     },
     cluster::bootstrap::{InitialCluster, NewCluster},
@@ -179,10 +179,22 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         let replayed = load_keys(&store, target, plan, on_progress)?;
         Ok((stores, Arc::new(store), replayed))
     })?;
-    if replayed.has_older_users {
-        eprintln!(
-            "Warning: the backup was interrupted at this time, so users, roles and leases are from before the interruption"
-        );
+    match replayed.interruption {
+        // A deleted user or permission must not come back.
+        Some(Interruption { has_changed_users: true, revisions: (before, after), .. }) => {
+            let earlier =
+                if before < after { format!(", or --revision={before} from before it") } else { String::new() };
+            return Err(Exit::failed(format!(
+                "cannot restore this state: the backup was interrupted then, and users or roles have changed at an unknown \
+                 time during the interruption; restore --revision={after} from after it{earlier}"
+            )));
+        }
+        Some(Interruption { has_changed_leases: true, .. }) => {
+            eprintln!(
+                "Warning: the backup was interrupted at this time, so leases and v2 keys are from before the interruption"
+            );
+        }
+        _ => {}
     }
     let revision = replayed.revision;
     let finish = || {

@@ -233,3 +233,32 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
             && log.rfind("another member ships the backup") > log.rfind("this member ships the backup")
     });
 }
+
+#[test]
+fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
+    let place = Place::directory();
+    let mut servers = place.prepare_cluster();
+    common::start_all(&mut servers);
+    run_on(&servers[0], "user add ann:secret");
+    let revision = put(&servers[0], "key", "value");
+    place.wait_for_revision(revision);
+    let hung = shipping_member(&servers);
+    run_on(&servers[hung], "actors set backup state=paused");
+    let other = &servers[(hung + 1) % 3];
+    run_on(other, "user delete ann");
+    let second = next_second();
+    run_on(other, "role add reader");
+    servers[hung].kill();
+    place.wait_for_second(second);
+
+    let output = place.run(&format!("restore --at=@{second} --data-dir={}/restored", place.dir.path().display()));
+    // On a slow machine, another member may have taken over in time.
+    let flag = match output.status.success() {
+        true => format!("--at=@{second}"),
+        false => {
+            assert!(failure(output).contains(&format!("restore --revision={revision} from after it")));
+            format!("--revision={revision}")
+        }
+    };
+    assert_eq!(run_on(&place.restore(&flag), "user list"), "");
+}
