@@ -179,7 +179,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     compactor::start(&mut actor_threads, config, &node)?;
     let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
     node.replica.authors.open(&config.member_path().join("authors"));
-    node.replica.budgets.open(&config.member_path().join("budgets.json"));
+    node.replica.budgets.open(&config.member_path().join(crate::node::budgets::FILE_NAME));
     node.replica.configure_budgets(&config.tuning).map_err(|e| anyhow::anyhow!(e))?;
     tasks::start(&node, config, &history, &raft_thread);
     tasks::defragment_at_start(&node, config);

@@ -38,6 +38,8 @@ pub enum Record<B = Bytes> {
     /// Hash of the first row of the object's newest revision. A member compares it with its own row before it continues
     /// a backup. This is the first record of an object, unless the row was already compacted.
     RowHash(u64),
+    /// The budgets of owners and prefixes, as JSON. They are not in the store, so they belong to no commit.
+    Budgets(B),
 }
 
 impl Record<&[u8]> {
@@ -60,6 +62,7 @@ impl Record<&[u8]> {
                 write(5, &[*second, position.index, position.revision as u64], &[])
             }
             Self::RowHash(hash) => write(6, &[*hash], &[]),
+            Self::Budgets(json) => write(7, &[], &[json]),
         }
     }
 }
@@ -82,6 +85,7 @@ impl Record {
             4 => Self::Commit(position(input)?),
             5 => Self::Mark(Mark { second: number(input)?, position: position(input)? }),
             6 => Self::RowHash(number(input)?),
+            7 => Self::Budgets(string(input)?),
             _ => return None,
         })
     }

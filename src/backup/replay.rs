@@ -33,6 +33,8 @@ pub type KeyRowSink<'a> = &'a mut dyn FnMut(&Bytes, &Bytes) -> Result<(), Error>
 pub struct Replayed {
     pub revision: i64,
     pub rows: BTreeMap<(Bucket, Bytes), Bytes>,
+    /// The budgets as JSON, if there are any.
+    pub budgets: Option<Bytes>,
     /// Set if the goal lies in an interruption. Only the keys are exact then. All other rows are from before it.
     pub interruption: Option<Interruption>,
 }
@@ -74,6 +76,7 @@ pub fn replay(
                     }
                 }
                 Record::Mark(_) | Record::RowHash(_) => {}
+                Record::Budgets(json) => state.budgets = Some(copy(&json)),
                 other => state.uncommitted.push(other),
             }
         }
@@ -124,6 +127,7 @@ struct State {
     uncommitted: Vec<Record>,
     /// The leases of the keys that were accepted since the last commit. Only collected if there is a limit.
     uncommitted_leases: BTreeSet<i64>,
+    budgets: Option<Bytes>,
     interruption: Option<Interruption>,
 }
 
@@ -209,7 +213,12 @@ impl State {
     }
 
     fn finish(self) -> Replayed {
-        Replayed { revision: self.revision.max(self.last_row.main), rows: self.rows, interruption: self.interruption }
+        Replayed {
+            revision: self.revision.max(self.last_row.main),
+            rows: self.rows,
+            budgets: self.budgets,
+            interruption: self.interruption,
+        }
     }
 }
 

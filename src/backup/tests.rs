@@ -163,6 +163,7 @@ fn write(target: &Target, object: Object, records: &[Record]) -> Object {
             Record::Commit(position) => Record::Commit(*position),
             Record::Mark(mark) => Record::Mark(*mark),
             Record::RowHash(hash) => Record::RowHash(*hash),
+            Record::Budgets(json) => Record::Budgets(&json[..]),
         };
         // A frame for each record.
         let mut encoded = Vec::new();

@@ -65,6 +65,8 @@ pub struct Wiring {
     pub timeline: Arc<Timeline>,
     /// Blocks until this member has applied all entries that its cluster has committed.
     pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    /// Returns the budgets as JSON, unless their version is the given one. Also returns their version.
+    pub budgets_unless: Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>,
     /// Path of the temporary file of the queue.
     pub queue_file: std::path::PathBuf,
     pub status: Arc<SharedStatus>,
@@ -104,6 +106,7 @@ pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
     let uploader = Uploader {
         member: Arc::new(wiring),
         newest: None,
+        budgets_version: 0,
         base_job: None,
         seconds_without_base: 0..0,
         _end_signal: end_signal,
@@ -123,6 +126,8 @@ struct Uploader {
     member: Arc<Wiring>,
     /// The last changes that this member has uploaded.
     newest: Option<Object>,
+    /// The version of the budgets in the last object with changes. A replay may skip the other objects.
+    budgets_version: u64,
     /// The thread that writes a base.
     base_job: Option<JoinHandle<()>>,
     /// In these seconds, no base is due.
@@ -136,6 +141,7 @@ impl Uploader {
             let changes = queue.take();
             while let Err(e) = without_panic(|| self.upload(&changes)) {
                 self.member.note_failure(&e);
+                self.budgets_version = 0;
                 if changes.is_last && matches!(e, Error::Key { .. } | Error::Storage(_)) {
                     return tracing::warn!("cannot complete the backup: {e}");
                 }
@@ -231,7 +237,7 @@ impl Uploader {
     }
 
     /// Completes the name of the object with the changes after `previous`, and writes its first records.
-    fn begin_changes(&self, mut object: Object, previous: &Object) -> Result<(Object, Writer), Error> {
+    fn begin_changes(&mut self, mut object: Object, previous: &Object) -> Result<(Object, Writer), Error> {
         let member = &self.member;
         // The times of changes before the member's current period are unknown. After a restart, there may be none.
         let known_from = match member.timeline.period_before(object.to_second) {
@@ -247,6 +253,12 @@ impl Uploader {
             writer.add(&Record::RowHash(hash))?;
         }
         marks.into_iter().try_for_each(|mark| writer.add(&Record::Mark(mark)))?;
+        if let Some((version, json)) = (member.budgets_unless)(self.budgets_version) {
+            writer.add(&Record::Budgets(&json))?;
+            if object.to.index > object.from_index {
+                self.budgets_version = version;
+            }
+        }
         Ok((object, writer))
     }
 
@@ -389,6 +401,9 @@ impl Wiring {
             ..Object::default()
         };
         let mut writer = Writer::new(&self.target, &base)?;
+        if let Some((_, json)) = (self.budgets_unless)(0) {
+            writer.add(&Record::Budgets(&json))?;
+        }
         let mut pacer = Pacer::new(BASE_PAUSE, BASE_PAUSE_TOTAL_MAX);
         state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
         let bytes = writer.finish()?;

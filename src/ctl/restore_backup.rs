@@ -32,6 +32,7 @@ use crate::{
         self, Revision,
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
+    node::budgets,
     snapshot::export::{CONSISTENT_INDEX, Export, TERM},
     storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
 };
@@ -196,7 +197,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         }
         _ => {}
     }
-    let revision = replayed.revision;
+    let (revision, budgets) = (replayed.revision, replayed.budgets.clone());
     let finish = || {
         add_other_rows(&store, replayed, &new_cluster, settings.revision_bump)?;
         store.sync()?;
@@ -210,6 +211,9 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             drop(store);
             stores.complete(&store_name)?;
             stores.switch_to(&store_name)?;
+        }
+        if let Some(json) = budgets {
+            budgets::create_file(&first_member, &json)?;
         }
         for temp_dir in &temp_dirs[1..] {
             let _ = fs::remove_dir_all(temp_dir.join("member"));

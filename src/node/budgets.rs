@@ -25,6 +25,8 @@ use crate::{
     pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op},
 };
 
+/// The name of the file in the directory `member`.
+pub const FILE_NAME: &str = "budgets.json";
 const WEIGHT_MAX: u32 = 10_000;
 /// A prefix is reported as full for this time after a write was refused.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
@@ -155,6 +157,12 @@ fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+}
+
+/// Creates the file of a restored member. `json` contains [`Budgets`].
+pub fn create_file(member_dir: &Path, json: &[u8]) -> io::Result<()> {
+    let saved = Saved { budgets: serde_json::from_slice(json)?, ..Saved::default() };
+    replace_file(&member_dir.join(FILE_NAME), &serde_json::to_vec_pretty(&saved)?)
 }
 
 impl BudgetStore {

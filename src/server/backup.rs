@@ -90,6 +90,7 @@ impl PreparedBackup {
     ) -> anyhow::Result<RunningBackup> {
         let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
         let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
+        let budgets = replica.budgets.clone();
         let wiring = uploader::Wiring {
             target: self.target,
             rule: self.rule,
@@ -105,6 +106,11 @@ impl PreparedBackup {
             wait_until_current: Box::new(move || {
                 let view = runtime.block_on(reader.linearizable_view(&Caller::MEMBER));
                 view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
+            }),
+            budgets_unless: Box::new(move |version| {
+                let current = budgets.current();
+                let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
+                (current.version != version).then(|| (current.version, to_json()))
             }),
             queue_file: config.member_path().join("backup-queue"),
             status: status.clone(),

@@ -262,3 +262,22 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
     };
     assert_eq!(run_on(&place.restore(&flag), "user list"), "");
 }
+
+#[test]
+fn budgets_are_restored() {
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    run_on(&server, "limit prefix /events/ keys=7");
+    let revision = put(&server, "key", "first");
+    place.wait_for_revision(revision);
+    place.wait_for_revision(put(&server, "key", "second"));
+    place.wait_for_revision(put(&server, "key", "third"));
+    // No write follows this change.
+    run_on(&server, "limit owner alice weight=50");
+    let budgets = run_on(&server, "limit");
+    (0..2).for_each(|_| _ = next_second());
+    server.terminate();
+    assert_eq!(run_on(&place.restore(""), "limit"), budgets);
+    let earlier = run_on(&place.restore(&format!("--revision={revision}")), "limit");
+    assert!(earlier.contains("/events/") && !earlier.contains("alice"), "{earlier}");
+}
