@@ -307,7 +307,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: The continuous backup is late"
-          description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
+          description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
       - alert: actdBackupSettingsDiffer
         expr: actd_problem{problem="backup_settings_differ"} == 1
         for: 5m

@@ -84,10 +84,14 @@ pub enum Error {
     Storage(#[from] storage::Error),
 }
 
-/// Returns the number of whole seconds since 1970.
 #[allow(clippy::disallowed_methods)] // times in a backup do not affect the results of requests
+pub fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// Returns the number of whole seconds since 1970.
 pub fn current_second() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+    unix_time().as_secs()
 }
 
 /// Formats a number of seconds since 1970: `2026-12-23T12:03:07Z`.

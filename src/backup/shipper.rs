@@ -2,6 +2,11 @@
 //!
 //! There is no election: each member decides from the reports of the others. While they disagree, two members ship, which
 //! does no harm.
+//!
+//! A member is current if its last read round has succeeded (see [`super::timeline`]). A shipper that is not current offers
+//! no new seconds, and reports that it is unable. It still uploads what it applies until another member ships, because
+//! without a quorum no other would. Reports travel only every few seconds, and not at all from a member that is cut off. So
+//! while the cluster writes, each member asks those with a better rank at each tick, and takes no answer for "unable".
 
 use std::time::Duration;
 
@@ -9,6 +14,8 @@ use serde::{Deserialize, Serialize};
 
 /// The backup is late if a change is not in it after this time.
 pub const DELAY_MAX: Duration = Duration::from_secs(5);
+/// After a change, members ask each other for this time. By then, the regular reports are newer than the change.
+const BUSY_TIME: Duration = Duration::from_secs(6);
 
 /// What a member tells the others about its part in the backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,8 +65,12 @@ pub struct Observation {
     pub rank: Rank,
     /// The connected members.
     pub others: Vec<(Rank, ShipperState)>,
-    /// Whether this member has a leader, applies new entries in time, and has a disk that is neither full nor damaged.
+    /// Whether the last read round has succeeded.
     pub is_current: bool,
+    /// Up to this uptime, this member is known to have all writes of its cluster.
+    pub confirmed_at: Duration,
+    /// Whether the disk is neither full nor damaged.
+    pub is_healthy: bool,
     /// Whether other members encrypt the backup, and this one has no key.
     pub lacks_key: bool,
     pub applied_index: u64,
@@ -74,20 +85,33 @@ pub struct Shipper {
     pub is_shipping: bool,
     /// An index that is not in the backup yet, and the uptime at which it was applied.
     pending: Option<(u64, Duration)>,
+    /// The applied index, and the uptime at which it was first observed.
+    applied: (u64, Duration),
     /// How long the backup has been behind, if that is too long.
     pub delay: Option<Duration>,
 }
 
 impl Shipper {
+    /// Returns whether the members with a better rank must be asked for their state.
+    pub fn needs_fresh_reports(&self, uptime: Duration) -> bool {
+        uptime < self.applied.1 + BUSY_TIME
+    }
+
     /// Returns what this member reports to the others.
     pub fn update(&mut self, now: &Observation) -> ShipperState {
-        let better = || now.others.iter().filter(|(rank, _)| *rank < now.rank).map(|(_, state)| *state);
+        let has_applied = self.applied.0 != now.applied_index;
+        if has_applied {
+            self.applied = (now.applied_index, now.uptime);
+        }
+        let is_able = now.is_current && now.is_healthy && !now.lacks_key;
+        // A member that is unable leaves the backup to any other.
+        let mut preferred = now.others.iter().filter(|(rank, _)| *rank < now.rank || !is_able).map(|(_, state)| *state);
         self.is_shipping = match self.is_shipping {
             _ if now.lacks_key => false,
             // Continue until another member has really taken over.
-            true if !now.is_current => now.others.iter().all(|(_, state)| *state != ShipperState::Shipping),
-            true => better().all(|state| state != ShipperState::Shipping),
-            false => now.is_current && better().all(|state| state == ShipperState::Unable),
+            true => preferred.all(|state| state != ShipperState::Shipping),
+            // If no member is current, changes without their times are better than none.
+            false => (is_able || now.is_healthy && has_applied) && preferred.all(|state| state == ShipperState::Unable),
         };
         // Without changes, only a failure shows that the target is away.
         let is_done = |index| index <= now.uploaded_index && !now.has_failed;
@@ -96,9 +120,11 @@ impl Shipper {
             Some((index, since)) if !is_done(index) => Some((index, since)),
             _ => Some((now.applied_index, now.uptime)),
         };
-        self.delay = self.pending.map(|(_, since)| now.uptime - since).filter(|delay| *delay >= DELAY_MAX);
+        // The cluster may have writes that this member knows nothing of.
+        let complete_until = self.pending.map_or(now.confirmed_at, |(_, since)| since.min(now.confirmed_at));
+        self.delay = Some(now.uptime - complete_until).filter(|delay| self.is_shipping && *delay >= DELAY_MAX);
         match self.is_shipping {
-            _ if !now.is_current || now.lacks_key || self.delay.is_some() => ShipperState::Unable,
+            _ if !is_able || self.delay.is_some() => ShipperState::Unable,
             true if now.uploaded_index > 0 => ShipperState::Shipping,
             _ => ShipperState::Ready,
         }

@@ -13,7 +13,7 @@ use super::{
     shipper::{Observation, Rank, Shipper, ShipperState},
     target::{Target, without_credentials},
     thinning::{SeriesSummary, find_obsolete},
-    timeline::{ClockCheck, Mark, Reading, Timeline},
+    timeline::{ClockState, Mark, Reading, Timeline, TimelineCheck},
     *,
 };
 use crate::{
@@ -261,7 +261,7 @@ fn the_timeline_knows_only_the_times_in_its_periods() {
     timeline.start_period(Mark { second: 10, position: at(4) });
     [(10, 5), (12, 6), (15, 8)].into_iter().for_each(|(second, index)| add(second, index));
     timeline.extend_period(15);
-    assert_eq!([10, 11, 12, 13, 15, 16, 17].map(index_at), [None, Some(6), Some(6), Some(8), Some(8), Some(9), None]);
+    assert_eq!([10, 11, 12, 13, 15, 16, 17].map(index_at), [None, Some(6), Some(6), Some(8), Some(8), None, None]);
     assert_eq!(timeline.marks_for(10, 13).iter().map(|mark| mark.second).collect::<Vec<_>>(), [12, 15]);
     let next_known = |(second, revision)| timeline.next_known_second(second, revision);
     assert_eq!(
@@ -274,38 +274,59 @@ fn the_timeline_knows_only_the_times_in_its_periods() {
 }
 
 #[test]
-fn pauses_partitions_and_clock_steps_interrupt_the_timeline() {
-    // Readings of uptime, clock, revision and whether the member is up to date. Returns the known seconds from 101 to 112.
-    let known_seconds = |readings: &[(u64, u64, i64, bool)]| {
-        let reading = |(uptime, second, revision, is_current)| Reading {
-            uptime: Duration::from_secs(uptime),
-            second,
-            revision,
-            is_current,
-        };
-        let (timeline, mut check) =
-            (Timeline::default(), ClockCheck::new(reading((0, 100, 1, true)), Duration::from_secs(4)));
-        timeline.start_period(Mark { second: 100, position: at(1) });
-        for now in readings.iter().copied().map(reading) {
-            if !check.check(now, &timeline) && now.is_current {
-                check.on_caught_up(now, now.revision as u64, &timeline);
+fn only_seconds_between_timely_read_rounds_are_known() {
+    let reading = |uptime, index| Reading {
+        uptime: Duration::from_secs(uptime),
+        second: 100 + uptime,
+        position: at(index),
+        term: 1,
+        is_alone: false,
+    };
+    // Takes the readings around each round, or `None` for a wrong clock. Returns the known seconds from 101 to 110.
+    let known_seconds = |rounds: &[Option<(Reading, Reading)>]| {
+        let timeline = Timeline::default();
+        let mut check = TimelineCheck::new(reading(0, 1), &timeline);
+        for round in rounds {
+            match *round {
+                Some((began, ended)) => check.on_round(began, ended, &timeline),
+                None => check.on_wrong_clock(&timeline),
             }
         }
-        (101..=112)
+        (101..=110)
             .map(|second| if timeline.position_at(second, at(1)).is_some() { '+' } else { '-' })
             .collect::<String>()
     };
-    let current = |uptime, revision| (uptime, 100 + uptime, revision, true);
-    let without_leader = |uptime| (uptime, 100 + uptime, 1, false);
-    assert_eq!(known_seconds(&[current(1, 1), without_leader(3), current(4, 5)]), "+++++-------", "an election");
-    assert_eq!(known_seconds(&[current(1, 1), current(8, 5), current(9, 5)]), "++------++--", "a pause");
-    assert_eq!(known_seconds(&[current(1, 1), current(8, 1)]), "+++++++++---", "a pause without changes");
-    assert_eq!(known_seconds(&[without_leader(2), without_leader(4), current(6, 5)]), "+-----+-----", "a partition");
+    let at_once = |reading| Some((reading, reading));
+    let round = |uptime, index| at_once(reading(uptime, index));
+    assert_eq!(known_seconds(&[round(1, 2), round(3, 4)]), "+++-------");
+    assert_eq!(known_seconds(&[Some((reading(1, 1), reading(2, 5)))]), "+---------", "the beginning of a round counts");
+    assert_eq!(known_seconds(&[round(1, 1), round(8, 5), round(9, 6)]), "+-------+-", "a pause or a partition");
     assert_eq!(
-        known_seconds(&[current(1, 1), (2, 110, 1, true), current(3, 1), current(4, 1)]),
-        "++-++-------",
-        "a step"
+        known_seconds(&[round(1, 1), Some((reading(2, 1), reading(5, 2))), round(6, 2)]),
+        "+----+----",
+        "a slow link"
     );
+    assert_eq!(known_seconds(&[round(1, 1), round(8, 1)]), "++++++++--", "a pause without changes");
+    assert_eq!(
+        known_seconds(&[at_once(Reading { term: 3, ..reading(5, 2) })]),
+        "+++++-----",
+        "an election without changes"
+    );
+    let alone = |uptime, index| at_once(Reading { is_alone: true, ..reading(uptime, index) });
+    assert_eq!(known_seconds(&[alone(1, 1), alone(8, 5)]), "++++++++--", "a pause of the only member");
+    let step = at_once(Reading { second: 110, ..reading(2, 1) });
+    assert_eq!(known_seconds(&[round(1, 1), step, round(3, 1), round(4, 1)]), "+--+------", "a step of the clock");
+    assert_eq!(known_seconds(&[round(2, 1), None, None, round(5, 1), round(6, 1)]), "-----+----", "a wrong clock");
+}
+
+#[test]
+fn a_clock_is_wrong_only_if_no_quorum_can_agree() {
+    let state = |seconds: &[Option<u64>]| {
+        ClockState::of(&seconds.iter().map(|s| s.map(Duration::from_secs)).collect::<Vec<_>>())
+    };
+    assert_eq!([state(&[Some(0)]), state(&[Some(0), Some(1), Some(9)])], [ClockState::Agreed; 2]);
+    assert_eq!(state(&[Some(0), None, Some(9)]), ClockState::Unknown);
+    assert_eq!(state(&[Some(0), Some(9), Some(9)]), ClockState::Wrong);
 }
 
 #[test]
@@ -360,6 +381,8 @@ fn the_member_with_the_best_rank_ships() {
             rank: voter(5),
             others,
             is_current: true,
+            confirmed_at: uptime,
+            is_healthy: true,
             lacks_key: false,
             applied_index,
             uploaded_index: 7,
@@ -375,6 +398,34 @@ fn the_member_with_the_best_rank_ships() {
     assert_eq!(update(9, Some(Unable), 9, false), (Unable, true), "a late member keeps trying, but lets others ship");
     assert_eq!(update(10, Some(Unable), 7, false), (Shipping, true));
     assert_eq!([11, 16].map(|second| update(second, None, 7, true).0), [Shipping, Unable]);
+}
+
+#[test]
+fn a_member_that_is_behind_ships_only_while_no_other_does() {
+    use ShipperState::{Ready, Shipping, Unable};
+    let (voter, mut shipper) = (|member_id| Rank { is_leader: false, is_voter: true, member_id }, Shipper::default());
+    // The last read round has succeeded at the start. Everything that the member applies is uploaded at once.
+    let mut update = |second, other_state, applied_index| {
+        let now = Observation {
+            uptime: Duration::from_secs(second),
+            rank: voter(1),
+            others: vec![(voter(2), other_state)],
+            is_current: second == 0,
+            confirmed_at: Duration::ZERO,
+            is_healthy: true,
+            lacks_key: false,
+            applied_index,
+            uploaded_index: applied_index,
+            has_failed: false,
+        };
+        (shipper.update(&now), shipper.is_shipping, shipper.delay.is_some())
+    };
+    assert_eq!(update(0, Ready, 7), (Shipping, true, false));
+    assert_eq!(update(1, Ready, 7), (Unable, true, false));
+    assert_eq!(update(5, Unable, 7), (Unable, true, true), "the backup is late, although it has all that was applied");
+    assert_eq!(update(6, Shipping, 8), (Unable, false, false));
+    assert_eq!(update(7, Unable, 8), (Unable, false, false), "there is nothing to upload");
+    assert_eq!(update(8, Unable, 9), (Unable, true, true));
 }
 
 #[test]

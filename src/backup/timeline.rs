@@ -1,8 +1,18 @@
 //! Remembers which state the store had at each second. Log entries contain no times, so each member notes when it applies
 //! them. The timeline is only in memory.
 //!
-//! These notes are right only while the member applies entries on time. After a pause, a partition or a step of its clock,
-//! some seconds are unknown. [`ClockCheck`] notices this.
+//! These notes are right only while the member applies entries on time, and while its clock is right. It cannot see either
+//! by itself: a member behind a slow link has applied all that it knows of. So it asks the others ([`TimelineCheck`]):
+//!
+//! 1. A second is known only after a read round that began in it or later. The round ends when a quorum has confirmed the
+//!    leader, and this member has applied all that was committed. A member starts a round each second, and twice a second
+//!    while it applies changes and has a backup. The only member of a cluster needs no message for this.
+//! 2. The seconds between two rounds are known if the rounds took at most [`ROUND_GAP_MAX`] together with the time between
+//!    them. This is the most that a note can be late. They are also known if nothing was written in between. Otherwise they
+//!    stay unknown, and a new [`Period`] begins.
+//! 3. A step of the clock also begins a new period. No second is known while the clock differs from those of a quorum.
+//!
+//! The backup and `/revision` offer only known seconds.
 
 use std::time::Duration;
 
@@ -71,6 +81,15 @@ impl Timeline {
         });
     }
 
+    /// Forgets the last `count` seconds of the newest period.
+    fn shorten_period(&self, count: u64) {
+        self.change(|state| {
+            if let Some(period) = state.periods.back_mut() {
+                period.last = period.last.saturating_sub(count).max(period.start.second);
+            }
+        });
+    }
+
     /// Must be called at the first change in each second, before readers see the change.
     pub fn add(&self, mark: Mark) {
         self.change(|state| {
@@ -102,8 +121,7 @@ impl Timeline {
 
     /// Returns the state at the beginning of `second`, if it is known. `current` is the newest state.
     pub fn position_at(&self, second: u64, current: Position) -> Option<Position> {
-        // The current second may not be confirmed yet.
-        self.period_before(second.checked_sub(1)?).filter(|period| second <= period.last + 1)?;
+        self.period_before(second.checked_sub(1)?).filter(|period| second <= period.last)?;
         Some(self.marks_for(second - 1, second).first().map_or(current, |mark| mark.position))
     }
 
@@ -112,8 +130,12 @@ impl Timeline {
         let state = self.0.load();
         let too_old = state.marks.iter().rev().find(|mark| mark.position.revision < revision);
         let from = second.max(too_old.map_or(0, |mark| mark.second + 1));
-        let first_in =
-            |period: &Period| Some(from.max(period.start.second + 1)).filter(|first| *first <= period.last + 1);
+        // The second after the last period is about to be confirmed.
+        let newest = self.last_second();
+        let first_in = |period: &Period| {
+            Some(from.max(period.start.second + 1))
+                .filter(|first| *first <= period.last + u64::from(period.last == newest))
+        };
         state.periods.iter().find_map(first_in)
     }
 
@@ -129,10 +151,38 @@ impl Timeline {
     }
 }
 
-/// The member was paused if two checks are further apart than this.
-const CHECK_GAP_MAX: Duration = Duration::from_millis(2500);
+/// Limit on the time from the beginning of a read round to the end of the next one that succeeds.
+pub const ROUND_GAP_MAX: Duration = Duration::from_secs(2);
+/// The clocks of two members agree if they differ by at most this.
+pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 /// The clock has jumped if it differs by more seconds than this from the time that has passed.
 const CLOCK_STEP_MAX: u64 = 2;
+/// Members compare their clocks only every few seconds. So a clock may be wrong for this long before that is noticed.
+const WRONG_CLOCK_SECONDS: u64 = 10;
+
+/// How the clock of this member compares with those of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClockState {
+    /// A quorum has the same time.
+    Agreed,
+    /// Too few clocks were compared.
+    Unknown,
+    /// So many voters have another time that no quorum can agree.
+    Wrong,
+}
+
+impl ClockState {
+    /// `differences` has an entry for each voter: how much its clock differs from that of this member, if that is known.
+    pub fn of(differences: &[Option<Duration>]) -> Self {
+        let agreeing = differences.iter().flatten().filter(|difference| **difference <= CLOCK_DIFFERENCE_MAX).count();
+        let unknown = differences.iter().filter(|difference| difference.is_none()).count();
+        match differences.len() / 2 + 1 {
+            quorum if agreeing >= quorum => Self::Agreed,
+            quorum if agreeing + unknown >= quorum => Self::Unknown,
+            _ => Self::Wrong,
+        }
+    }
+}
 
 /// What a member knows about itself at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -140,50 +190,59 @@ pub struct Reading {
     /// Time since the start of the process. Unlike `second`, it never jumps.
     pub uptime: Duration,
     pub second: u64,
-    pub revision: i64,
-    /// Whether the member has a leader, and has applied what was committed at the previous reading.
-    pub is_current: bool,
+    pub position: Position,
+    /// The term of the last applied entry.
+    pub term: u64,
+    /// Whether the cluster has no other member. Then no write is acknowledged before this member has applied it.
+    pub is_alone: bool,
 }
 
-/// Decides whether the member has applied entries on time. It needs a reading at least once a second.
+/// Decides which seconds of the timeline are known, from the read rounds of the member.
 #[derive(Debug)]
-pub struct ClockCheck {
+pub struct TimelineCheck {
+    /// The times at the beginning of the last successful round, and the state at its end.
     confirmed: Reading,
-    last_uptime: Duration,
-    /// A member may be without a leader for this time, because an election stops all writes.
-    election_time_max: Duration,
-    is_interrupted: bool,
+    was_clock_wrong: bool,
 }
 
-impl ClockCheck {
-    pub fn new(now: Reading, election_time_max: Duration) -> Self {
-        Self { confirmed: now, last_uptime: now.uptime, election_time_max, is_interrupted: false }
+impl TimelineCheck {
+    /// Must be called when the member has joined its cluster. Begins the first period.
+    pub fn new(now: Reading, timeline: &Timeline) -> Self {
+        timeline.start_period(Mark { second: now.second, position: now.position });
+        Self { confirmed: now, was_clock_wrong: false }
     }
 
-    /// Extends the period of `timeline` if nothing unusual has happened. Otherwise returns false: the member must catch up
-    /// with its cluster, and then call [`Self::on_caught_up`].
-    pub fn check(&mut self, now: Reading, timeline: &Timeline) -> bool {
-        let was_paused = now.uptime - std::mem::replace(&mut self.last_uptime, now.uptime) > CHECK_GAP_MAX;
-        self.is_interrupted |=
-            was_paused || self.has_clock_jumped(now) || now.uptime - self.confirmed.uptime > self.election_time_max;
-        if !self.is_interrupted && now.is_current {
-            self.confirmed = now;
-            timeline.extend_period(now.second);
-        }
-        !self.is_interrupted
+    /// Returns false if a read round would tell nothing new.
+    pub fn needs_round(&self, now: Reading) -> bool {
+        (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
     }
 
-    /// `index` is the applied index at the reading.
-    pub fn on_caught_up(&mut self, now: Reading, index: u64, timeline: &Timeline) {
-        if now.revision == self.confirmed.revision && !self.has_clock_jumped(now) {
-            timeline.extend_period(now.second);
+    /// Returns the uptime up to which the member is known to have all writes.
+    pub fn confirmed_at(&self) -> Duration {
+        self.confirmed.uptime
+    }
+
+    /// Takes the readings before and after a successful read round.
+    pub fn on_round(&mut self, began: Reading, ended: Reading, timeline: &Timeline) {
+        let last = self.confirmed;
+        let is_on_time = ended.uptime - last.uptime <= ROUND_GAP_MAX || last.is_alone && ended.is_alone;
+        // The first entry of a new leader is empty.
+        let is_unchanged = ended.position.index <= last.position.index + u64::from(ended.term > last.term);
+        let has_jumped =
+            |now: Reading| now.second.abs_diff(last.second + (now.uptime - last.uptime).as_secs()) > CLOCK_STEP_MAX;
+        if (is_on_time || is_unchanged) && !self.was_clock_wrong && !has_jumped(began) && !has_jumped(ended) {
+            timeline.extend_period(began.second);
         } else {
-            timeline.start_period(Mark { second: now.second, position: Position { index, revision: now.revision } });
+            timeline.start_period(Mark { second: ended.second, position: ended.position });
         }
-        *self = Self::new(now, self.election_time_max);
+        *self =
+            Self { confirmed: Reading { uptime: began.uptime, second: began.second, ..ended }, was_clock_wrong: false };
     }
 
-    fn has_clock_jumped(&self, now: Reading) -> bool {
-        now.second.abs_diff(self.confirmed.second + (now.uptime - self.confirmed.uptime).as_secs()) > CLOCK_STEP_MAX
+    /// Must be called instead of a read round while the clock is [`ClockState::Wrong`].
+    pub fn on_wrong_clock(&mut self, timeline: &Timeline) {
+        if !std::mem::replace(&mut self.was_clock_wrong, true) {
+            timeline.shorten_period(WRONG_CLOCK_SECONDS);
+        }
     }
 }

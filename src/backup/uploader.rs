@@ -25,7 +25,7 @@ use super::{
     recorder::Compressor,
     target::Target,
     thinning::{self, SeriesSummary},
-    timeline::Timeline,
+    timeline::{ROUND_GAP_MAX, Timeline},
 };
 use crate::{
     actor::{
@@ -273,7 +273,10 @@ impl Uploader {
     /// Writes a base at the beginning of each interval, and then deletes old objects.
     fn check_base(&mut self) {
         let (now, interval) = (current_second(), self.member.rule.base_interval());
-        let is_due = !self.seconds_without_base.contains(&now)
+        // A base is named after the time at which it is taken, so the member must not be behind.
+        let is_current = self.member.timeline.last_second() + ROUND_GAP_MAX.as_secs() >= now;
+        let is_due = is_current
+            && !self.seconds_without_base.contains(&now)
             && self.base_job.as_ref().is_none_or(JoinHandle::is_finished)
             && self.member.storage.damage().is_none();
         let Some(newest @ Object { series, .. }) = self.newest.filter(|_| is_due) else { return };

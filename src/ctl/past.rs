@@ -27,6 +27,8 @@ use crate::{
         catalog::{Goal, Plan, SeriesId},
         format_second,
         replay::replay,
+        timeline::CLOCK_DIFFERENCE_MAX,
+        unix_time,
     },
     client::{self, Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest},
     lease::Leases,
@@ -97,6 +99,14 @@ impl fmt::Display for Moment {
     }
 }
 
+/// What a member knows about a second.
+struct Answer {
+    endpoint: String,
+    body: Value,
+    /// By how much its clock is ahead of the local one, at least and at most.
+    clock_ahead_ms: Option<(i64, i64)>,
+}
+
 /// The running cluster and its backup.
 struct History<'a> {
     call: &'a Call,
@@ -117,14 +127,20 @@ impl<'a> History<'a> {
     }
 
     /// Asks all members what they know about `second`. Returns the answers of those that respond.
-    async fn ask_members(&self, client: &Client, second: u64) -> Result<Vec<Value>, client::Error> {
+    async fn ask_members(&self, client: &Client, second: u64) -> Result<Vec<Answer>, client::Error> {
         let members = match client.member_list(MemberListRequest::default()).await {
             Err(client::Error::PermissionDenied(_)) => Vec::new(),
             response => response?.members,
         };
         let listed = members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
         let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
-        let ask = |endpoint| ask_member(self.call, self.target.clone(), endpoint, second);
+        let ask = |endpoint: String| async move {
+            let sent = unix_time().as_millis() as i64;
+            let body = ask_member(self.call, self.target.clone(), endpoint.clone(), second).await.ok()?;
+            let ahead = |field: &str, local: i64| Some(body[field].as_i64()? - local);
+            let clock_ahead_ms = ahead("answered_ms", unix_time().as_millis() as i64).zip(ahead("received_ms", sent));
+            Some(Answer { endpoint, body, clock_ahead_ms })
+        };
         Ok(join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten().collect())
     }
 
@@ -148,7 +164,7 @@ impl<'a> History<'a> {
                 answers = self.ask_members(&client, second).await?;
                 let revision = match moment {
                     // A member that was behind reports a lower revision, so the highest counts.
-                    Moment::Second(_) => answers.iter().filter_map(|answer| answer["revision"].as_i64()).max(),
+                    Moment::Second(_) => answers.iter().filter_map(|answer| answer.body["revision"].as_i64()).max(),
                     Moment::Revision(revision) => Some(revision),
                 };
                 let Some(revision) = revision else { return Ok(None) };
@@ -156,7 +172,11 @@ impl<'a> History<'a> {
             };
             Ok::<_, Exit>(read.await)
         };
-        let reason = match found.await? {
+        let found = found.await?;
+        if let Moment::Second(_) = moment {
+            check_clocks(&answers)?;
+        }
+        let reason = match found {
             Ok(Some(response)) => return Ok(response),
             Ok(None) => {
                 "no member knows the revision at this time (they were not running, were behind, or run etcd)".to_owned()
@@ -176,7 +196,7 @@ impl<'a> History<'a> {
         &mut self,
         moment: Moment,
         request: &RangeRequest,
-        answers: &[Value],
+        answers: &[Answer],
     ) -> Result<RangeResponse, Exit> {
         let backup = match &mut self.backup {
             Some(backup) => backup,
@@ -212,15 +232,32 @@ impl<'a> History<'a> {
     }
 }
 
+/// Fails if the clocks of two members differ so much that a time means different states to them.
+fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
+    let clocks = || answers.iter().filter_map(|answer| Some((answer.clock_ahead_ms?, &answer.endpoint)));
+    let latest = clocks().map(|((at_least, _), endpoint)| (at_least, endpoint)).max();
+    let earliest = clocks().map(|((_, at_most), endpoint)| (at_most, endpoint)).min();
+    match latest.zip(earliest) {
+        Some(((late, ahead), (early, behind))) if late - early > CLOCK_DIFFERENCE_MAX.as_millis() as i64 => {
+            Err(Exit::failed(format!(
+                "cannot tell which revision belongs to this time: the clock of {behind} is {:.1} s behind that of {ahead}; \
+                 correct the clocks, or name a revision (`get --rev`, `undo --revision`)",
+                (late - early) as f64 / 1e3
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns whether the cluster of the member that gave this answer has written the series.
-fn is_own_series(answer: &Value, series: SeriesId) -> bool {
-    answer["cluster_id"] == format!("{:x}", series.cluster_id)
+fn is_own_series(answer: &Answer, series: SeriesId) -> bool {
+    answer.body["cluster_id"] == format!("{:x}", series.cluster_id)
 }
 
 /// Returns a line that tells how far back the store reaches, according to the answers of the members.
-fn oldest_in_store(answers: &[Value]) -> String {
-    let second = answers.iter().filter_map(|answer| answer["next_readable_second"].as_u64()).min();
-    match (second, answers.iter().filter_map(|answer| answer["oldest_revision"].as_i64()).max()) {
+fn oldest_in_store(answers: &[Answer]) -> String {
+    let second = answers.iter().filter_map(|answer| answer.body["next_readable_second"].as_u64()).min();
+    match (second, answers.iter().filter_map(|answer| answer.body["oldest_revision"].as_i64()).max()) {
         (Some(second), Some(revision)) => format!(
             "\nThe next time that the store has is {}. Its oldest revision is {revision}.",
             format_second(second)

@@ -114,7 +114,7 @@ async fn route(handler: &Handler, endpoints: ServedEndpoints, request: &Request<
         "/debug/vars" if serves_all => debug::vars(&handler.node).await,
         "/du" if serves_all => du::respond(handler, request).await,
         "/blame" if serves_all => blame::respond(handler, request).await,
-        "/revision" if serves_all => revision::respond(&handler.node, query),
+        "/revision" if serves_all => revision::respond(&handler.node, query).await,
         "/health" => health::health(handler, query).await,
         _ if path.starts_with("/livez") || path.starts_with("/readyz") => {
             health::run_checks(handler, path, query).await

@@ -67,6 +67,24 @@ impl Replica {
         Ok(view?)
     }
 
+    /// Returns whether this member applies all writes that were acknowledged before the call, within `timeout`. Unlike
+    /// [`Self::linearizable_view`], this does not count as a read in the metrics.
+    pub async fn catches_up_within(&self, timeout: Duration) -> bool {
+        let view = self.view.load_full();
+        if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
+            return true;
+        }
+        let (caller, deadline) = (&Caller::MEMBER, Instant::now() + timeout);
+        let round = async {
+            let permit = self.limits.reads.enter_from(caller.source(), 1).await.ok()?;
+            let (reply, answer) = caller.reply_channel();
+            self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline, permit })).ok()?;
+            let index = answer.await.unwrap_or(Err(request::Error::Stopped)).ok()?;
+            Some(self.view.until(|view| view.applied_index >= index).await)
+        };
+        matches!(tokio::time::timeout_at(deadline.into(), round).await, Ok(Some(_)))
+    }
+
     /// Reads from `view`. If a compaction has deleted rows of `view` in the meantime, repeats the read with the newest
     /// view.
     pub fn read<T>(

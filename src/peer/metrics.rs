@@ -31,13 +31,24 @@ pub struct Latency {
     pub sum_of_squares: f64,
     pub minimum: f64,
     pub maximum: f64,
+    /// The clock of the member differed from the local one by at least this, at the last measurement.
+    pub clock_difference: Option<Duration>,
 }
 
 impl Default for Latency {
     fn default() -> Self {
         // Until there is a measurement, etcd shows this value as the minimum.
         let minimum = 2_f64.powi(63);
-        Self { count: 0, failures: 0, last: 0.0, sum: 0.0, sum_of_squares: 0.0, minimum, maximum: 0.0 }
+        Self {
+            count: 0,
+            failures: 0,
+            last: 0.0,
+            sum: 0.0,
+            sum_of_squares: 0.0,
+            minimum,
+            maximum: 0.0,
+            clock_difference: None,
+        }
     }
 }
 

@@ -166,6 +166,8 @@ impl Prober {
         let their_time = parse_time(&probe_response.now).ok_or("invalid time in the response")?;
         // The other member read its clock about half a round trip before the response arrived.
         let our_time = response_time.as_secs_f64() - round_trip.as_secs_f64() / 2.0;
+        let at_least = Duration::from_secs_f64((their_time - our_time).abs()).saturating_sub(round_trip / 2);
+        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).clock_difference = Some(at_least);
         Ok((connection, their_time - our_time, settings))
     }
 }

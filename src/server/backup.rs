@@ -7,13 +7,21 @@ use std::{
         atomic::Ordering::Relaxed,
         mpsc::{Receiver, RecvTimeoutError},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, anyhow, bail};
+use futures_util::{
+    StreamExt,
+    future::{join, join_all},
+    stream::FuturesUnordered,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{ticks, timeline::TimelineChecker};
+use super::{
+    ticks,
+    timeline::{TimelineChecker, clock_state},
+};
 use crate::{
     actor::{Inbox, placement::ActorThreads, spawn_task},
     backup::{
@@ -22,6 +30,7 @@ use crate::{
         recorder::{self, BackupSender, Input},
         shipper::{BackupSettings, DELAY_MAX, Observation, Rank, Shipper, ShipperState},
         target::Target,
+        timeline::ClockState,
         uploader::{self, SharedStatus},
     },
     cluster::Member,
@@ -34,8 +43,8 @@ use crate::{
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// A member that has just connected has not sent its report yet.
 const FIRST_REPORT_DELAY: Duration = Duration::from_secs(6);
-/// A member that has not applied this many committed entries leaves the backup to others.
-const APPLY_LAG_MAX: u64 = 20_000;
+/// A member that does not say within this time whether it ships counts as unable.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for uploading the last changes when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -142,12 +151,24 @@ impl RunningBackup {
 }
 
 async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>, mut checker: TimelineChecker) {
-    let (mut ticks, began, mut shipper) = (ticks(TICK_INTERVAL), Instant::now(), Shipper::default());
+    let (mut ticks, began, mut shipper) = (ticks(TICK_INTERVAL), checker.began, Shipper::default());
     loop {
         ticks.tick().await;
-        checker.check().await;
+        let others = other_members(&replica, began.elapsed(), shipper.needs_fresh_reports(began.elapsed()));
+        let (is_current, others) = join(checker.confirm(), others).await;
         let status = status.lock().clone();
-        let now = observe(&replica, began.elapsed(), &status);
+        let now = Observation {
+            uptime: began.elapsed(),
+            rank: rank(&replica, replica.settings.member_id),
+            others,
+            is_current,
+            confirmed_at: checker.check.confirmed_at(),
+            is_healthy: !replica.is_disk_full.load(Relaxed) && replica.storage.damage().is_none(),
+            lacks_key: lacks_key(&replica),
+            applied_index: replica.view.load().applied_index,
+            uploaded_index: status.uploaded_index,
+            has_failed: status.changes_error.is_some(),
+        };
         replica.backup.lacks_key.store(now.lacks_key, Relaxed);
         replica.backup.shipper_state.store(Arc::new(shipper.update(&now)));
         if backup.is_recording.swap(shipper.is_shipping, Relaxed) != shipper.is_shipping {
@@ -156,7 +177,8 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
                 false => tracing::info!("another member ships the backup from now on"),
             }
         }
-        replica.backup.problem.store(shipper.is_shipping.then(|| problem(&shipper, status)).flatten().map(Arc::new));
+        let problem = shipper.is_shipping.then(|| problem(&replica, &shipper, is_current, status));
+        replica.backup.problem.store(problem.flatten().map(Arc::new));
         if shipper.is_shipping {
             let (second, position) = (replica.backup.timeline.last_second(), Position::of(&replica.view.load()));
             let _ = backup.sender.try_send_later(Input::Tick { position, second, is_last: false });
@@ -166,10 +188,15 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
 }
 
 /// Returns what is wrong with the backup of a member that ships it.
-fn problem(shipper: &Shipper, status: uploader::Status) -> Option<String> {
-    if let Some(delay) = shipper.delay {
-        let reason = status.changes_error.as_deref().unwrap_or("the target is slow");
-        return Some(format!("nothing was written for {} s: {reason}", delay.as_secs()));
+fn problem(replica: &Replica, shipper: &Shipper, is_current: bool, status: uploader::Status) -> Option<String> {
+    if let Some(seconds) = shipper.delay.map(|delay| delay.as_secs()) {
+        return Some(match status.changes_error.as_deref() {
+            None if clock_state(replica) == ClockState::Wrong => {
+                format!("it has no times for {seconds} s, because the clock of this member differs from the others")
+            }
+            None if !is_current => format!("for {seconds} s, no quorum has confirmed that this member has all writes"),
+            error => format!("nothing was written for {seconds} s: {}", error.unwrap_or("the target is slow")),
+        });
     }
     if let Some(error) = status.base_error {
         return Some(format!("cannot write a base or delete old objects: {error}"));
@@ -178,34 +205,43 @@ fn problem(shipper: &Shipper, status: uploader::Status) -> Option<String> {
     Some(format!("its first base is not complete after {} s", time.as_secs()))
 }
 
-fn observe(replica: &Replica, uptime: Duration, status: &uploader::Status) -> Observation {
-    let (raft, view) = (replica.raft_status.read(), replica.view.load());
-    let rank = |member_id| {
-        let is_voter = view.members.get(member_id).is_some_and(|member| !member.is_learner);
-        Rank { is_leader: member_id == raft.leader, is_voter, member_id }
-    };
-    let others = view.members.iter().filter(|member| member.id != replica.settings.member_id).filter_map(|member| {
+fn rank(replica: &Replica, member_id: u64) -> Rank {
+    let is_voter = replica.view.load().members.get(member_id).is_some_and(|member| !member.is_learner);
+    Rank { is_leader: member_id == replica.raft_status.read().leader, is_voter, member_id }
+}
+
+/// Returns the connected members and their states. With `asks_better`, asks those with a better rank now.
+async fn other_members(replica: &Replica, uptime: Duration, asks_better: bool) -> Vec<(Rank, ShipperState)> {
+    let (view, own) = (replica.view.load_full(), rank(replica, replica.settings.member_id));
+    let states = view.members.iter().filter(|member| member.id != own.member_id).map(|member| async move {
+        let (rank, report) = (rank(replica, member.id), replica.member_connections.report(member.id));
         let state = match replica.connected_since(member.id)?.elapsed() < FIRST_REPORT_DELAY {
             // Otherwise all members of a new cluster would write a base.
             true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
             true => ShipperState::Unable,
-            false => replica.member_connections.report(member.id).backup,
+            false if asks_better && rank < own && report.release.is_some() => ask_for_state(replica, member).await,
+            false => report.backup,
         };
-        Some((rank(member.id), state))
+        Some((rank, state))
     });
-    let settings_of = |member: &Member| replica.member_connections.report(member.id).backup_settings;
-    let is_encrypted = || view.members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some());
-    Observation {
-        uptime,
-        rank: rank(replica.settings.member_id),
-        others: others.collect(),
-        is_current: raft.leader != 0
-            && raft.commit <= view.applied_index + APPLY_LAG_MAX
-            && !replica.is_disk_full.load(Relaxed)
-            && replica.storage.damage().is_none(),
-        lacks_key: replica.backup.settings.key_hash.is_none() && is_encrypted(),
-        applied_index: view.applied_index,
-        uploaded_index: status.uploaded_index,
-        has_failed: status.changes_error.is_some(),
+    join_all(states.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+}
+
+async fn ask_for_state(replica: &Replica, member: &Member) -> ShipperState {
+    let mut calls = FuturesUnordered::new();
+    for url in &member.peer_urls {
+        calls.push(replica.peer_client.report(url, REPORT_TIMEOUT));
     }
+    while let Some(answer) = calls.next().await {
+        if let Ok(report) = answer {
+            return report.backup;
+        }
+    }
+    ShipperState::Unable
+}
+
+fn lacks_key(replica: &Replica) -> bool {
+    let settings_of = |member: &Member| replica.member_connections.report(member.id).backup_settings;
+    replica.backup.settings.key_hash.is_none()
+        && replica.view.load().members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some())
 }

@@ -1,4 +1,4 @@
-//! Confirms regularly that the member's notes about the times of changes are right. See `backup::timeline`.
+//! Lets a quorum confirm regularly that the member's notes about the times of changes are right. See `backup::timeline`.
 
 use std::{
     sync::Arc,
@@ -9,56 +9,77 @@ use crate::{
     actor::timers::next_tick,
     backup::{
         Position, current_second,
-        timeline::{ClockCheck, Mark, Reading},
+        timeline::{ClockState, Reading, TimelineCheck},
     },
-    node::{Caller, Replica},
+    node::Replica,
 };
 
-/// Time limit for catching up. The next check tries again.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(400);
+/// A member that needs longer for a read round is behind its cluster.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The load is sampled at the same tick. If it found the messages of a round, an idle member would count as busy.
+const ROUND_DELAY: Duration = Duration::from_millis(50);
 
 pub struct TimelineChecker {
     replica: Arc<Replica>,
-    began: Instant,
-    check: ClockCheck,
-    /// The commit index at the last reading.
-    commit: u64,
+    pub began: Instant,
+    pub check: TimelineCheck,
 }
 
 impl TimelineChecker {
     /// Must be called when the member has joined its cluster.
     pub fn new(replica: Arc<Replica>) -> Self {
-        let (second, position) = (current_second(), Position::of(&replica.view.load()));
-        replica.backup.timeline.start_period(Mark { second, position });
-        let now = Reading { uptime: Duration::ZERO, second, revision: position.revision, is_current: true };
-        let check = ClockCheck::new(now, 2 * replica.settings.election_timeout + Duration::from_secs(2));
-        Self { replica, began: Instant::now(), check, commit: 0 }
+        let began = Instant::now();
+        let check = TimelineCheck::new(read(&replica, began), &replica.backup.timeline);
+        Self { replica, began, check }
     }
 
-    /// Checks once a second. A member with a continuous backup calls [`Self::check`] instead, before each tick.
+    /// Checks once a second. A member with a continuous backup calls [`Self::confirm`] instead, before each tick.
     pub async fn run(mut self) {
         loop {
-            self.check().await;
             next_tick(Duration::from_secs(1)).await;
+            if !read(&self.replica, self.began).is_alone {
+                tokio::time::sleep(ROUND_DELAY).await;
+            }
+            self.run_round().await;
         }
     }
 
-    pub async fn check(&mut self) {
-        let (replica, (now, _)) = (self.replica.clone(), self.read());
-        if self.check.check(now, &replica.backup.timeline) || !now.is_current {
-            return;
-        }
-        if let Ok(Ok(_)) = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.linearizable_view(&Caller::MEMBER)).await {
-            let (now, index) = self.read();
-            self.check.on_caught_up(now, index, &replica.backup.timeline);
-        }
+    /// Returns whether this member is current.
+    pub async fn confirm(&mut self) -> bool {
+        !self.check.needs_round(read(&self.replica, self.began)) || self.run_round().await
     }
 
-    /// Returns a reading, and the applied index.
-    fn read(&mut self) -> (Reading, u64) {
-        let (raft, Position { index, revision }) =
-            (self.replica.raft_status.read(), Position::of(&self.replica.view.load()));
-        let is_current = index >= std::mem::replace(&mut self.commit, raft.commit) && raft.leader != 0;
-        (Reading { uptime: self.began.elapsed(), second: current_second(), revision, is_current }, index)
+    async fn run_round(&mut self) -> bool {
+        let (replica, began) = (&self.replica, read(&self.replica, self.began));
+        if clock_state(replica) == ClockState::Wrong {
+            self.check.on_wrong_clock(&replica.backup.timeline);
+            return false;
+        }
+        let is_current = replica.catches_up_within(ROUND_TIMEOUT).await;
+        if is_current {
+            self.check.on_round(began, read(replica, self.began), &replica.backup.timeline);
+        }
+        is_current
+    }
+}
+
+pub fn clock_state(replica: &Replica) -> ClockState {
+    let difference = |id| match id == replica.settings.member_id {
+        true => Some(Duration::ZERO),
+        false => replica.connected_since(id).and(replica.member_connections.latency(id).clock_difference),
+    };
+    let view = replica.view.load();
+    let voters = view.members.iter().filter(|member| !member.is_learner);
+    ClockState::of(&voters.map(|member| difference(member.id)).collect::<Vec<_>>())
+}
+
+fn read(replica: &Replica, began: Instant) -> Reading {
+    let view = replica.view.load();
+    Reading {
+        uptime: began.elapsed(),
+        second: current_second(),
+        position: Position::of(&view),
+        term: view.applied_term,
+        is_alone: replica.raft_status.can_skip_read_round(view.applied_term, view.applied_index),
     }
 }

@@ -176,7 +176,7 @@ problems! {
     BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
-        "Check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
+        "Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
     BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
         "The members have different settings for the continuous backup",
         "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",

@@ -4,10 +4,12 @@
 
 #![cfg(all(feature = "server", feature = "ctl"))]
 
+mod clocks;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod lag;
 mod losses;
 mod seconds;
 mod support;

@@ -4,6 +4,7 @@
 
 mod auth;
 mod auto_join;
+mod backup;
 mod bulk;
 #[path = "../common/mod.rs"]
 mod common;

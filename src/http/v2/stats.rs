@@ -104,7 +104,7 @@ fn follower_stats(node: &Node) -> String {
     let members = node.replica.view.load().members.clone();
     let others = members.iter().filter(|member| member.id != node.replica.settings.member_id);
     let follower = |id| {
-        let Latency { count, failures, last, sum, sum_of_squares, minimum, maximum } =
+        let Latency { count, failures, last, sum, sum_of_squares, minimum, maximum, .. } =
             node.replica.member_connections.latency(id);
         let average = sum / count.max(1) as f64;
         let deviation = (sum_of_squares / count.max(1) as f64 - average * average).max(0.0).sqrt();

@@ -1,0 +1,56 @@
+//! Members whose clocks are wrong.
+
+use std::{fs::File, os::unix::fs::FileExt, process::Command};
+
+use crate::{
+    common::{self, Server},
+    support::*,
+};
+
+/// The wall clock of one server.
+struct Clock(File);
+
+impl Clock {
+    /// Takes effect at the next start of the server. Returns `None` if the program is static, so that it loads no library.
+    fn of(server: &mut Server) -> Option<Self> {
+        let libraries = Command::new("ldd").arg(program()).output().ok()?;
+        String::from_utf8_lossy(&libraries.stdout).contains("libc.so").then_some(())?;
+        let [library, file] = ["clock.so", "clock"].map(|name| &*server.dir().join(name).display().to_string().leak());
+        let mut compiler = Command::new(common::require_tool("cc")?);
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup/clock.c");
+        stdout(compiler.args(["-shared", "-fPIC", source, "-o", library]).output().expect("run the compiler"));
+        server.env.extend([("LD_PRELOAD", library), ("CLOCK_SHIFT_FILE", file)]);
+        let clock = Self(File::create(file).expect("create a file"));
+        clock.shift(0);
+        Some(clock)
+    }
+
+    fn shift(&self, seconds: i64) {
+        self.0.write_all_at(&seconds.to_ne_bytes(), 0).expect("write the file");
+    }
+}
+
+#[test]
+fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 3);
+    let Some(clock) = Clock::of(&mut servers[2]) else { return };
+    clock.shift(-4);
+    common::start_all(&mut servers);
+    let good = put(&servers[0], "key", "good");
+    let second = next_second();
+    put(&servers[0], "key", "bad");
+    // The wrong clock passes this second, too.
+    (0..5).for_each(|_| _ = next_second());
+    let get = format!("get key --at=@{second} --print-value-only");
+    for args in [&get, &format!("undo --prefix=key --since=@{second} --yes")] {
+        let text = refused_by(&servers[0], args);
+        assert!(text.contains(&format!("the clock of {} is", servers[2].endpoint())), "{text}");
+    }
+    run_on(&servers[0], &format!("undo --prefix=key --revision={good} --yes"));
+
+    // The member has noticed that its clock was wrong, so it claims nothing about that time.
+    wait_until("the clocks are compared", || servers[2].log().matches("the clock of a peer differs").count() == 2);
+    (0..2).for_each(|_| _ = next_second());
+    clock.shift(0);
+    assert_eq!(run_on(&servers[0], &get), "good\n");
+}

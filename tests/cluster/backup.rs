@@ -1,0 +1,73 @@
+//! The continuous backup while the link of its shipper is slow or cut. All other tests of it are in `tests/backup`.
+
+use std::time::{Duration, Instant};
+
+use actd::backup::current_second;
+use serde_json::Value;
+
+use crate::{
+    common,
+    relay::Link,
+    run,
+    site::{Site, eventually},
+};
+
+/// A learner ships if there is one.
+const STANDBY: usize = 3;
+
+/// Disturbs the links of a standby that ships the backup. Another member must take over, and the standby must not claim to
+/// know the seconds in which it lacks writes.
+async fn disturb_the_shipper(link: Link) {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let url = format!("file://{}", dir.path().display());
+    let mut site = Site::start(4, 3, &[&format!("--backup-url={url}")]).await;
+    site.members[STANDBY].add_flag("--standby");
+    site.members[STANDBY].start();
+    let ships = |log: String| log.rfind("this member ships the backup") > log.rfind("another member ships the backup");
+    eventually(async || {
+        site.write(0, 1).await;
+        let shipping: Vec<usize> = (0..4).filter(|i| ships(site.members[*i].log())).collect();
+        (shipping == [STANDBY]).then_some(()).ok_or(shipping)
+    })
+    .await;
+
+    for voter in 0..3 {
+        site.network.set_link(voter, STANDBY as u64, link);
+        site.network.set_link(STANDBY as u64, voter, link);
+    }
+    let began = Instant::now();
+    site.write(0, 1).await;
+    let second = current_second() + 1;
+    eventually(async || {
+        site.write(0, 1).await;
+        (0..3).any(|i| ships(site.members[i].log())).then_some(()).ok_or("no voter ships")
+    })
+    .await;
+    println!("a voter has taken over after {:?}", began.elapsed());
+    eventually(async || (current_second() > second + 1).then_some(()).ok_or("the second has not passed")).await;
+    let answer = common::http_get(site.members[STANDBY].client_port, &format!("/revision?at={second}"));
+    let answer: Value = serde_json::from_str(&answer.expect("an answer")).expect("JSON");
+    assert_eq!(answer["revision"], Value::Null, "the standby claims to know a second");
+
+    let restored = tempfile::tempdir().expect("create a directory");
+    let flags =
+        [format!("--from={url}"), format!("--at=@{second}"), format!("--data-dir={}", restored.path().display())];
+    eventually(async || {
+        let listed = site.actdctl(0, &["backup", "list", "-w", "json", &flags[0]], "")?;
+        let listed: Value = serde_json::from_str(&listed).expect("JSON");
+        let last = listed["series"][0]["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
+        (last >= Some(&actd::backup::format_second(second))).then_some(()).ok_or(listed.to_string())
+    })
+    .await;
+    site.actdctl(0, &["restore", &flags[0], &flags[1], &flags[2]], "").expect("the second is restored");
+}
+
+#[test]
+fn a_voter_ships_the_backup_while_the_standby_is_cut_off() {
+    run(|| disturb_the_shipper(Link { is_cut: true, delay: Duration::ZERO, reset_probability: 0.0 }));
+}
+
+#[test]
+fn a_voter_ships_the_backup_while_the_link_of_the_standby_is_slow() {
+    run(|| disturb_the_shipper(Link { is_cut: false, delay: Duration::from_millis(700), reset_probability: 0.0 }));
+}
