@@ -29,6 +29,13 @@ pub struct SeriesId {
     pub identity: u64,
 }
 
+impl SeriesId {
+    /// Returns whether both series are known to come from the same creation of a cluster.
+    pub fn is_same_history(self, other: Self) -> bool {
+        self == other || self.identity != 0 && (self.cluster_id, self.identity) == (other.cluster_id, other.identity)
+    }
+}
+
 impl fmt::Display for SeriesId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{:x}-{:x}", self.start, self.cluster_id, self.member_id)?;
@@ -352,6 +359,11 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
             );
             if is_same_cluster { Err(text) } else { Ok(Some(text)) }
         }
+        // Such a cluster may also have passed the old revision.
+        Goal::Newest if is_same_cluster && id.identity != series.id.identity => Err(format!(
+            "the cluster was created again or recovered, so the newest series may lack data of the series {id}, which had \
+             revision {revision} at {end}"
+        )),
         Goal::Revision(_) if other.plan(plan.goal).is_some() => {
             Ok(Some(format!("the older series {id} has this revision, too, perhaps with other data")))
         }

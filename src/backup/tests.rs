@@ -132,16 +132,25 @@ fn thinning_keeps_what_the_rule_promises() {
     let expected: Vec<u64> = (11..=33).map(|day| day * 24).chain(33 * 24 + 1..=40 * 24).collect();
     assert_eq!((hours, first_change), (expected, 39 * 24 * HOUR + 1));
 
-    // Years later, only the newest state is left, although the cluster has started again with an empty store.
-    let [old] = all;
-    let (id, now) = (SeriesId { start: 2, ..SERIES }, 100_000 * HOUR);
-    let all = [
-        old,
-        SeriesSummary { id, bases: vec![Object { series: id, ..base(1, now) }], last_second: now, last_revision: 1 },
-    ];
-    let obsolete = find_obsolete(&all, &rule, now);
-    assert_eq!(obsolete[0].bases, all[0].bases[..all[0].bases.len() - 1]);
-    assert_eq!((obsolete[0].changes_up_to_index, obsolete[1].bases.len()), (40 * 24, 0));
+    // A jump of the clock ages the backup by one interval, whether it goes forward or back.
+    for now in [100_000 * HOUR, 5 * HOUR] {
+        all[0].bases.push(base(1000, now));
+        let obsolete = find_obsolete(&all, &rule, now).remove(0);
+        assert!(obsolete.bases.len() <= 2 && obsolete.changes_up_to_index <= 39 * 24 + 1, "{obsolete:?}");
+        all[0].bases.pop();
+    }
+
+    // The end of a series stays until a later one has reached its revision.
+    let id = SeriesId { start: 2, ..SERIES };
+    let bases: Vec<_> = (1000..2000).map(|hour| Object { series: id, ..base(hour, hour * HOUR) }).collect();
+    let (now, newest, [old]) = (2000 * HOUR, bases.last().copied(), all);
+    let mut all = [old, SeriesSummary { id, bases, last_second: now, last_revision: 1 }];
+    let obsolete = find_obsolete(&all, &rule, now).remove(0);
+    assert_eq!(obsolete.bases, all[0].bases[..all[0].bases.len() - 1]);
+    assert_eq!((obsolete.changes_up_to_index, obsolete.replacement), (40 * 24, all[0].bases.last().copied()));
+    all[1].last_revision = 7;
+    let obsolete = find_obsolete(&all, &rule, now).remove(0);
+    assert_eq!((&obsolete.bases, obsolete.replacement), (&all[0].bases, newest));
 }
 
 fn target(dir: &tempfile::TempDir, key: Option<&str>) -> Target {

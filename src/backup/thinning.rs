@@ -1,4 +1,8 @@
 //! Decides which old objects of a backup are deleted.
+//!
+//! A cluster deletes only objects of its own history. They must be too old by two measures: by the clock, and by the number
+//! of later intervals that have a base. So a jump of the clock, or a long time in which the cluster did not run, ages the
+//! backup by one interval at most.
 
 use std::collections::BTreeSet;
 
@@ -21,40 +25,50 @@ pub struct Obsolete {
     /// Changes are deleted if they end before this second, and not after this index.
     pub changes_before: u64,
     pub changes_up_to_index: u64,
+    /// The base that makes these objects unnecessary. It must be read and checked before they are deleted.
+    pub replacement: Option<Object>,
 }
 
-/// Returns the obsolete objects of each series. The end of a series is never obsolete, however old it is, unless a later
-/// series of the same cluster has reached its revision.
+/// Returns the obsolete objects of each series. `all` must belong to one history. The end of a series is never obsolete,
+/// however old it is, unless a later series has reached its revision.
 pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
     let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
-    bases.sort_by_key(|base| base.to_second);
+    bases.sort_by_key(|base| base.order());
     let mut kept = BTreeSet::new();
     for (interval, period) in &rule.bases {
-        // The first base of each interval stays.
-        let mut intervals = BTreeSet::new();
-        let first = bases.iter().filter(|base| intervals.insert((base.series.cluster_id, base.to_second / interval)));
-        kept.extend(first.filter(|base| base.to_second + period >= now).map(|base| base.name()));
+        let newest_first = first_of_each_interval(&bases, *interval).into_iter().rev().zip(0..);
+        let recent = newest_first.filter(|(base, later)| later * interval < *period || base.to_second + period >= now);
+        kept.extend(recent.map(|(base, _)| base.name()));
     }
-    let oldest_second = now.saturating_sub(rule.every_second_for);
+    // All seconds from this base on stay, whatever the clock says.
+    let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
+    let Some(limit) = first_of_each_interval(&bases, rule.base_interval()).into_iter().nth_back(intervals) else {
+        return all.iter().map(|_| Obsolete::default()).collect();
+    };
+    let oldest_second = now.saturating_sub(rule.every_second_for).min(limit.to_second);
+    let is_old = |base: &Object| base.to_second <= oldest_second && base.order() <= limit.order();
     let obsolete_of = |series: &SeriesSummary| {
-        let replaces_it = |other: &SeriesSummary| {
-            other.id.cluster_id == series.id.cluster_id
-                && other.last_second > series.last_second
-                && other.last_revision >= series.last_revision
-                && !other.bases.is_empty()
+        let not_kept = |bases: &[Object]| bases.iter().filter(|base| !kept.contains(&base.name())).copied().collect();
+        let replaces_it = |other: &&SeriesSummary| {
+            other.last_second > series.last_second && other.last_revision >= series.last_revision
         };
-        let is_replaced = series.bases.is_empty() || all.iter().any(replaces_it);
-        let (needed_from, changes_before, changes_up_to_index) = if series.last_second < oldest_second && is_replaced {
-            (series.bases.len(), u64::MAX, u64::MAX)
-        } else {
-            // The oldest second is restored from the last base before it.
-            match series.bases.iter().rposition(|base| base.to_second <= oldest_second) {
-                Some(i) => (i, series.bases[i].to_second, series.bases[i].to.index),
-                None => (0, 0, 0),
-            }
-        };
-        let bases = series.bases[..needed_from].iter().filter(|base| !kept.contains(&base.name())).copied().collect();
-        Obsolete { bases, changes_before, changes_up_to_index }
+        let successor = all.iter().filter(replaces_it).filter_map(|other| other.bases.last()).max_by_key(|b| b.order());
+        if series.last_second < oldest_second && series.bases.iter().all(is_old) && successor.is_some() {
+            let (bases, replacement) = (not_kept(&series.bases), successor.copied());
+            return Obsolete { bases, changes_before: u64::MAX, changes_up_to_index: u64::MAX, replacement };
+        }
+        // The oldest second is restored from the last base before it.
+        series.bases.iter().rposition(is_old).map_or_else(Obsolete::default, |i| Obsolete {
+            bases: not_kept(&series.bases[..i]),
+            changes_before: series.bases[i].to_second,
+            changes_up_to_index: series.bases[i].to.index,
+            replacement: Some(series.bases[i]),
+        })
     };
     all.iter().map(obsolete_of).collect()
+}
+
+fn first_of_each_interval<'a>(bases: &[&'a Object], interval: u64) -> Vec<&'a Object> {
+    let mut seen = BTreeSet::new();
+    bases.iter().copied().filter(|base| seen.insert(base.to_second / interval)).collect()
 }

@@ -46,8 +46,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
 /// missing, a new base is written.
 const BASE_CHECK_SECONDS: u64 = 60;
-/// Old objects are deleted only if the clock has not jumped for this number of seconds, or for the interval of bases.
-const STEADY_CLOCK_SECONDS: u64 = 600;
 /// While clients write, reading a base pauses for this time after each millisecond, up to a total.
 const BASE_PAUSE: Duration = Duration::from_millis(2);
 const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
@@ -67,6 +65,8 @@ pub struct Wiring {
     pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// Returns the budgets as JSON, unless their version is the given one. Also returns their version.
     pub budgets_unless: Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>,
+    /// Returns whether a quorum has the same time as this member.
+    pub is_clock_agreed: Box<dyn Fn() -> bool + Send + Sync>,
     /// Path of the temporary file of the queue.
     pub queue_file: std::path::PathBuf,
     pub status: Arc<SharedStatus>,
@@ -293,11 +293,8 @@ impl Uploader {
             if !has_base || !member.is_restorable(&newest, &bases)? {
                 member.write_base(series, StoreState::read(&member.storage, 0)?)?;
             }
-            let steady_since = now.saturating_sub(interval.min(STEADY_CLOCK_SECONDS));
-            let is_clock_steady =
-                member.timeline.period_before(steady_since).is_some_and(|period| period.last + 2 >= now);
-            if is_clock_steady && !member.status.lock().is_thinned {
-                member.delete_old_objects()?;
+            if (member.is_clock_agreed)() && !member.status.lock().is_thinned {
+                member.delete_old_objects(series)?;
                 member.status.lock().is_thinned = true;
             }
             Ok(())
@@ -418,10 +415,10 @@ impl Wiring {
         Ok(())
     }
 
-    fn delete_old_objects(&self) -> Result<(), Error> {
+    fn delete_old_objects(&self, current: SeriesId) -> Result<(), Error> {
         let target = &self.target;
         let mut all = Vec::new();
-        for id in target.series_ids()? {
+        for id in target.series_ids()?.into_iter().filter(|id| id.is_same_history(current)) {
             let mut bases = target.list(&format!("{id}/bases"))?;
             bases.sort_by_key(Object::order);
             let newest = target
@@ -443,6 +440,13 @@ impl Wiring {
             });
             // From old to new, so that an interruption leaves no hole.
             changes.sort_by_key(Object::order);
+            if let Some(base) = obsolete.replacement.filter(|_| !changes.is_empty() || !obsolete.bases.is_empty()) {
+                match Reader::new(target, &mut target.download(&[base], drop), &base).and_then(Reader::verify) {
+                    // A series with an older key stays until a later one replaces all of it.
+                    Err(Error::Key { .. }) if base.series != current => continue,
+                    result => result?,
+                }
+            }
             target.delete(&changes)?;
             target.delete(&obsolete.bases)?;
             target.delete_leftovers(series.id);

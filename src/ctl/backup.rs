@@ -1,4 +1,4 @@
-//! The commands `backup list` and `backup verify`, and what all commands need to read a continuous backup.
+//! The commands `backup list`, `verify` and `delete`, and what all commands need to read a continuous backup.
 
 use std::{collections::BTreeMap, fmt::Write, time::Duration};
 
@@ -12,6 +12,7 @@ use super::{
     go::format_size,
     http::request,
     output::{Format, write},
+    past::is_confirmed,
 };
 use crate::backup::{
     self,
@@ -25,7 +26,8 @@ pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --bac
 pub const KEY_FILE: Flag = Flag::text("backup-key-file", "", "file with the key of an encrypted backup");
 pub const SERIES: Flag = Flag::text("series", "", "use only this series of the backup; `backup list` shows them");
 
-pub static BACKUP: Command = Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY]);
+pub static BACKUP: Command =
+    Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY, &DELETE]);
 
 static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
     .flags(&[FROM, KEY_FILE, SERIES])
@@ -35,6 +37,14 @@ static VERIFY: Command =
     Command::new("verify", "Reads the whole backup, and checks that nothing is damaged or missing")
         .flags(&[FROM, KEY_FILE, SERIES])
         .remote(|call| Box::pin(verify(call)));
+
+static DELETE: Command = Command::new(
+    "delete --series SERIES",
+    "Deletes a series of the backup.\n\nA cluster deletes only old parts of its own history. The series of earlier clusters \
+     stay until you delete them.",
+)
+.flags(&[FROM, KEY_FILE, SERIES, Flag::switch("yes", "do not ask")])
+.remote(|call| Box::pin(delete(call)));
 
 impl From<backup::Error> for Exit {
     fn from(error: backup::Error) -> Self {
@@ -272,6 +282,21 @@ fn format_age(seconds: u64) -> String {
         7200..172_800 => format!("{} hours", seconds / 3600),
         _ => format!("{} days", seconds / 86_400),
     }
+}
+
+async fn delete(call: Call) -> Result<(), Exit> {
+    if call.given.text(SERIES.name).is_empty() {
+        return Err(Exit::bad_args("expected: backup delete --series SERIES; `actdctl backup list` shows the series"));
+    }
+    let Backup { target, catalog, .. } = open_without_arguments(&call).await?;
+    write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())).as_bytes())?;
+    if !call.given.is_on("yes") && !is_confirmed()? {
+        return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
+    }
+    let series = &catalog[0];
+    blocking(|| target.delete(&series.changes).and_then(|()| target.delete(&series.bases)))?;
+    target.delete_leftovers(series.id);
+    write(format!("Deleted {} objects.\n", series.objects().count()).as_bytes())
 }
 
 async fn verify(call: Call) -> Result<(), Exit> {

@@ -451,7 +451,7 @@ async fn split_by_lease(client: &Client, all: Vec<Difference>) -> Result<(Vec<Di
     Ok(all.into_iter().partition(|difference| !ended.contains(&lease(difference))))
 }
 
-fn is_confirmed() -> Result<bool, Exit> {
+pub fn is_confirmed() -> Result<bool, Exit> {
     write(if std::io::stdin().is_terminal() { b"Continue? [y/N] " } else { b"Continue? [y/N]\n" })?;
     let answer = std::io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default();
     Ok(["y", "yes"].contains(&&*answer.trim().to_lowercase()))

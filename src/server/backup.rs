@@ -99,7 +99,7 @@ impl PreparedBackup {
     ) -> anyhow::Result<RunningBackup> {
         let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
         let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
-        let budgets = replica.budgets.clone();
+        let (budgets, clock_reader) = (replica.budgets.clone(), replica.clone());
         let wiring = uploader::Wiring {
             target: self.target,
             rule: self.rule,
@@ -121,6 +121,7 @@ impl PreparedBackup {
                 let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
                 (current.version != version).then(|| (current.version, to_json()))
             }),
+            is_clock_agreed: Box::new(move || clock_state(&clock_reader) == ClockState::Agreed),
             queue_file: config.member_path().join("backup-queue"),
             status: status.clone(),
             metrics: replica.metrics.clone(),

@@ -54,3 +54,18 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
     clock.shift(0);
     assert_eq!(run_on(&servers[0], &get), "good\n");
 }
+
+#[test]
+fn a_jump_of_the_clock_deletes_nothing() {
+    let place = Place::directory();
+    let mut server =
+        Server::prepare_in(&std::env::temp_dir(), &program(), &["--backup-keep=every 1s for 1h, every 2s for 1h"]);
+    place.attach(&mut server);
+    let Some(clock) = Clock::of(&mut server) else { return };
+    server.restart();
+    write_until_bases(&server, 2);
+    let files = place.files("");
+    clock.shift(40 * 86_400);
+    write_until_bases(&server, 4);
+    assert_eq!(files.iter().filter(|file| !file.exists()).count(), 0, "objects were deleted");
+}

@@ -64,9 +64,38 @@ fn a_restart_continues_the_series_and_a_new_cluster_does_not() {
     place.attach(&mut server);
     server.restart();
     place.wait_for_revision(revision);
-    assert!(server.log().contains("does not continue the last series"), "{}", server.stderr_tail());
-    assert_eq!(value(&place.restore(""), "key"), "new");
+    assert_eq!(place.series().len(), 2);
+    let new_series = place.series()[1]["name"].as_str().expect("a name").to_owned();
+    assert_eq!(value(&place.restore(&format!("--series={new_series}")), "key"), "new");
     assert_eq!(value(&place.restore(&format!("--series={old_series}")), "key"), "older");
+}
+
+#[test]
+fn a_member_that_has_lost_its_disk_neither_deletes_nor_hides_its_earlier_data() {
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    put(&server, "key", "old");
+    server.terminate();
+    let (old_files, old_series) = (place.files(""), place.series()[0]["name"].as_str().expect("a name").to_owned());
+    fs::remove_dir_all(server.data_dir()).expect("delete the data");
+    server.add_flags(&["--backup-keep=every 1s for 1s, every 2s for 2s"]);
+    server.restart();
+    write_until_bases(&server, 1);
+    let own_base = place.files("/bases/").into_iter().find(|base| !old_files.contains(base)).expect("a new base");
+    wait_until("the new cluster deletes its own old objects", || {
+        put(&server, "key", "new");
+        !own_base.exists()
+    });
+    server.terminate();
+    assert!(old_files.iter().all(|file| file.exists()), "objects of the earlier cluster were deleted");
+    let text = failure(place.run(&format!("restore --data-dir={}/restored", place.dir.path().display())));
+    assert!(text.contains("created again") && text.contains(&format!("--series={old_series}")), "{text}");
+    assert_eq!(value(&place.restore(&format!("--series={old_series}")), "key"), "old");
+
+    let delete = format!("backup delete --series={old_series}");
+    assert!(failure(place.run(&delete)).contains("nothing was deleted"));
+    stdout(place.run(&format!("{delete} --yes")));
+    assert_eq!((place.series().len(), value(&place.restore(""), "key")), (1, "new".to_owned()));
 }
 
 fn flip_a_bit(file: &Path) {
@@ -121,6 +150,23 @@ fn old_objects_are_deleted() {
     assert!(text.contains("the backup does not contain") && text.contains("the nearest available time"), "{text}");
     assert_eq!(value(&place.restore(""), "key"), "kept");
     assert!(stdout(place.run("backup verify")).contains("is intact"));
+}
+
+#[test]
+fn nothing_is_deleted_while_the_base_that_replaces_it_is_damaged() {
+    let place = Place::directory();
+    let mut server = place.start_server(&["--backup-keep=every 1s for 1h, every 2s for 1h"]);
+    write_until_bases(&server, 4);
+    server.terminate();
+    let bases = place.files("/bases/");
+    bases[1..].iter().for_each(|base| flip_a_bit(base));
+    server.add_flags(&["--backup-keep=every 1s for 4s, every 2s for 2s"]);
+    server.restart();
+    wait_until("the damage is reported", || {
+        assert!(bases[0].exists(), "the only good base of that time was deleted");
+        problems(&server).contains("is damaged: a checksum is wrong")
+    });
+    assert!(bases[0].exists());
 }
 
 #[test]

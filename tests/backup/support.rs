@@ -186,6 +186,16 @@ pub fn put(server: &Server, key: &str, value: &str) -> i64 {
     serde_json::from_str::<Value>(&response).expect("JSON")["header"]["revision"].as_i64().expect("a revision")
 }
 
+/// Keeps a server busy until it has written this number of further bases.
+pub fn write_until_bases(server: &Server, count: usize) {
+    let bases = || server.log().matches("wrote a base").count();
+    let before = bases();
+    wait_until("further bases are written", || {
+        put(server, "clock", "tick");
+        bases() >= before + count
+    });
+}
+
 pub fn value(server: &Server, key: &str) -> String {
     run_on(server, &format!("get {key} --print-value-only")).trim().to_owned()
 }
