@@ -143,3 +143,13 @@ fn etcd_starts_on_a_restored_directory() {
     server.terminate();
     assert_eq!(all_keys(&place.restore_with(&etcd, "--format=etcd")), expected);
 }
+
+#[test]
+fn a_backup_of_the_first_release_is_restored() {
+    let url = concat!("file://", env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-v1").to_owned();
+    let place = Place { url, ..Place::directory() };
+    assert!(stdout(place.run("backup verify")).contains("is intact: 6 objects"));
+    let newest = place.restore("");
+    assert_eq!((value(&newest, "key"), run_on(&newest, "user list")), ("second".to_owned(), "ann\n".to_owned()));
+    assert_eq!(value(&place.restore("--at=@1798307178"), "key"), "first");
+}
