@@ -84,7 +84,10 @@ impl Backup {
     pub fn retain_series(&mut self, is_own: impl Fn(SeriesId) -> bool) -> Result<(), Exit> {
         self.catalog.retain(|series| is_own(series.id));
         match self.catalog.is_empty() {
-            true => Err(Exit::failed(format!("the backup at {} has no series of this cluster", self.url))),
+            true => Err(Exit::failed(format!(
+                "the backup at {} has no series of this cluster; name another one with --series",
+                self.url
+            ))),
             false => Ok(()),
         }
     }

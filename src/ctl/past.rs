@@ -113,13 +113,13 @@ struct History<'a> {
     target: Target,
     /// Opened when it is needed.
     backup: Option<Backup>,
-    /// Whether the end of the backup may be read instead of a time shortly after it.
-    accepts_backup_end: bool,
+    /// Whether the result is written to the cluster. Then it must come from this cluster, and from exactly the given time.
+    is_for_undo: bool,
 }
 
 impl<'a> History<'a> {
     async fn new(call: &'a Call) -> Result<Self, Exit> {
-        Ok(Self { call, target: call.target().await?, backup: None, accepts_backup_end: true })
+        Ok(Self { call, target: call.target().await?, backup: None, is_for_undo: false })
     }
 
     async fn client(&self) -> Result<Client, Exit> {
@@ -202,18 +202,18 @@ impl<'a> History<'a> {
             Some(backup) => backup,
             None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await?),
         };
+        if self.is_for_undo && self.call.given.text(SERIES.name).is_empty() {
+            backup.retain_series(|id| answers.iter().any(|answer| is_own_series(answer, id)))?;
+        }
         let goal = match moment {
             Moment::Second(second) => Goal::Second(second),
-            Moment::Revision(revision) => {
-                // In another cluster, the same revision has other data.
-                backup.retain_series(|id| answers.iter().any(|answer| is_own_series(answer, id)))?;
-                Goal::Revision(revision)
-            }
+            Moment::Revision(revision) => Goal::Revision(revision),
         };
         let (plan, response) = read_range(backup, goal, request)?;
         if plan.goal != goal {
             let end = format_second(plan.second);
-            if !self.accepts_backup_end {
+            // An earlier state would also undo good writes.
+            if self.is_for_undo {
                 return Err(Exit::failed(format!("the backup ends at {end}, so it may lack the writes in between")));
             }
             eprintln!("The backup ends at {end}.");
@@ -249,9 +249,13 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
     }
 }
 
-/// Returns whether the cluster of the member that gave this answer has written the series.
+/// Returns whether the cluster of the member that gave this answer can have written the series.
 fn is_own_series(answer: &Answer, series: SeriesId) -> bool {
-    answer.body["cluster_id"] == format!("{:x}", series.cluster_id)
+    // Members and series of older releases do not tell the id or the identity.
+    let fits = |field: &str, id: u64| {
+        id == 0 || answer.body[field].as_str().is_none_or(|own| own == "0" || own == format!("{id:x}"))
+    };
+    fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
 }
 
 /// Returns a line that tells how far back the store reaches, according to the answers of the members.
@@ -391,8 +395,7 @@ async fn undo(call: Call) -> Result<(), Exit> {
         revision @ 1.. => Moment::Revision(revision),
         _ => return Err(Exit::bad_args("--revision must be at least 1")),
     };
-    // An earlier state than the one that the user has named would also undo good writes.
-    let mut history = History { accepts_backup_end: false, ..History::new(&call).await? };
+    let mut history = History { is_for_undo: true, ..History::new(&call).await? };
     let prefix = given.text("prefix");
     let (then, client) = (history.keys(prefix, Some(moment)).await?, history.client().await?);
     let mut all = differences(history.keys(prefix, None).await?, then);

@@ -4,7 +4,7 @@
 //!
 //! ```json
 //! { "revision": 7, "oldest_revision": 5, "next_readable_second": 1798027387, "cluster_id": "c1",
-//!   "backup_url": "s3://bucket/etcd", "received_ms": 1798027391250, "answered_ms": 1798027391250 }
+//!   "identity": "5e", "backup_url": "s3://bucket/etcd", "received_ms": 1798027391250, "answered_ms": 1798027391250 }
 //! ```
 //!
 //! `revision` is null if this member did not run then, was behind, or has forgotten it. `next_readable_second` is the first
@@ -44,6 +44,7 @@ pub async fn respond(node: &Node, query: &str) -> Response {
         "oldest_revision": oldest_revision,
         "next_readable_second": second.and_then(|second| timeline.next_known_second(second, oldest_revision)),
         "cluster_id": format!("{:x}", node.replica.settings.cluster_id),
+        "identity": format!("{:x}", node.replica.peer_client.identity().random),
         "backup_url": backup.url,
         "received_ms": received.as_millis() as u64,
         "answered_ms": unix_time().as_millis() as u64,

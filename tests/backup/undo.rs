@@ -86,3 +86,19 @@ fn the_backup_does_not_answer_a_user_whom_the_cluster_refuses() {
     assert!(refused_by(&server, &get).contains("user name is empty"));
     assert_eq!(run_on(&server, &format!("{get} --user=root:secret")), "key\nvalue\n");
 }
+
+#[test]
+fn undo_does_not_read_the_backup_of_another_cluster_with_the_same_id() {
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    put(&server, "/other", "value");
+    let since = next_second();
+    place.wait_for_second(since);
+    server.terminate();
+    std::fs::remove_dir_all(server.data_dir()).expect("delete the data");
+    server.add_flags(&["--backup-url="]);
+    server.restart();
+    put(&server, "/app/key", "value");
+    let text = refused_by(&server, &format!("undo --prefix=/app/ --since=@{since} --yes --backup-url={}", place.url));
+    assert!(text.contains("has no series of this cluster"), "{text}");
+}
