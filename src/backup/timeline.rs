@@ -139,6 +139,11 @@ impl Timeline {
         state.periods.iter().find_map(first_in)
     }
 
+    /// Returns the mark of the last second with changes.
+    pub fn last_mark(&self) -> Option<Mark> {
+        self.0.load().marks.back().copied()
+    }
+
     /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the first mark
     /// that is not earlier. If there is no such mark, nothing has changed since.
     pub fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {

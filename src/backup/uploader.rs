@@ -171,7 +171,7 @@ impl Uploader {
             return Ok(());
         }
         let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
-        let (object, mut writer) = self.begin_changes(object, &newest)?;
+        let (object, mut writer) = self.begin_changes(object, &newest, u64::MAX)?;
         changes.blocks.iter().try_for_each(|block| writer.add_block(block.clone()))?;
         self.finish_changes(object, writer)?;
         // While a file system is not mounted, writes succeed, but go to the directory below it.
@@ -195,12 +195,12 @@ impl Uploader {
             }
             (member.wait_until_current)().map_err(Error::Failed)?;
         }
-        let reason = match newest.map(|newest| (newest, member.read_row_hash(&newest))) {
+        let reason = match newest.map(|newest| (newest, member.read_head(&newest))) {
             None => "it contains nothing of this cluster yet".to_owned(),
-            Some((newest, Ok(hash))) => {
+            Some((newest, Ok(head))) => {
                 let state = StoreState::read(&member.storage, newest.to.revision)?;
-                match member.check_continues(&newest, hash, &state) {
-                    Ok(()) => return self.continue_series(newest, state, changes.second),
+                match member.check_continues(&newest, head.row_hash, &state) {
+                    Ok(()) => return self.continue_series(newest, &head, state, changes.second),
                     Err(reason) => reason.to_owned(),
                 }
             }
@@ -217,7 +217,7 @@ impl Uploader {
         let series = SeriesId { start, cluster_id, member_id, identity };
         let (from_index, to, to_second) = (state.position.index, state.position, changes.second);
         let object = Object { series, from_index, to, to_second, ..Object::default() };
-        let (object, writer) = self.begin_changes(object, &object)?;
+        let (object, writer) = self.begin_changes(object, &object, u64::MAX)?;
         self.finish_changes(object, writer)?;
         tracing::info!(%series, "started a new series in the backup, because {reason}");
         member.status.lock().without_base_since.get_or_insert_with(Instant::now);
@@ -225,9 +225,9 @@ impl Uploader {
         Ok(())
     }
 
-    fn continue_series(&mut self, newest: Object, state: StoreState, second: u64) -> Result<(), Error> {
+    fn continue_series(&mut self, newest: Object, head: &Head, state: StoreState, second: u64) -> Result<(), Error> {
         let object = Object { from_index: newest.to.index, to: state.position, to_second: second, ..newest };
-        let (object, mut writer) = self.begin_changes(object, &newest)?;
+        let (object, mut writer) = self.begin_changes(object, &newest, head.last_change)?;
         if object.to.index > object.from_index {
             state.write(&mut writer, false, &mut || {})?;
         }
@@ -236,18 +236,29 @@ impl Uploader {
         Ok(())
     }
 
-    /// Completes the name of the object with the changes after `previous`, and writes its first records.
-    fn begin_changes(&mut self, mut object: Object, previous: &Object) -> Result<(Object, Writer), Error> {
+    /// Completes the name of the object with the changes after `previous`, and writes its first records. `last_change`
+    /// is the second of the last change in `previous`, or `u64::MAX` if that is unknown.
+    fn begin_changes(
+        &mut self,
+        mut object: Object,
+        previous: &Object,
+        last_change: u64,
+    ) -> Result<(Object, Writer), Error> {
         let member = &self.member;
         // The times of changes before the member's current period are unknown. After a restart, there may be none.
         let known_from = match member.timeline.period_before(object.to_second) {
-            Some(period) if self.newest.is_none() && period.start.position.revision <= previous.to.revision => 0,
+            Some(period) if self.newest.is_none() && period.start.position.revision <= previous.to.revision => {
+                last_change.min(period.start.second)
+            }
             Some(period) => period.start.second,
             None => object.to_second,
         };
         object.from_second = previous.to_second.max(known_from).min(object.to_second);
         object.member_id = member.member_id;
-        let marks = member.timeline.marks_for(object.from_second, object.to_second);
+        let mut marks = member.timeline.marks_for(object.from_second, object.to_second);
+        // The object may have changes of seconds that are not confirmed. The next member must not take them for quiet.
+        marks.extend(member.timeline.last_mark().filter(|mark| mark.second > object.to_second));
+        marks.dedup();
         let mut writer = Writer::new(&member.target, &object)?;
         if let Some(hash) = member.row_hash(object.to.revision)? {
             writer.add(&Record::RowHash(hash))?;
@@ -340,9 +351,7 @@ impl Wiring {
             return Ok(());
         }
         for series in self.target.series_ids()? {
-            if let Some(Err(e @ Error::Key { .. })) =
-                self.target.newest_changes(series)?.map(|o| self.read_row_hash(&o))
-            {
+            if let Some(Err(e @ Error::Key { .. })) = self.target.newest_changes(series)?.map(|o| self.read_head(&o)) {
                 return Err(e);
             }
         }
@@ -361,11 +370,15 @@ impl Wiring {
         Ok(reached.index >= newest.to.index)
     }
 
-    fn read_row_hash(&self, object: &Object) -> Result<Option<u64>, Error> {
-        let mut download = self.target.download(&[*object], drop);
-        match Reader::new(&self.target, &mut download, object)?.next_record()? {
-            Some(Record::RowHash(hash)) => Ok(Some(hash)),
-            _ => Ok(None),
+    fn read_head(&self, object: &Object) -> Result<Head, Error> {
+        let (mut download, mut head) = (self.target.download(&[*object], drop), Head::default());
+        let mut reader = Reader::new(&self.target, &mut download, object)?;
+        loop {
+            match reader.next_record()? {
+                Some(Record::RowHash(hash)) => head.row_hash = Some(hash),
+                Some(Record::Mark(mark)) => head.last_change = mark.second,
+                _ => return Ok(head),
+            }
         }
     }
 
@@ -453,6 +466,14 @@ impl Wiring {
         }
         Ok(())
     }
+}
+
+/// What the first records of an object tell the member that continues it.
+#[derive(Default)]
+struct Head {
+    row_hash: Option<u64>,
+    /// The second of the last change, if that is later than the second in the name.
+    last_change: u64,
 }
 
 /// The rows of the store at one moment.

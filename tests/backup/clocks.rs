@@ -56,6 +56,33 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
 }
 
 #[test]
+fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
+    let place = Place::directory();
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 2);
+    servers.iter_mut().for_each(|server| place.attach(server));
+    let Some(clock) = Clock::of(&mut servers[1]) else { return };
+    clock.shift(2);
+    common::start_all(&mut servers);
+    let is_reported = |server: &Server| problems(server).contains("the clock of this member differs from the others");
+    wait_until("the problem is reported", || servers.iter().any(is_reported));
+    (0..2).for_each(|_| _ = next_second());
+    put(&servers[0], "key", "earlier");
+    let second = next_second();
+    place.wait_for_revision(put(&servers[0], "key", "later"));
+
+    // The next shipper must not fill in the missing seconds either.
+    servers.iter_mut().for_each(Server::kill);
+    clock.shift(0);
+    common::start_all(&mut servers);
+    put(&servers[0], "key", "last");
+    place.wait_for_second(next_second());
+    let text =
+        failure(place.run(&format!("restore --at=@{second} --data-dir={}/restored", place.dir.path().display())));
+    assert!(text.contains("the backup does not contain"), "{text}");
+    assert_eq!(value(&place.restore(""), "key"), "last");
+}
+
+#[test]
 fn a_jump_of_the_clock_deletes_nothing() {
     let place = Place::directory();
     let mut server =
