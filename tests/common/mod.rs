@@ -63,6 +63,12 @@ pub fn require_tool(name: &str) -> Option<PathBuf> {
     path
 }
 
+/// Returns a directory in memory if there is one, for servers whose syncs must not wait for the disk of other tests.
+pub fn memory_dir() -> PathBuf {
+    let shared_memory = Path::new("/dev/shm");
+    if shared_memory.is_dir() { shared_memory.to_owned() } else { env::temp_dir() }
+}
+
 /// Returns whether the tests run in CI, where no test may be skipped.
 pub fn in_ci() -> bool {
     env::var("CI").as_deref() == Ok("true")

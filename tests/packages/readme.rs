@@ -68,6 +68,9 @@ fn all_commands_of_the_readme_work() {
         script(&if name.contains('/') { name.to_owned() } else { format!("bin/{name}") }, body);
     }
     symlink(release::programs().join("actd"), dir.path().join("bin/actd")).expect("create a link");
+    // `actdctl doctor` fails if syncs are slow, which they are while the tests beside this one copy large files.
+    let data = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
+    symlink(data.path(), dir.path().join("default.etcd")).expect("create a link");
     // Each command is printed before it runs. The first one that fails ends the script.
     fs::write(dir.path().join("readme"), format!("set -ev -o pipefail\nip link set lo up\n{commands}\n"))
         .expect("write the commands");

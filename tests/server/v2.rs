@@ -5,7 +5,6 @@ use std::{
     env, fmt,
     io::{BufRead, BufReader, ErrorKind, Read, Write},
     net::{TcpListener, TcpStream},
-    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
@@ -299,13 +298,7 @@ fn without_volatile_parts(reply: &Reply) -> Reply {
     reply
 }
 
-/// Returns a directory in memory if there is one, so that syncs do not slow down the comparison.
-fn memory_dir() -> std::path::PathBuf {
-    let shared_memory = Path::new("/dev/shm");
-    if shared_memory.is_dir() { shared_memory.to_owned() } else { env::temp_dir() }
-}
-
-/// Default number of random requests. Even the smaller number causes more than 1,000 changes, which `compare_history`
+/// Default number of random requests. It causes more than 1,000 changes, which `compare_history`
 /// needs.
 const REQUESTS: u64 = 8_000;
 
@@ -314,10 +307,10 @@ fn random_requests_get_the_responses_of_etcd() {
     let Some(etcd) = require_tool("etcd") else { return };
     let seed = env::var("DIFF_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let count = env::var("DIFF_REQUESTS").ok().and_then(|count| count.parse().ok()).unwrap_or(REQUESTS);
-    let reference = Server::start_in(&memory_dir(), &etcd, &[V2_FLAG]);
+    let reference = Server::start_in(&common::memory_dir(), &etcd, &[V2_FLAG]);
     let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
     // The default of `--cors` differs from that of etcd.
-    let subject = Server::start_in(&memory_dir(), &program, &[V2_FLAG, "--cors=*"]);
+    let subject = Server::start_in(&common::memory_dir(), &program, &[V2_FLAG, "--cors=*"]);
     let (mut reference, mut subject) = (Http::connect(reference.client_port), Http::connect(subject.client_port));
     // etcd also counts internal changes, so its index is higher at first. Writes to actd until both indexes are the
     // same.
