@@ -347,7 +347,8 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
     }
     let is_same_cluster = id.cluster_id == series.id.cluster_id;
     let overlaps_in_time = id.start < plan.second && other.last_second() > series.id.start + 1;
-    if !is_same_cluster && overlaps_in_time && other.last_second() + IDLE_SECONDS >= plan.second {
+    let is_other_history = id.identity != 0 && series.id.identity != 0 && id.identity != series.id.identity;
+    if (!is_same_cluster || is_other_history) && overlaps_in_time && other.last_second() + IDLE_SECONDS >= plan.second {
         return Err("two clusters have written to this backup at the same time".to_owned());
     }
     match plan.goal {
@@ -360,7 +361,7 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
             if is_same_cluster { Err(text) } else { Ok(Some(text)) }
         }
         // Such a cluster may also have passed the old revision.
-        Goal::Newest if is_same_cluster && id.identity != series.id.identity => Err(format!(
+        Goal::Newest if is_same_cluster && is_other_history => Err(format!(
             "the cluster was created again or recovered, so the newest series may lack data of the series {id}, which had \
              revision {revision} at {end}"
         )),

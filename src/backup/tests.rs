@@ -113,6 +113,12 @@ fn two_clusters_in_one_backup_are_not_confused() {
     assert!(planned(&[first, emptied].concat(), Goal::Newest).unwrap_err().contains("has only reached revision 2"));
     let neighbour = [other(20, base(1, 21)), other(20, changes((1, 2), (20, 105)))];
     assert!(planned(&[first, neighbour].concat(), Goal::Newest).unwrap_err().contains("--series"));
+    // The two sides of a split have the same cluster id.
+    let side = |identity, objects: [Object; 2]| {
+        objects.map(|object| Object { series: SeriesId { cluster_id: 0xc1, identity, ..object.series }, ..object })
+    };
+    let split = [side(7, first), side(8, neighbour)].concat();
+    assert!(planned(&split, Goal::Second(50)).unwrap_err().contains("two clusters have written"));
 }
 
 #[test]

@@ -50,6 +50,9 @@ const BASE_CHECK_SECONDS: u64 = 60;
 const BASE_PAUSE: Duration = Duration::from_millis(2);
 const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
 
+/// Returns the version of the budgets and their JSON, unless their version is the given one.
+pub type BudgetsReader = Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>;
+
 /// What the uploader needs of its member.
 pub struct Wiring {
     pub target: Target,
@@ -63,8 +66,7 @@ pub struct Wiring {
     pub timeline: Arc<Timeline>,
     /// Blocks until this member has applied all entries that its cluster has committed.
     pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
-    /// Returns the budgets as JSON, unless their version is the given one. Also returns their version.
-    pub budgets_unless: Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>,
+    pub budgets_unless: BudgetsReader,
     /// Returns whether a quorum has the same time as this member.
     pub is_clock_agreed: Box<dyn Fn() -> bool + Send + Sync>,
     /// Path of the temporary file of the queue.
