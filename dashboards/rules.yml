@@ -174,7 +174,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: Two clusters with different data have the same ID"
-          description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details."
+          description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. DISASTERS.md has the details."
       - alert: actdDifferentRevisions
         expr: actd_problem{problem="different_revisions"} == 1
         for: 1m

@@ -80,7 +80,7 @@ resources:
 #     value: 1h
 extraEnvVars: []
 
-# If all volumes are empty and ETCD_BACKUP_URL has a backup of this cluster, the pods wait for a restore. To begin without this
+# If all volumes are empty and ETCD_BACKUP_URL has a backup, the pods wait for a restore. To begin without this
 # data, name the series of the backup that their log shows.
 abandonedBackup: ""
 

@@ -3,7 +3,7 @@
 //!
 //! **Creating** needs the [`Consent`] of all initial members. A member gives it only if nothing shows that the cluster exists
 //! already: no member with data answers, none that has called or was listed is missing, it has listened for callers long
-//! enough, and the backup has no data of this cluster.
+//! enough, and `--backup-url` has no backup.
 //!
 //! **An initial id** belongs only to the data directory that has given its consent. Each directory has a random token, which
 //! is synced before it is sent, and deleted before the member first votes. The cluster remembers the tokens in
@@ -31,6 +31,14 @@ pub struct RunningCluster {
     pub members: Vec<Member>,
 }
 
+impl RunningCluster {
+    /// Returns true if the member `id` has run in this cluster. False proves nothing, because a member votes before it
+    /// publishes its client URLs.
+    pub fn has_served(&self, id: u64) -> bool {
+        self.members.iter().any(|member| member.id == id && !member.client_urls.is_empty())
+    }
+}
+
 /// The response of another member to the question whether the cluster runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -39,7 +47,13 @@ pub enum Answer {
     None,
 }
 
-/// What `--backup-url` contains of the cluster that would be created.
+impl Answer {
+    fn running(&self) -> Option<&RunningCluster> {
+        if let Answer::Running(cluster) = self { Some(cluster) } else { None }
+    }
+}
+
+/// What `--backup-url` contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backup {
     NotReadYet,
@@ -51,6 +65,7 @@ pub enum Backup {
 /// Everything that a member without data has found out in one round of questions.
 #[derive(Clone, Debug)]
 pub struct Survey {
+    /// The id of the cluster that would be created, or of the one that has replaced this member.
     pub cluster_id: u64,
     /// The initial id of this member. `None` if it may only join.
     pub member_id: Option<u64>,
@@ -81,7 +96,7 @@ pub enum Wait {
     NoCluster,
     #[error(
         "no answer from {0}, which may have data; start all initial members. To create a new cluster without their \
-         answer, start the others with --initial-cluster-state=new"
+         answer, start this member and the others with --initial-cluster-state=new"
     )]
     InitialMembers(String),
     #[error(
@@ -95,7 +110,12 @@ pub enum Wait {
     )]
     KnownMembers(String),
     #[error(
-        "--backup-url has a backup of this cluster; restore it with `actdctl restore`. To begin without its data, start \
+        "a cluster with another id has or had a member at this address, and runs at {0}. To join it, name this URL in \
+         --initial-cluster. To create a separate cluster, start with --initial-cluster-state=new"
+    )]
+    OtherCluster(String),
+    #[error(
+        "--backup-url has a backup of an earlier cluster; restore it with `actdctl restore`. To begin without its data, start \
          all members with --backup-abandoned={0} (in the Helm chart: abandonedBackup)"
     )]
     Backup(String),
@@ -113,16 +133,20 @@ pub enum Wait {
 }
 
 impl Survey {
-    /// Iterates over the answers of the members with data.
+    /// Iterates over the answers of the members with data. Skips clusters that nothing in the settings of this member leads
+    /// to, because its address may have been reused.
     pub fn running(&self) -> impl Iterator<Item = &RunningCluster> {
-        self.initial.iter().chain(&self.known).filter_map(|(_, answer)| match answer {
-            Answer::Running(cluster) => Some(cluster),
-            _ => None,
-        })
+        let initial = || self.initial.iter().filter_map(|(_, answer)| answer.running());
+        let is_named = move |id| id == self.cluster_id || initial().any(|cluster| cluster.cluster_id == id);
+        let known = self.known.iter().filter_map(|(_, answer)| answer.running());
+        initial().chain(known.filter(move |cluster| is_named(cluster.cluster_id)))
     }
 
     /// Returns why this member itself is against a new cluster.
     fn objection(&self) -> Option<Wait> {
+        if let Some(urls) = list(&self.known, |answer| answer.running().is_some()) {
+            return Some(Wait::OtherCluster(urls));
+        }
         if self.member_id.is_none() {
             return Some(Wait::NoCluster);
         }
@@ -195,8 +219,8 @@ impl FirstStart {
     fn cluster_created_with_this_directory(&self, survey: &Survey) -> Option<Identity> {
         let same_id = || survey.running().filter(|cluster| cluster.cluster_id == survey.cluster_id);
         // This directory may be a copy that was made before the member first started.
-        let has_served = |member: &Member| Some(member.id) == survey.member_id && !member.client_urls.is_empty();
-        if survey.member_id.is_none() || same_id().any(|cluster| cluster.members.iter().any(has_served)) {
+        let member_id = survey.member_id?;
+        if same_id().any(|cluster| cluster.has_served(member_id)) {
             return None;
         }
         same_id().map(|cluster| cluster.identity.clone()).find(|identity| identity.founders.contains(&self.token))
@@ -205,11 +229,15 @@ impl FirstStart {
 
 /// Chooses the cluster to join. `confirmed` has the views of those members in `survey` that have reached a quorum.
 pub fn choose_cluster<'a>(survey: &Survey, confirmed: &'a [RunningCluster]) -> Result<&'a RunningCluster, Wait> {
-    let Some(chosen) = confirmed.iter().max_by_key(|cluster| cluster.identity.random) else {
+    // The first member that knows its identity, or else the first one.
+    let Some(chosen) = confirmed.iter().min_by_key(|cluster| cluster.identity.random == 0) else {
         return Err(Wait::NoQuorum(survey.running().map(|cluster| &cluster.url[..]).collect::<Vec<_>>().join(", ")));
     };
+    let ids = |cluster: &RunningCluster| cluster.members.iter().map(|member| member.id).collect::<Vec<_>>();
     let is_other = |other: &&RunningCluster| {
-        other.cluster_id != chosen.cluster_id || other.identity.differs_from(&chosen.identity)
+        // An unknown identity beside a recovered one belongs to a member that runs etcd, or to the earlier cluster.
+        let is_earlier = !chosen.identity.obeys_removal_by(&other.identity) && ids(other) != ids(chosen);
+        other.cluster_id != chosen.cluster_id || other.identity.differs_from(&chosen.identity) || is_earlier
     };
     match confirmed.iter().find(is_other) {
         Some(other) => Err(Wait::TwoClusters(chosen.url.clone(), other.url.clone())),
@@ -295,6 +323,8 @@ mod tests {
             assert_eq!(decide(&survey), (Step::Wait(wait), false));
         }
         assert_eq!(decide(&known(Answer::Running(cluster("http://d", 7, &[])))), (Step::Join, false));
+        let unrelated = known(Answer::Running(RunningCluster { cluster_id: 0xc2, ..cluster("http://d", 7, &[]) }));
+        assert_eq!(decide(&unrelated), (Step::Wait(Wait::OtherCluster("http://d".to_owned())), false));
         assert!(matches!(decide(&known(Answer::NoData(None))), (Step::Create(_), true)), "it has lost its data, too");
     }
 
@@ -315,6 +345,10 @@ mod tests {
         let survey = survey(Answer::Running(b.clone()), Answer::Running(c.clone()));
         assert_eq!(choose_cluster(&survey, &[]), Err(Wait::NoQuorum("http://b, http://c".to_owned())));
         assert_eq!(choose_cluster(&survey, &[b.clone(), unknown.clone()]), Ok(&b));
+        let recovered = RunningCluster { identity: unknown.identity.recovered(9, 1, 1), ..b.clone() };
+        assert!(choose_cluster(&survey, &[recovered.clone(), unknown.clone()]).is_ok());
+        let earlier = RunningCluster { members: Vec::new(), ..unknown.clone() };
+        assert!(choose_cluster(&survey, &[recovered, earlier]).is_err());
         assert!(matches!(choose_cluster(&survey, &[unknown, b, c]), Err(Wait::TwoClusters(..))));
     }
 

@@ -7,8 +7,10 @@
 //! **Where it comes from.**
 //! - The first entry in which a member publishes its name has a random request id. The initial members take it as the
 //!   identity. So they agree on it through the log, without an entry that etcd does not know.
-//! - Until then, the revision of their initial data tells a restored member from an empty or an old one.
+//! - Until then, the revision of their initial data tells a restored member from an empty or an old one. An earlier restore
+//!   of the same data has the same revision, so a restored member first waits until none of its members runs.
 //! - Later members copy the identity when they join, or from their leader.
+//! - If etcd or an older release has created the cluster, the leader chooses one when all members say that they have none.
 //! - `actdctl recover` and `--force-new-cluster` choose a new one, and record where the survivor's log has ended.
 //!
 //! **After a recovery**, a member of the earlier cluster gives up its data only if the survivor had all entries that this
@@ -83,20 +85,22 @@ impl Identity {
 
     /// Returns the point at which this cluster was recovered from `earlier`, or `None` if it does not come from that one.
     pub fn recovered_from(&self, earlier: &Self) -> Option<RecoveryPoint> {
-        let is_parent = |point: &&RecoveryPoint| {
-            !earlier.differs_from(&Self {
-                random: point.parent,
-                first_revision: self.first_revision,
-                ..Self::default()
-            }) && (point.parent != 0 || earlier.random == 0)
-        };
-        self.recoveries.iter().find(is_parent).copied()
+        let point = self.recoveries.iter().find(|point| point.parent == earlier.random);
+        point.filter(|_| self.first_revision == earlier.first_revision).copied()
     }
 
     /// Returns the identity of an initial member that has applied the first published name, whose request has this id.
     /// Returns `None` for all other members: the cluster may have been recovered since this entry.
     pub fn after_first_request(&self, request_id: u64) -> Option<Self> {
         (self.random == 0 && self.first_revision != 0).then(|| Self { random: request_id, ..self.clone() })
+    }
+
+    /// Returns the identity that a leader gives to a cluster without one. `reported` has an entry for each member: its identity,
+    /// or `None` if it has not answered or does not know identities.
+    pub fn of_older_cluster(random: u64, reported: &[Option<Self>]) -> Option<Self> {
+        // Nobody knows the first revision any more. Most clusters begin empty, and a later restore must differ.
+        let is_unknown = |identity: &Option<Self>| identity.as_ref() == Some(&Self::default());
+        reported.iter().all(is_unknown).then(|| Self { random, first_revision: 1, ..Self::default() })
     }
 
     /// Returns whether a member with this identity takes over that of its leader.
@@ -172,8 +176,9 @@ mod tests {
         let first = identity(7, 1).recovered(8, 100, 3);
         let second = first.recovered(9, 200, 5);
         let index = |earlier: Identity| second.recovered_from(&earlier).map(|point| point.index);
-        assert_eq!([identity(7, 1), first, identity(0, 1)].map(index), [Some(100), Some(200), Some(100)]);
-        assert_eq!([identity(6, 1), identity(0, 72)].map(index), [None, None], "unrelated clusters");
+        assert_eq!([identity(7, 1), first].map(index), [Some(100), Some(200)]);
+        assert_eq!([identity(6, 1), identity(0, 1)].map(index), [None, None], "unrelated, or not known to be related");
+        assert_eq!(Identity::default().recovered(8, 100, 3).recovered_from(&identity(0, 72)), None, "restored since");
         let often = (10..30).fold(second, |identity, random| identity.recovered(random, 1, 1));
         assert_eq!(often.recoveries.len(), RECOVERIES_MAX);
     }
@@ -184,6 +189,13 @@ mod tests {
         assert_eq!([identity(0, 0), identity(8, 1)].map(|own| own.after_first_request(7)), [None, None]);
         assert!(identity(0, 0).adopts(&identity(7, 1)));
         assert!(!identity(8, 1).adopts(&identity(7, 1)) && !identity(0, 72).adopts(&identity(7, 1)));
+    }
+
+    #[test]
+    fn an_older_cluster_gets_an_identity_only_if_no_member_can_have_one() {
+        let choose = |other| Identity::of_older_cluster(7, &[Some(Identity::default()), other]);
+        assert_eq!(choose(Some(Identity::default())), Some(identity(7, 1)));
+        assert_eq!([None, Some(identity(8, 1)), Some(identity(0, 1))].map(choose), [None, None, None]);
     }
 
     #[test]

@@ -1,10 +1,7 @@
 //! Computes the ids of members, clusters and requests. The ids of a cluster and its initial members are hashes of the
 //! configuration, so every initial member computes the same ids without asking the others.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY as SHA1};
 
@@ -28,11 +25,6 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
         sha.update(&id.to_be_bytes());
     }
     first_eight_bytes(sha)
-}
-
-/// Returns a random number that is not 0.
-pub fn random() -> u64 {
-    RandomState::new().hash_one(()).max(1)
 }
 
 /// Formats an id as a hexadecimal number without leading zeros.

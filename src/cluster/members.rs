@@ -184,12 +184,6 @@ impl Members {
         self.0.replacements.values()
     }
 
-    /// Returns the peer URLs of the replaced members that have not returned.
-    pub fn urls_of_replaced(&self) -> BTreeSet<&String> {
-        let urls = self.replacements().flat_map(|replaced| &replaced.peer_urls);
-        urls.filter(|url| self.with_any_url(std::slice::from_ref(url)).is_none()).collect()
-    }
-
     /// Returns true if no member has published its name since the cluster was created or restored.
     pub fn is_new(&self) -> bool {
         self.0.removed.is_empty() && self.iter().all(|member| member.client_urls.is_empty())

@@ -88,7 +88,8 @@ pub enum Invalid {
     MemberWasReplaced,
     #[error(
         "authentication is enabled, but the new member has shown no certificate; use peer URLs with https and \
-         --peer-client-cert-auth, or add the member with `actdctl member add`"
+         --peer-client-cert-auth, or add the member with `actdctl member add --learner` and promote it; if it has lost \
+         its data, remove its old ID first"
     )]
     MemberWithoutCertificate,
     #[error("wrong downgrade target version format")]

@@ -283,7 +283,7 @@ impl Membership {
 
     /// Asks the other members how they are now. The result lacks those that do not respond. A connection proves less: it stays
     /// open for seconds after a machine has failed.
-    pub(super) async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
+    pub async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
         let asked = others.map(|member| async move {

@@ -12,8 +12,9 @@ use super::{Caller, Error, Replica, audit, pending_write::PendingWrite};
 use crate::{
     apply,
     auth::{ROOT, User},
-    cluster::{Change, Members, Version, ids, learners},
+    cluster::{Change, Members, Version, learners},
     pb::etcdserverpb::{AlarmRequest, AlarmType, RequestHeader, alarm_request::AlarmAction},
+    peer::identity,
     raft::{Input, NOT_LEADER, Proposal},
     request::{self, LoggedRequest, Replicated, Request, Response, Ticket, log_format::Mark},
     telemetry::{requests::RequestKind, stages::Stage},
@@ -141,7 +142,7 @@ impl Replica {
         let (username, auth_revision) = user.header_fields(&view.auth);
         let id = match request {
             // The id of the first such request becomes the identity of the cluster.
-            Request::ClusterMemberAttrSet(_) => ids::random(),
+            Request::ClusterMemberAttrSet(_) => identity::random(),
             _ => self.request_ids.next_id(),
         };
         let depends_on_settings = matches!(request, Request::LeaseGrant(_) | Request::LeaseCheckpoint(_));

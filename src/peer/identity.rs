@@ -1,7 +1,10 @@
 //! Carries the identity of the cluster (`cluster::identity`) in requests and responses between members. Members that run etcd
 //! neither send nor read it.
 
-use std::sync::Arc;
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::Arc,
+};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue};
@@ -22,6 +25,11 @@ pub struct Contact {
     pub identity: Identity,
     /// Whether it has answered at the URL of a member in this member's list. Anybody can cause other contacts.
     pub is_trusted: bool,
+}
+
+/// Returns a number for a new identity, or for the token of a data directory. It is never 0.
+pub fn random() -> u64 {
+    RandomState::new().hash_one(()).max(1)
 }
 
 pub fn to_header(identity: &Identity) -> HeaderValue {

@@ -114,9 +114,9 @@ pub struct MemberReport {
     pub budgets_version: u64,
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
-    /// The identity of the member's cluster. It has a header of its own.
+    /// The identity of the member's cluster. It has a header of its own. `None` if the member does not know identities.
     #[serde(skip)]
-    pub identity: Identity,
+    pub identity: Option<Identity>,
     /// The member's revisions after some recent log entries.
     pub revisions: Vec<RevisionMark>,
     /// The member's `--max-learners`. Set only by releases that understand marked entries (`cluster::learners`).

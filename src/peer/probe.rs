@@ -21,7 +21,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::{
-    dial,
+    dial, identity,
     metrics::PeerMetrics,
     status::PeerUrls,
     wire::{self, TransportState},
@@ -50,7 +50,8 @@ pub const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wro
 /// Returns the report in the headers of a response, or an empty one.
 pub fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
     let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
-    super::MemberReport { identity: super::identity::from_headers(headers), ..report.unwrap_or_default() }
+    let identity = headers.contains_key(identity::HEADER).then(|| identity::from_headers(headers));
+    super::MemberReport { identity, ..report.unwrap_or_default() }
 }
 
 /// Body of this member's response to a probe.

@@ -25,7 +25,6 @@ use crate::{
         Member, Refusal,
         bootstrap::InitialCluster,
         first_start::{self, Answer, FirstStart, RunningCluster, Step, Survey, Wait},
-        ids,
         repair::{self, Replacement},
     },
     config::Config,
@@ -33,6 +32,7 @@ use crate::{
     peer::{
         BoundSockets,
         client::{Client, Error, JoinRequest},
+        identity,
         without_data::WithoutData,
     },
     request,
@@ -71,7 +71,8 @@ impl FirstStartFile {
     /// Reads the file, or creates it with a new token.
     pub fn open(config: &Config) -> anyhow::Result<Self> {
         let path = Self::path(config);
-        let file = json_file::read(&path)?.unwrap_or_else(|| Self { token: ids::random(), known: BTreeMap::new() });
+        let file =
+            json_file::read(&path)?.unwrap_or_else(|| Self { token: identity::random(), known: BTreeMap::new() });
         // An earlier process may have been killed before it had synced the file.
         json_file::write(&path, &file).map(|()| file)
     }
@@ -122,12 +123,12 @@ pub async fn join_or_create(
         }
         let is_standby = config.standby || standby_file.is_some();
         let mut survey = Survey {
-            cluster_id: new_cluster.cluster_id,
+            cluster_id: standby_file.as_ref().map_or(new_cluster.cluster_id, |file| file.cluster_id),
             member_id: new_cluster.member_id(&config.name).filter(|_| !is_standby),
             initial: Vec::new(),
             known: Vec::new(),
             has_listened: began.elapsed() >= listen_time,
-            backup: backup.of_cluster(new_cluster.cluster_id),
+            backup: backup.state(),
         };
         if !ask_all(config, client, &initial, &port, &mut file, &mut survey).await? {
             port.set_consent(None);
@@ -185,7 +186,7 @@ async fn ask_all(
     });
     (survey.initial, survey.known) = join(join_all(of_initial), join_all(of_known)).await;
 
-    // A call of a cluster with another id counts only if it was meant for this member, because addresses are reused.
+    // A call of a cluster with another id counts only if it was meant for this address, and not for an outdated name.
     let is_own = |authority: &str| config.initial_advertise_peer_urls.iter().any(|url| url.authority() == authority);
     let calls = port.take_calls().filter(|call| call.cluster_id == survey.cluster_id || is_own(&call.authority));
     let calls: Vec<_> = calls.collect();
@@ -277,8 +278,8 @@ async fn join_running(
     let is_added = own.first().is_some_and(|own| first_start::is_unused_learner(own.id, cluster, &confirmed));
     let joined = match joined {
         Ok(joined) => joined,
-        // An operator has added this standby, because the cluster cannot do it.
-        Err(_) if as_standby && is_added => cluster.clone(),
+        // An operator has added this learner, because the cluster cannot do it.
+        Err(_) if is_added => cluster.clone(),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
             let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
             // A member with this URL has just been removed. A standby takes its place, which makes room.
@@ -292,7 +293,7 @@ async fn join_running(
                 true => "run `actdctl member add --learner` for this member first",
                 false => {
                     "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
-                     member that has never run needs --initial-cluster-state=new instead"
+                     member that has never run needs --initial-cluster-state=new instead, or after a restore the same restore"
                 }
             };
             let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");

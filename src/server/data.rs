@@ -7,11 +7,7 @@ use prost::Message;
 
 use crate::{
     apply,
-    cluster::{
-        Change, Member, Members, bootstrap,
-        identity::Identity,
-        ids::{self, hex},
-    },
+    cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex},
     config::{Config, ETCD_VERSION},
     lease,
     mvcc::saved_index::{self, SavedIndex},
@@ -19,7 +15,7 @@ use crate::{
         etcdserverpb::Metadata,
         raftpb::{ConfChange, Entry, EntryType},
     },
-    peer::{BoundSockets, client::Client},
+    peer::{BoundSockets, client::Client, identity::random},
     raft::Recovered,
     snapshot::import,
     storage::{
@@ -153,27 +149,34 @@ pub async fn open(
     }
     members.check_release(apply_settings.release)?;
     let stored_identity = identity::read(config)?;
+    // If no leader has written to this log yet, the store has the data with which the cluster begins.
+    let is_initial_log = last_entry(recovered_log).1 == bootstrap::FIRST_TERM;
+    if is_initial_log && stored_identity.is_none() && !config.force_new_cluster {
+        join::wait_for_earlier_members(client, ids, members).await;
+    }
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
     let mut identity = stored_identity.unwrap_or_default();
-    if identity.first_revision == 0 && last_entry(&recovered_log).1 == bootstrap::FIRST_TERM {
-        // No leader has written to this log yet, so the store has the data with which the cluster begins.
+    if is_initial_log && identity.first_revision == 0 {
         identity.first_revision = apply_core.view().kv.revision;
         identity::write(config, &identity)?;
     }
     // IMPORTANT: the identity is saved before the log is changed. Otherwise a crash could leave two clusters with the same.
     let renew_identity = |index, term| {
-        identity = identity.recovered(ids::random(), index, term);
+        identity = identity.recovered(random(), index, term);
         identity::write(config, &identity)
     };
-    if let Some(request) = recovery::take_accepted(config, ids.member, log.last_index())? {
+    if let Some(request) = recovery::accepted(config, ids.member, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());
         let changes = |members: &Members| match members.get(ids.member) {
             Some(_) => Ok(request.changes(members)),
-            None => bail!(
-                "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
+            None => {
+                recovery::delete_accepted(config)?;
+                bail!(
+                    "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
                  --force-new-cluster, which drops uncommitted entries"
-            ),
+                )
+            }
         };
         force_new_cluster(
             &mut log,
@@ -207,6 +210,8 @@ pub async fn open(
             "created a new cluster with this member only (--force-new-cluster); remove the flag before the next start"
         );
     }
+    // Only now, so that the next start completes a recovery that was interrupted. The others obey its identity already.
+    recovery::delete_accepted(config)?;
     let recovered = Recovered {
         last_compacted,
         entries: recovered_log.entries,

@@ -1,5 +1,6 @@
-//! Looks at `--backup-url` before a cluster is created. A backup of the same cluster id shows that the cluster has existed, and
-//! that all its members have lost their data.
+//! Looks at `--backup-url` before a cluster is created. A backup there shows that the cluster has existed, and that all its
+//! members have lost their data. Its cluster id does not matter, because a restore changes it, and so does another number of
+//! pods in Kubernetes.
 
 use std::{
     thread,
@@ -41,24 +42,25 @@ impl EarlierBackup {
                     thread::park_timeout(READ_INTERVAL);
                 }
             };
+            // The libraries for buckets panic on some invalid settings. The backup then counts as unreachable.
             thread::Builder::new().name("backup-check".to_owned()).spawn(read).context("cannot start a thread")?;
         }
         let (error, abandoned) = ("no response".to_owned(), config.backup_abandoned.clone());
         Ok(Self { results, series: url.is_none().then(Vec::new), error, abandoned, began: Instant::now() })
     }
 
-    pub fn of_cluster(&mut self, cluster_id: u64) -> Backup {
+    pub fn state(&mut self) -> Backup {
         match self.results.try_recv() {
             Ok(Ok(series)) => self.series = Some(series),
             Ok(Err(e)) => self.error = e.to_string(),
             Err(_) => {}
         }
         if self.series.is_none() && self.began.elapsed() >= READ_TIMEOUT {
-            tracing::warn!("cannot check whether --backup-url has a backup of this cluster: {}; going on", self.error);
+            tracing::warn!("cannot check whether --backup-url has a backup: {}; going on", self.error);
             self.series = Some(Vec::new());
         }
         let Some(series) = &self.series else { return Backup::NotReadYet };
-        match series.iter().filter(|series| series.cluster_id == cluster_id).max().map(SeriesId::to_string) {
+        match series.iter().max().map(SeriesId::to_string) {
             Some(newest) if newest != self.abandoned => Backup::NewestSeries(newest),
             _ => Backup::Nothing,
         }

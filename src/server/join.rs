@@ -12,7 +12,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use crate::{
     cluster::{
-        Member, Version,
+        Member, Members, Version,
         bootstrap::{self, InitialCluster, NewCluster},
         discovery::DiscoveryKeys,
         first_start::RunningCluster,
@@ -23,6 +23,7 @@ use crate::{
     names,
     pb::raftpb::{Entry, HardState},
     peer::{BoundSockets, client::Client},
+    telemetry::logs::LogRateLimiter,
     wal::{self, Wal},
 };
 
@@ -73,7 +74,7 @@ pub async fn bootstrap_member(
     peer_port: &BoundSockets,
 ) -> anyhow::Result<InitialLog> {
     if standby::is_standby(config) {
-        let initial = InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)?;
+        let initial = initial_cluster(config)?;
         return auto_join::join_or_create(config, client, peer_port, &initial).await;
     }
     let cluster_exists = config.initial_cluster_state == "existing";
@@ -87,12 +88,16 @@ pub async fn bootstrap_member(
         }
         return Ok(InitialLog::of_initial_member(own_id, initial.new_cluster(&token), Identity::default()));
     }
-    let initial = InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)?;
+    let initial = initial_cluster(config)?;
     match &config.initial_cluster_state[..] {
         "auto" => auto_join::join_or_create(config, client, peer_port, &initial).await,
         "existing" => join(config, client, &initial).await,
         _ => create_cluster(config, client, &initial).await,
     }
+}
+
+pub fn initial_cluster(config: &Config) -> anyhow::Result<InitialCluster> {
+    InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)
 }
 
 fn initial_cluster_error(reason: impl Display) -> anyhow::Error {
@@ -167,13 +172,31 @@ async fn create_cluster(config: &Config, client: &Client, initial: &InitialClust
     check_advertised_urls(config, initial).await?;
     let cluster = initial.new_cluster(&config.initial_cluster_token);
     let own_id = cluster.member_id(&config.name).context("--initial-cluster does not contain this member")?;
-    if let Some(running) = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await {
-        let own_member = running.members.iter().find(|member| member.id == own_id);
-        if own_member.is_some_and(|member| !member.client_urls.is_empty()) {
-            bail!("member {} has already been bootstrapped", ids::hex(own_id));
-        }
+    let running = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await;
+    if running.is_some_and(|running| running.has_served(own_id)) {
+        bail!("member {} has already been bootstrapped", ids::hex(own_id));
     }
     Ok(InitialLog::of_initial_member(own_id, cluster, Identity::default()))
+}
+
+/// Waits at the first start after a restore while members from before the restore run. They have the same ids, and their
+/// leader would write its log over the restored data.
+pub async fn wait_for_earlier_members(client: &Client, ids: Ids, members: &Members) {
+    let others = || members.iter().filter(|member| member.id != ids.member).flat_map(|member| &member.peer_urls);
+    let mut log_limiter = LogRateLimiter::default();
+    loop {
+        let views = join_all(others().map(|url| client.members(url, PROBE_TIMEOUT))).await.into_iter().flatten();
+        let mut earlier = views.filter(|view| view.cluster_id == ids.cluster && view.has_served(ids.member));
+        let Some(RunningCluster { url, .. }) = earlier.next() else { return };
+        if log_limiter.admit().is_some() {
+            tracing::warn!(
+                "cannot start with the restored data yet: the member at {url} still runs with the data from before the \
+                 restore; stop it, and restore it, too. To replace only this member, empty its data directory and add it \
+                 as a new one"
+            );
+        }
+        tokio::time::sleep(PROBE_TIMEOUT).await;
+    }
 }
 
 /// Joins a running cluster to which this member was added. The running cluster provides the ids now, and later the log.
@@ -198,7 +221,7 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
         own_id.map_err(|e| anyhow!("error validating peerURLs {}: {e}", format_members(cluster_id, members)))?;
     // If the cluster knows client URLs of this member, the member was started before and has lost its log. It must not
     // start again: it may lack acknowledged writes, and could help to elect a leader that lacks them, too.
-    if members.iter().any(|member| member.id == own_id && !member.client_urls.is_empty()) {
+    if running.has_served(own_id) {
         bail!(
             "member {} has been started before, but its log is empty: its data was lost. Its vote could help to \
              elect a leader that lacks acknowledged writes. Remove the member from the cluster and add it as a new one",

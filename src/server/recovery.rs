@@ -7,6 +7,7 @@ use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::Context;
 
+use super::json_file;
 use crate::{cluster::repair::Recovery, config::Config, node::Node};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,19 +54,22 @@ fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
     }
 }
 
-/// Returns the accepted request and deletes its file. Ignores a request that was made for another state of the log.
-pub fn take_accepted(config: &Config, member_id: u64, last_index: u64) -> anyhow::Result<Option<Recovery>> {
+/// Returns the accepted request. Ignores a request that was made for another state of the log.
+pub fn accepted(config: &Config, member_id: u64, last_index: u64) -> anyhow::Result<Option<Recovery>> {
     let path = config.member_path().join(ACCEPTED_FILE);
     let json = match fs::read(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
     };
-    fs::remove_file(&path).with_context(|| format!("cannot delete {}", path.display()))?;
     let request = parse(&json, member_id, last_index);
     if request.is_none() {
         tracing::warn!("ignored the request of `actdctl recover`, because the log has changed since then");
     }
     Ok(request)
+}
+
+pub fn delete_accepted(config: &Config) -> anyhow::Result<()> {
+    json_file::delete(&config.member_path().join(ACCEPTED_FILE))
 }
 
 #[cfg(test)]
@@ -81,11 +85,12 @@ mod tests {
         fs::create_dir(&member_dir).unwrap();
         for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
             fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
-            assert_eq!(take_accepted(&config, 1, 9).unwrap(), None, "the running member has not accepted it");
+            assert_eq!(super::accepted(&config, 1, 9).unwrap(), None, "the running member has not accepted it");
             let accepted = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| accept(&member_dir, id, index).unwrap());
             assert_eq!(accepted, [false, false, true]);
-            assert_eq!(take_accepted(&config, 1, last_index).unwrap(), expected);
-            assert_eq!(take_accepted(&config, 1, 9).unwrap(), None);
+            assert_eq!(super::accepted(&config, 1, last_index).unwrap(), expected);
+            delete_accepted(&config).unwrap();
+            assert_eq!(super::accepted(&config, 1, 9).unwrap(), None);
         }
     }
 }

@@ -80,7 +80,7 @@ problems! {
     CLUSTER_SPLIT, Critical, "cluster_split", "actdClusterSplit",
         "Two clusters with different data have the same ID",
         "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
-        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them again. DISASTERS.md has the details.";
+        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. DISASTERS.md has the details.";
     ENTRIES_LOST, Critical, "entries_lost", "actdEntriesLost",
         "The cluster has lost committed log entries that a member still has",
         "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",

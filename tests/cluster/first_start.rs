@@ -1,7 +1,10 @@
 //! Members without data never guess: they create no second cluster, take no id that may have voted, and do not mix with another
 //! cluster that has the same id.
 
-use std::path::{Path, PathBuf};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
 use crate::{
     common,
@@ -11,6 +14,7 @@ use crate::{
 };
 
 const ALL_THREE: &str = "m0 m1 m2";
+const SAVED_KEYS: usize = 20;
 const SPLIT: &str = "Two clusters with different data have the same ID";
 
 /// Waits until the member `i` logs that it waits because of `reason`. Fails if it serves instead.
@@ -51,7 +55,7 @@ fn recover(site: &Site, i: usize, given_up: &str) -> String {
 /// Starts three members, writes some keys, and saves a snapshot of them.
 async fn start_and_save_snapshot() -> (Site, PathBuf) {
     let mut site = Site::start(3, 3, &[]).await;
-    site.write(0, 20).await;
+    site.write(0, SAVED_KEYS).await;
     let file = site.members[0].data_dir().with_file_name("snapshot.db");
     site.actdctl(0, &["snapshot", "save", &file.to_string_lossy()], "").expect("the snapshot is saved");
     (site, file)
@@ -91,10 +95,58 @@ fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
         wipe(&mut site, &[0, 1]);
         [0, 1].into_iter().for_each(|i| site.restore(i, &file));
         start(&mut site, &[0, 1]);
+        site.wait_for_log(0, "still runs with the data from before the restore").await;
+        site.members[2].kill();
         site.write(0, 5).await;
+        site.wait_until_serving(1).await;
+        start(&mut site, &[2]);
         site.wait_for_doctor(0, SPLIT).await;
         site.wait_for_doctor(2, SPLIT).await;
         expect_serving(&mut site, &[0, 1]).await;
+    });
+}
+
+#[test]
+fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_share() {
+    run(|| async {
+        let (mut site, file) = start_and_save_snapshot().await;
+        let files: Vec<PathBuf> = site.members.iter().map(|m| m.data_dir().join("member/identity.json")).collect();
+        for (member, identity) in site.members.iter_mut().zip(&files) {
+            member.kill();
+            let _ = std::fs::remove_file(identity);
+        }
+        start(&mut site, &[0, 1, 2]);
+        eventually(async || files.iter().all(|file| file.exists()).then_some(()).ok_or("no identity yet")).await;
+        expect_serving(&mut site, &[0, 1, 2]).await;
+        site.acknowledged.retain(|key| key["key/".len()..].parse().is_ok_and(|number: usize| number < SAVED_KEYS));
+        site.members[2].kill();
+        wipe(&mut site, &[0, 1]);
+        [0, 1].into_iter().for_each(|i| site.restore(i, &file));
+        // Without a quorum, this member has no random identity yet.
+        start(&mut site, &[0]);
+        eventually(async || common::http_get(site.members[0].peer_port, "/members").ok_or("it has not started")).await;
+        start(&mut site, &[2]);
+        site.wait_for_doctor(2, SPLIT).await;
+        site.members[2].kill();
+        start(&mut site, &[1]);
+        expect_serving(&mut site, &[0, 1]).await;
+    });
+}
+
+#[test]
+fn an_unrelated_cluster_at_the_address_of_a_lost_member_does_not_join() {
+    run(|| async {
+        let mut site = Site::start(3, 3, &[]).await;
+        site.write(0, 5).await;
+        wipe(&mut site, &[2]);
+        let own_cluster = format!("--initial-cluster={}", site.members[2].name_and_url());
+        site.members[2].add_flag(&own_cluster);
+        start(&mut site, &[2]);
+        expect_waiting(&mut site, 2, "a cluster with another id has or had a member at this address").await;
+        site.members[2].kill();
+        site.members[2].remove_flag(&own_cluster);
+        start(&mut site, &[2]);
+        expect_serving(&mut site, &[0, 1, 2]).await;
     });
 }
 
@@ -176,7 +228,13 @@ fn the_only_initial_member_creates_no_second_cluster() {
         start(&mut site, &[0]);
         expect_serving(&mut site, &[0, 1, 2]).await;
 
-        // Nobody calls a member that has left.
+        // An operator removes the lost member before it returns.
+        let id = format!("{:x}", site.id_of(0).await);
+        wipe(&mut site, &[0]);
+        eventually(async || site.actdctl(1, &["member", "remove", &id], "")).await;
+        start(&mut site, &[0]);
+        expect_serving(&mut site, &[0, 1, 2]).await;
+
         site.actdctl(0, &["member", "leave"], "").expect("the member leaves");
         site.members[0].wait_until_ended().await;
         start(&mut site, &[0]);
@@ -255,8 +313,11 @@ fn a_backup_blocks_a_new_cluster_until_it_is_abandoned() {
             site.write(0, 1).await;
             let newest = wait_for_series(backup.path(), count).await.pop().expect("a series");
             wipe(&mut site, &[0]);
+            // In the second round, the flag of the first one is still set. The cluster id is another one, as after a restore.
+            if count == 2 {
+                site.members[0].add_flag("--initial-cluster-token=other");
+            }
             start(&mut site, &[0]);
-            // In the second round, the flag of the first one is still set.
             let flag = format!("--backup-abandoned={newest}");
             expect_waiting(&mut site, 0, &flag).await;
             site.members[0].kill();
@@ -319,6 +380,33 @@ fn a_majority_that_was_only_cut_off_keeps_its_data_after_a_recovery() {
         wipe(&mut site, &[0]);
         start(&mut site, &[0]);
         expect_serving(&mut site, &[0, 1, 2]).await;
+    });
+}
+
+#[test]
+fn a_recovery_completes_although_the_survivor_is_killed() {
+    let Some(strace) = common::require_tool("strace") else { return };
+    run(|| async {
+        let mut site = Site::start(3, 3, &[]).await;
+        site.write(0, 5).await;
+        site.members.iter_mut().for_each(Member::kill);
+        // Only a recovery replaces the identity. The member then stands still, before it changes its log.
+        let file = site.members[0].data_dir().join("member/identity.json");
+        let identity = || std::fs::read(&file).expect("the file exists");
+        let (before, new_file) = (identity(), file.with_extension("new").display().to_string());
+        let pause = ["-P", &new_file, "-e", "trace=/^rename", "-e", "inject=/^rename:delay_exit=2s"];
+        site.members[0]
+            .start_with(&[&[&strace.to_string_lossy(), "-D", "-qq", "-o", "/dev/null"][..], &pause].concat());
+        site.wait_for_doctor(0, "No quorum").await;
+        let data_dir = format!("--data-dir={}", site.members[0].data_dir().display());
+        let mut command = site.actdctl_command(0, &["recover", &data_dir]).spawn().expect("actdctl starts");
+        command.stdin.take().expect("a pipe").write_all(b"m1 m2\n").expect("it reads the names");
+        eventually(async || (identity() != before).then_some(()).ok_or("the recovery has not begun")).await;
+        site.members[0].kill();
+        start(&mut site, &[0]);
+        site.wait_until_serving(0).await;
+        assert!(command.wait().expect("actdctl ends").success());
+        expect_serving(&mut site, &[0]).await;
     });
 }
 

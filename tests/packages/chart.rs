@@ -113,7 +113,8 @@ fn number_of_members_does_not_change_the_pods() {
 fn pods_have_only_settings_that_the_server_knows() {
     let Some(chart) = Chart::pack() else { return };
     let known: BTreeSet<String> = flags::all().map(flags::Flag::env).collect();
-    for settings in ["", "auth.client.enableAuthentication=true,auth.client.existingSecret=mine"] {
+    for settings in ["", "auth.client.enableAuthentication=true,auth.client.existingSecret=mine,abandonedBackup=1-c-a"]
+    {
         let objects = chart.render(settings);
         let container = &find(&objects, "StatefulSet", "db-actd")["spec"]["template"]["spec"]["containers"][0];
         let names = container["env"].as_array().unwrap().iter().map(|variable| variable["name"].as_str().unwrap());
