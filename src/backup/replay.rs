@@ -39,7 +39,7 @@ pub struct Replayed {
     pub interruption: Option<Interruption>,
 }
 
-/// A time whose changes a member has later read from its store. The store has no old versions of users and leases.
+/// A gap in the backup that a member later filled from its store. The store keeps no history of users and leases.
 #[derive(Debug)]
 pub struct Interruption {
     /// The revisions before and after it.

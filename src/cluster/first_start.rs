@@ -142,7 +142,7 @@ impl Survey {
         initial().chain(known.filter(move |cluster| is_named(cluster.cluster_id)))
     }
 
-    /// Returns why this member itself is against a new cluster.
+    /// Returns this member's own reason not to create a cluster, if it has one.
     fn objection(&self) -> Option<Wait> {
         if let Some(urls) = list(&self.known, |answer| answer.running().is_some()) {
             return Some(Wait::OtherCluster(urls));

@@ -36,7 +36,7 @@ pub fn all_use_marks(appliers: &[Applier]) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LearnerLimit {
     pub max: usize,
-    /// Whether `max` is only so low because the limit of another member is unknown.
+    /// Whether `max` was lowered because another member's limit is unknown.
     pub is_provisional: bool,
     is_marked: bool,
 }

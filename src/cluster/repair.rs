@@ -189,7 +189,7 @@ impl Repair {
         self.snapshots = leader.followers.iter().map(observe).collect();
     }
 
-    /// If a member is gone, returns for how many milliseconds, and the reason for its record.
+    /// Returns how long a follower has been gone, in milliseconds, and why it counts as gone. `None` if it is not gone.
     fn absence(&self, follower: &Follower) -> Option<(u64, String)> {
         self.silence(follower).or_else(|| {
             let progress_tick = self.snapshots.get(&follower.id)?.progress_tick;

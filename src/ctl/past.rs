@@ -156,7 +156,7 @@ impl<'a> History<'a> {
             let client = self.call.lazy_client(self.target.clone())?.with_timeout(self.call.timeout());
             let read = async {
                 client.log_in().await?;
-                // The backup must not answer a user whom the cluster refuses.
+                // Check the user's permission with the cluster before reading these keys from the backup.
                 let RangeRequest { key, range_end, .. } = request.clone();
                 let (count_only, serializable) = (true, true);
                 client.range(RangeRequest { key, range_end, count_only, serializable, ..Default::default() }).await?;

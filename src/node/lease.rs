@@ -25,7 +25,7 @@ use crate::{
     request,
 };
 
-/// Like [`APPLY_TIMEOUT`], for renewals that succeed even if the entries are not applied by then.
+/// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
 const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// After such a timeout, these renewals do not wait at all for this time.
 const NO_WAIT_MS: u64 = 2_000;

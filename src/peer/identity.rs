@@ -23,7 +23,7 @@ pub type IdentityCell = Arc<ArcSwap<Identity>>;
 pub struct Contact {
     pub url: String,
     pub identity: Identity,
-    /// Whether it has answered at the URL of a member in this member's list. Anybody can cause other contacts.
+    /// Whether it answered at a peer URL from the member list. Otherwise it may be a stranger.
     pub is_trusted: bool,
 }
 

@@ -46,8 +46,8 @@ const ETCD_HASH_TIME_MAX: Duration = Duration::from_millis(100);
 /// How long another member may take to hash all its rows slowly. It may have to do the same for all others first.
 const SLOW_HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Compares the data of this member with that of the other voters now and then. Ends the process if a quorum agrees,
-/// and this member has other data, unless their revisions differ, too.
+/// Periodically compares this member's data with that of the other voters. Ends the process if its data differs from
+/// that of a quorum. If the revisions differ too, the process keeps running, because the quorum may be wrong.
 pub async fn check_own_data(node: Arc<Node>) {
     let (mut check, mut last_finding) = (OwnDataCheck::default(), Finding::Unknown);
     let mut pause = OWN_CHECK_INTERVAL_MIN;
