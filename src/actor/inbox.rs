@@ -33,7 +33,7 @@ pub(super) struct Waker {
 }
 
 impl Waker {
-    pub fn wake(&self) {
+    pub fn schedule(&self) {
         if !self.scheduled.swap(true, Ordering::AcqRel)
             && let Some(target) = self.target.get()
         {
@@ -41,6 +41,12 @@ impl Waker {
             #[allow(clippy::disallowed_methods)]
             target.do_send(WakeUp);
         }
+    }
+}
+
+impl std::task::Wake for Waker {
+    fn wake(self: Arc<Self>) {
+        self.schedule();
     }
 }
 
@@ -104,7 +110,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
     /// settings.
     pub fn wake_callback(&self) -> impl Fn() + Send + Sync + 'static {
         let waker = self.waker.clone();
-        move || waker.wake()
+        move || waker.schedule()
     }
 
     /// Takes the next message from the data lane.
@@ -114,7 +120,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
         if self.stats.release(queued.message.bytes())
             && let Some(upstream_waker) = &self.upstream_waker
         {
-            upstream_waker.wake();
+            upstream_waker.schedule();
         }
         Some(queued)
     }
@@ -170,13 +176,13 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
     /// Sends a control message. Returns false if the actor has stopped.
     pub fn control(&self, message: C) -> bool {
         let sent = self.control.send(message).is_ok();
-        self.waker.wake();
+        self.waker.schedule();
         sent
     }
 
     /// Starts a turn of the actor, for example after a pause has ended.
     pub fn wake(&self) {
-        self.waker.wake();
+        self.waker.schedule();
     }
 
     /// Returns a function that starts a turn of the actor after a delay. The returned function must be called on an
@@ -187,7 +193,7 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
             let waker = waker.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(delay).await;
-                waker.wake();
+                waker.schedule();
             });
         })
     }

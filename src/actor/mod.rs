@@ -8,8 +8,8 @@
 //!   changes their settings at runtime,
 //! * the same statistics for async tasks that do not run as actix actors ([`lane`]), and statistics of threads
 //!   ([`threads`]),
-//! * the shell and its thread ([`shell`], [`placement`]),
-//! * [`timers`] for background work,
+//! * the shell and its thread ([`shell`], [`placement`]), and a shell for simulations ([`stepped`]),
+//! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
 //! * a [`watchdog`] that logs actors that hang.
 //!
 //! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
@@ -25,10 +25,12 @@ pub mod placement;
 pub mod registry;
 pub mod shell;
 pub mod stats;
+pub mod stepped;
 #[cfg(test)]
 mod tests;
 pub mod threads;
 pub mod timers;
+pub mod turn;
 pub mod watchdog;
 
 pub use fair_queue::Source;
@@ -36,11 +38,12 @@ pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
 pub use owner::Owner;
 pub use registry::Registry;
-pub use shell::{Actor, Turn, spawn_task};
+pub use shell::{Actor, spawn_task};
 pub use stats::{Controls, Stats};
+pub use turn::{Environment, NoEffect, Turn, Worker};
 
 /// A message of the data lane.
-pub trait Message: Send + 'static {
+pub trait Message: Send + Unpin + 'static {
     /// Names of the kinds of messages. Statistics are separate for each kind.
     const KINDS: &'static [&'static str];
 

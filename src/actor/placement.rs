@@ -1,7 +1,7 @@
 //! The table of all actors: the task of each actor, its thread, and whether a panic ends the process. The section
 //! Decisions in `src/ARCHITECTURE.md` explains why raft, the log writer and the applier have separate threads.
 
-use super::{Actor, Inbox, Registry, shell, threads};
+use super::{Actor, Environment, Inbox, Message, Registry, shell, threads};
 
 /// Threads that run actors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,28 +140,39 @@ impl ActorThreads {
         Self { registry, running: Vec::new() }
     }
 
-    /// Starts an actor on the thread that [`ACTORS`] lists for it. A panic of the actor ends the process.
-    pub fn start<A, F>(&mut self, inbox: Inbox<A::Message, A::Control>, make: F)
-    where
-        A: Actor,
-        F: FnOnce() -> A + Send + 'static,
-    {
-        let actor_info = actor_info(inbox.stats.name);
-        assert!(actor_info.is_vital, "an actor that is not vital must be started with `start_restartable`");
-        let thread = self.thread_handle(actor_info.thread);
-        self.registry.add_actor(&inbox.stats, inbox.wake_callback());
-        shell::spawn(&thread, inbox, make);
+    /// Starts an actor on the thread that [`ACTORS`] lists for it. `environment` carries out its effects, and is `()` if it
+    /// has none. A panic of the actor ends the process.
+    pub fn start<A: Actor>(
+        &mut self,
+        inbox: Inbox<A::Message, A::Control>,
+        environment: impl Environment<A> + Send,
+        make: impl FnOnce() -> A + Send + 'static,
+    ) {
+        let thread = self.register(&inbox, true);
+        shell::spawn_shell(&thread, inbox, environment, || (make(), None));
     }
 
     /// Starts an actor that survives a panic: it keeps its inbox, and `make` creates a new core.
-    pub fn start_restartable<A, F>(&mut self, inbox: Inbox<A::Message, A::Control>, make: F)
-    where
-        A: Actor,
-        F: Fn() -> A + Send + 'static,
-    {
-        let thread = self.thread_handle(actor_info(inbox.stats.name).thread);
+    pub fn start_restartable<A: Actor>(
+        &mut self,
+        inbox: Inbox<A::Message, A::Control>,
+        environment: impl Environment<A> + Send,
+        make: impl Fn() -> A + Send + 'static,
+    ) {
+        let thread = self.register(&inbox, false);
+        shell::spawn_shell(&thread, inbox, environment, || (make(), Some(Box::new(make))));
+    }
+
+    /// Adds an actor to the registry, and returns its thread.
+    fn register<M: Message, C: Send + 'static>(
+        &mut self,
+        inbox: &Inbox<M, C>,
+        is_vital: bool,
+    ) -> actix_rt::ArbiterHandle {
+        let info = actor_info(inbox.stats.name);
+        assert_eq!(info.is_vital, is_vital, "{} must be started as its row in `ACTORS` says", info.kind);
         self.registry.add_actor(&inbox.stats, inbox.wake_callback());
-        shell::spawn_restartable(&thread, inbox, make);
+        self.thread_handle(info.thread)
     }
 
     /// Returns the handle of `thread`. Starts the thread if necessary.

@@ -2,33 +2,46 @@
 
 use std::{
     any::type_name,
+    collections::VecDeque,
     panic::{self, AssertUnwindSafe},
+    rc::Rc,
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
-use actix::{ActorContext, AsyncContext, Context, Handler};
-use tokio::task::JoinHandle;
+use actix::{ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, fut::wrap_future};
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use tokio::{sync::Semaphore, task::JoinHandle};
 
 use super::{
-    Inbox, Message,
+    Environment, Inbox, Message, NoEffect, Turn,
     inbox::{Queued, WakeUp},
+    timers,
+    turn::{Event, Request},
 };
 
 /// The core of an actor.
-pub trait Actor: Unpin + 'static {
+pub trait Actor: Sized + Unpin + 'static {
     type Message: Message;
     type Control: Send + 'static;
+    /// What the core can ask of its [`Environment`], see [`Turn::run`].
+    type Effect: 'static;
 
-    /// Processes one message of the data lane.
-    fn on_message(&mut self, message: Self::Message, turn: &Turn);
+    /// Number of effects that run at the same time. Further ones wait, and this time counts towards their timeout.
+    const EFFECTS_MAX: usize = 16;
+
+    /// Called at the beginning of the first turn of this core, even if the actor is paused. Sets the first timers.
+    fn on_start(&mut self, _turn: &mut Turn<Self>) {}
+
+    /// Processes one message of the data lane, or the result of a timer, notice or effect.
+    fn on_message(&mut self, message: Self::Message, turn: &mut Turn<Self>);
 
     /// Processes one message of the control lane. Each turn processes the queued control messages first.
-    fn on_control(&mut self, message: Self::Control, turn: &Turn) -> Flow;
+    fn on_control(&mut self, message: Self::Control, turn: &mut Turn<Self>) -> Flow;
 
     /// Called at the end of every turn, even if it had no messages. For work that is cheaper when it is done once per
     /// turn instead of once per message.
-    fn on_turn_end(&mut self, turn: &Turn);
+    fn on_turn_end(&mut self, _turn: &mut Turn<Self>) {}
 
     /// Returns true to request another turn even if no message arrives.
     fn has_work(&self) -> bool {
@@ -39,90 +52,160 @@ pub trait Actor: Unpin + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Continue,
-    /// Stops the actor after this turn. [`Actor::on_turn_end`] is still called. Queued messages are dropped.
+    /// Stops the actor after this turn. [`Actor::on_turn_end`] is still called. Queued messages are dropped, and timers
+    /// and effects are cancelled.
     Stop,
 }
 
-/// Information about the current turn, which the core receives with each call.
-#[derive(Clone, Copy, Debug)]
-pub struct Turn {
-    /// Time at which the turn began. Cores use this time because they must not read the clock.
-    pub now: Instant,
-}
-
-/// Starts an actor on the thread `arbiter`. A panic of the actor ends the process, so that nothing is acknowledged
-/// afterwards.
+/// Starts an actor without effects on the thread `arbiter`. A panic of the actor ends the process, so that nothing is
+/// acknowledged afterwards.
 pub fn spawn<A, F>(arbiter: &actix_rt::ArbiterHandle, inbox: Inbox<A::Message, A::Control>, make: F)
 where
-    A: Actor,
+    A: Actor<Effect = NoEffect>,
     F: FnOnce() -> A + Send + 'static,
 {
-    spawn_shell(arbiter, inbox, || (make(), None));
+    spawn_shell(arbiter, inbox, (), || (make(), None));
 }
 
-/// Like [`spawn`], but a panic does not end the process. Instead, `make` creates a new core, which continues with the
-/// next message.
-pub fn spawn_restartable<A, F>(arbiter: &actix_rt::ArbiterHandle, inbox: Inbox<A::Message, A::Control>, make: F)
-where
-    A: Actor,
-    F: Fn() -> A + Send + 'static,
-{
-    spawn_shell(arbiter, inbox, || (make(), Some(Box::new(make))));
-}
+pub(super) type MakeCore<A> = Box<dyn Fn() -> A + Send>;
 
-type MakeCore<A> = Box<dyn Fn() -> A + Send>;
-
-fn spawn_shell<A: Actor>(
+/// `make` returns the first core. If a panic must not end the process, it also returns a function that creates a new one.
+pub(super) fn spawn_shell<A: Actor>(
     arbiter: &actix_rt::ArbiterHandle,
     inbox: Inbox<A::Message, A::Control>,
+    environment: impl Environment<A> + Send,
     make: impl FnOnce() -> (A, Option<MakeCore<A>>) + Send + 'static,
 ) {
     let waker = inbox.waker.clone();
-    let shell = move |_: &mut Context<Shell<A>>| {
+    let start = move |_: &mut Context<Running<A>>| {
+        let _guard = PanicGuard(inbox.stats.name);
         let (core, make_after_panic) = make();
-        Shell { inbox, core, make_after_panic }
+        Running { shell: Shell::new(inbox, core, environment), make_after_panic, restarts: 0, waits: Vec::new() }
     };
-    let addr = <Shell<A> as actix::Actor>::start_in_arbiter(arbiter, shell);
+    let addr = <Running<A> as actix::Actor>::start_in_arbiter(arbiter, start);
     // Messages that were queued before this point could not wake the actor, so wake it now.
     let _ = waker.target.set(addr.recipient());
     waker.scheduled.store(false, Ordering::Release);
-    waker.wake();
+    waker.schedule();
 }
 
-struct Shell<A: Actor> {
-    /// This field comes before `core`, so it is dropped first. New messages are then rejected before the core is gone.
-    inbox: Inbox<A::Message, A::Control>,
-    core: A,
+/// A shell that runs as an actor of actix.
+struct Running<A: Actor> {
+    shell: Shell<A>,
     /// Creates a new core after a panic. If this is `None`, a panic ends the process.
     make_after_panic: Option<MakeCore<A>>,
+    restarts: u64,
+    /// The timer or notice for each kind of message. Empty until the core makes its first request.
+    waits: Vec<Option<SpawnHandle>>,
 }
 
-impl<A: Actor> actix::Actor for Shell<A> {
+impl<A: Actor> actix::Actor for Running<A> {
     type Context = Context<Self>;
 }
 
-impl<A: Actor> Handler<WakeUp> for Shell<A> {
+impl<A: Actor> Handler<WakeUp> for Running<A> {
     type Result = ();
 
     fn handle(&mut self, _: WakeUp, ctx: &mut Context<Self>) {
-        // Clear the flag before reading the lanes. A message that arrives later then causes a new wake-up.
-        let scheduled = &self.inbox.waker.clone().scheduled;
-        scheduled.store(false, Ordering::Release);
-        match self.guarded_turn() {
-            AfterTurn::Stop => return ctx.stop(),
-            AfterTurn::Again if !scheduled.swap(true, Ordering::AcqRel) => ctx.notify(WakeUp),
-            AfterTurn::Again | AfterTurn::Wait => {}
-        }
-        if scheduled.load(Ordering::Acquire) {
-            // actix would start the next turn at once. So a busy actor must yield, or nothing else would run on its
-            // thread.
-            ctx.wait(actix::fut::wrap_future(tokio::task::yield_now()));
+        if self.waits.is_empty() {
+            self.run_turn(ctx);
+        } else {
+            // actix prefers its mailbox. The turn queues up behind the timers and effects, or a busy actor would starve them.
+            ctx.spawn(wrap_future(async {}).map(|(), actor: &mut Self, ctx| actor.run_turn(ctx)));
         }
     }
 }
 
+impl<A: Actor> Running<A> {
+    fn run_turn(&mut self, ctx: &mut Context<Self>) {
+        // Clear the flag before reading the lanes. A message that arrives later then causes a new wake-up.
+        let scheduled = &self.shell.inbox.waker.clone().scheduled;
+        scheduled.store(false, Ordering::Release);
+        // `AssertUnwindSafe` is correct here: after a panic, the inconsistent core is never used again.
+        let turn = panic::catch_unwind(AssertUnwindSafe(|| self.shell.turn(Instant::now(), timers::unix_time())));
+        let Ok((after, requests)) = turn else { return self.on_panic(ctx) };
+        match after {
+            AfterTurn::Stop => return ctx.stop(),
+            AfterTurn::Again if !scheduled.swap(true, Ordering::AcqRel) => ctx.notify(WakeUp),
+            AfterTurn::Again | AfterTurn::Wait => {}
+        }
+        requests.into_iter().for_each(|request| self.begin(request, ctx));
+        if scheduled.load(Ordering::Acquire) {
+            // actix would start the next turn at once. So a busy actor must yield, or nothing else would run on its
+            // thread.
+            ctx.wait(wrap_future(tokio::task::yield_now()));
+        }
+    }
+
+    fn begin(&mut self, request: Request<A>, ctx: &mut Context<Self>) {
+        self.waits.resize(A::Message::KINDS.len(), None);
+        match request {
+            Request::Wait(event, message) => {
+                let kind = message.kind();
+                let handle = match event {
+                    Event::Delay(delay) => ctx.run_later(delay, |actor, _| actor.deliver(message)),
+                    Event::Tick(period) => self.spawn(timers::next_tick(period).map(|()| message), ctx),
+                    Event::Notice(change) => self.spawn(change.map(|()| message), ctx),
+                };
+                if let Some(replaced) = self.waits[kind].replace(handle) {
+                    ctx.cancel_future(replaced);
+                }
+            }
+            Request::Effect { effect, timeout, on_timeout } => {
+                let result = tokio::time::timeout(timeout, (self.shell.run_effect)(effect));
+                self.spawn(result.map(|result| result.unwrap_or(on_timeout)), ctx);
+            }
+        }
+    }
+
+    fn spawn(&self, future: impl Future<Output = A::Message> + 'static, ctx: &mut Context<Self>) -> SpawnHandle {
+        let restarts = self.restarts;
+        ctx.spawn(wrap_future(AssertUnwindSafe(future).catch_unwind()).map(move |result, actor: &mut Self, ctx| {
+            match result {
+                _ if actor.restarts != restarts => {}
+                Ok(message) => actor.deliver(message),
+                Err(_) => actor.on_panic(ctx),
+            }
+        }))
+    }
+
+    fn deliver(&mut self, message: A::Message) {
+        self.shell.add_result(message, Instant::now());
+        self.shell.inbox.waker.schedule();
+    }
+
+    /// Ends the process or, if the actor can be restarted, replaces its core.
+    fn on_panic(&mut self, ctx: &mut Context<Self>) {
+        let name = self.shell.inbox.stats.name;
+        let Some(make) = &self.make_after_panic else { exit_after_panic(name) };
+        tracing::error!(actor = name, "actor panicked and was restarted; the message that it was handling is lost");
+        let _guard = PanicGuard(name);
+        self.shell.inbox.stats.count_restart();
+        self.restarts += 1;
+        self.waits.iter_mut().filter_map(Option::take).for_each(|handle| _ = ctx.cancel_future(handle));
+        (self.shell.core, self.shell.has_started) = (make(), false);
+        self.shell.results.clear();
+        self.shell.inbox.waker.schedule();
+        ctx.wait(wrap_future(tokio::task::yield_now()));
+    }
+}
+
+/// The part of a shell that is the same on a server and in a simulation.
+pub(super) struct Shell<A: Actor> {
+    /// This field comes before `core`, so it is dropped first. New messages are then rejected before the core is gone.
+    pub inbox: Inbox<A::Message, A::Control>,
+    pub core: A,
+    has_started: bool,
+    /// The messages of timers, notices and effects that have ended.
+    results: VecDeque<Queued<A::Message>>,
+    pub run_effect: EffectRunner<A>,
+}
+
+type EffectRunner<A> = Box<dyn Fn(<A as Actor>::Effect) -> LocalBoxFuture<'static, <A as Actor>::Message>>;
+
 /// What the shell does after a turn.
-enum AfterTurn {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AfterTurn {
     Stop,
     /// Starts another turn, after other tasks on the thread had a chance to run.
     Again,
@@ -131,36 +214,37 @@ enum AfterTurn {
 }
 
 impl<A: Actor> Shell<A> {
-    /// Runs a turn. A panic ends the process or, if the actor can be restarted, replaces its core.
-    fn guarded_turn(&mut self) -> AfterTurn {
-        let name = self.inbox.stats.name;
-        if self.make_after_panic.is_none() {
-            let _guard = PanicGuard(name);
-            return self.turn(Instant::now());
-        }
-        // `AssertUnwindSafe` is correct here: after a panic the core is replaced, so its inconsistent state is never
-        // used.
-        let turn = panic::catch_unwind(AssertUnwindSafe(|| self.turn(Instant::now())));
-        turn.unwrap_or_else(|_| {
-            tracing::error!(actor = name, "actor panicked and was restarted; the message that it was handling is lost");
-            self.inbox.stats.count_restart();
-            if let Some(make) = &self.make_after_panic {
-                self.core = make();
+    pub fn new(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
+        let shared = Rc::new((environment, Semaphore::new(A::EFFECTS_MAX)));
+        let run_effect = Box::new(move |effect| {
+            let shared = shared.clone();
+            async move {
+                let (environment, slots) = &*shared;
+                let _slot = slots.acquire().await;
+                environment.run(effect).await
             }
-            AfterTurn::Again
-        })
+            .boxed_local()
+        });
+        Self { inbox, core, has_started: false, results: VecDeque::new(), run_effect }
     }
 
-    fn turn(&mut self, now: Instant) -> AfterTurn {
+    pub fn add_result(&mut self, message: A::Message, now: Instant) {
+        self.results.push_back(Queued { message, queued_at: now });
+    }
+
+    pub fn turn(&mut self, now: Instant, unix_time: Duration) -> (AfterTurn, Vec<Request<A>>) {
         let stats = self.inbox.stats.clone();
-        let turn = Turn { now };
+        let mut turn = Turn { unix_time, ..Turn::new(now) };
         stats.record_turn_start(now);
+        if !std::mem::replace(&mut self.has_started, true) {
+            self.core.on_start(&mut turn);
+        }
 
         let mut flow = Flow::Continue;
         while flow == Flow::Continue
             && let Ok(control) = self.inbox.control.try_recv()
         {
-            flow = self.core.on_control(control, &turn);
+            flow = self.core.on_control(control, &mut turn);
         }
 
         let batch_max = stats.controls.next_batch_max();
@@ -174,52 +258,24 @@ impl<A: Actor> Shell<A> {
                     has_more_messages = true;
                     break;
                 }
-                let Some(Queued { message, queued_at }) = self.inbox.take() else { break };
+                let Some(Queued { message, queued_at }) = self.results.pop_front().or_else(|| self.inbox.take()) else {
+                    break;
+                };
                 let kind = message.kind();
                 batch.begin_message(&stats, kind, queued_at);
-                self.core.on_message(message, &turn);
+                self.core.on_message(message, &mut turn);
             }
         }
-        self.core.on_turn_end(&turn);
+        self.core.on_turn_end(&mut turn);
         // Record the times after `on_turn_end`, because some actors process all messages of the turn there.
         batch.record_times(&stats);
         stats.record_turn_end(batch.messages, now.elapsed());
-        match flow {
+        let after = match flow {
             Flow::Stop => AfterTurn::Stop,
             Flow::Continue if has_more_messages || self.core.has_work() => AfterTurn::Again,
             Flow::Continue => AfterTurn::Wait,
-        }
-    }
-}
-
-/// An actor without a thread, for simulations and tests. The caller starts each turn and passes the current time.
-pub struct SteppedActor<A: Actor>(Shell<A>);
-
-impl<A: Actor> SteppedActor<A> {
-    /// Creates the actor. Its turns have no time limit, so that the number of messages per turn does not depend on the
-    /// real clock.
-    pub fn new(inbox: Inbox<A::Message, A::Control>, core: A) -> Self {
-        inbox.stats.controls.turn_micros_max.store(u64::MAX, Ordering::Relaxed);
-        Self(Shell { inbox, core, make_after_panic: None })
-    }
-
-    pub fn core(&self) -> &A {
-        &self.0.core
-    }
-
-    /// Whether the actor has something to do, so that [`Self::turn`] should be called.
-    pub fn is_due(&self) -> bool {
-        self.0.inbox.waker.scheduled.load(Ordering::Acquire) || self.0.core.has_work()
-    }
-
-    pub fn turn(&mut self, now: Instant) -> Flow {
-        self.0.inbox.waker.scheduled.store(false, Ordering::Release);
-        match self.0.turn(now) {
-            AfterTurn::Stop => return Flow::Stop,
-            AfterTurn::Again => self.0.inbox.waker.scheduled.store(true, Ordering::Release),
-            AfterTurn::Wait => {}
-        }
-        Flow::Continue
+        };
+        (after, turn.requests)
     }
 }
 
@@ -289,11 +345,12 @@ struct PanicGuard(&'static str);
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(
-                actor = self.0,
-                "actor panicked; the process exits, so that it acknowledges no further writes"
-            );
-            std::process::exit(2);
+            exit_after_panic(self.0);
         }
     }
+}
+
+fn exit_after_panic(actor: &str) -> ! {
+    tracing::error!(actor, "actor panicked; the process exits, so that it acknowledges no further writes");
+    std::process::exit(2)
 }

@@ -31,17 +31,16 @@ struct Recorder(flume::Sender<String>);
 impl Actor for Recorder {
     type Message = Work;
     type Control = TestControl;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, message: Work, _: &Turn) {
+    fn on_message(&mut self, message: Work, _: &mut Turn<Self>) {
         let _ = self.0.send(message.0.to_string());
     }
 
-    fn on_control(&mut self, message: TestControl, _: &Turn) -> Flow {
+    fn on_control(&mut self, message: TestControl, _: &mut Turn<Self>) -> Flow {
         let _ = self.0.send("control".into());
         if matches!(message, TestControl::Stop) { Flow::Stop } else { Flow::Continue }
     }
-
-    fn on_turn_end(&mut self, _: &Turn) {}
 }
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,14 +77,15 @@ struct BusyActor(flume::Sender<()>);
 impl Actor for BusyActor {
     type Message = Work;
     type Control = TestControl;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, _: Work, _: &Turn) {}
+    fn on_message(&mut self, _: Work, _: &mut Turn<Self>) {}
 
-    fn on_control(&mut self, _: TestControl, _: &Turn) -> Flow {
+    fn on_control(&mut self, _: TestControl, _: &mut Turn<Self>) -> Flow {
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, _: &Turn) {
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
         let _ = self.0.try_send(());
     }
 
@@ -444,8 +444,9 @@ struct SlowActor(usize);
 impl Actor for SlowActor {
     type Message = Work;
     type Control = TestControl;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, _: Work, _: &Turn) {
+    fn on_message(&mut self, _: Work, _: &mut Turn<Self>) {
         let began = Instant::now();
         while began.elapsed() < Duration::from_millis(1) {
             std::hint::spin_loop();
@@ -453,18 +454,16 @@ impl Actor for SlowActor {
         self.0 += 1;
     }
 
-    fn on_control(&mut self, _: TestControl, _: &Turn) -> Flow {
+    fn on_control(&mut self, _: TestControl, _: &mut Turn<Self>) -> Flow {
         Flow::Continue
     }
-
-    fn on_turn_end(&mut self, _: &Turn) {}
 }
 
 #[test]
 fn stepped_turn_has_no_time_limit() {
     let (sender, inbox) = Inbox::new("slow", 100, 10_000);
     (0..50).for_each(|n| sender.try_send(Work(n)).unwrap());
-    let mut stepped = shell::SteppedActor::new(inbox, SlowActor(0));
+    let mut stepped = stepped::SteppedActor::new(inbox, SlowActor(0));
     stepped.turn(Instant::now());
     assert_eq!(stepped.core().0, 50, "a stepped turn must handle all messages");
 }

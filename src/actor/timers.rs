@@ -2,7 +2,7 @@
 
 use std::{
     sync::LazyLock,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 /// The interval of background work while the member has little to do.
@@ -17,7 +17,13 @@ pub async fn next_tick(period: Duration) {
     tokio::time::sleep_until((start + next_multiple(start.elapsed(), period)).into()).await;
 }
 
-fn next_multiple(time: Duration, period: Duration) -> Duration {
+/// Returns the time since 1970.
+#[allow(clippy::disallowed_methods)] // the applier does not use it for the results of requests
+pub fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+pub(super) fn next_multiple(time: Duration, period: Duration) -> Duration {
     let period = period.as_nanos().max(1);
     Duration::from_nanos(((time.as_nanos() / period + 1) * period) as u64)
 }

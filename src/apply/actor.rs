@@ -15,7 +15,7 @@ use super::{
     PublishedView, View, ViewCell, core::Effects,
 };
 use crate::{
-    actor::{Actor, Inbox, Sender, Turn, placement::ActorThreads, shell::Flow, threads, threads::Pacer},
+    actor::{Actor, Inbox, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow, threads, threads::Pacer},
     auth::TokenChange,
     cluster::Members,
     lease::LeaseNotice,
@@ -133,7 +133,7 @@ pub fn start<M, C>(
     let (sender, mut inbox) = Inbox::new("apply", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
     inbox.wake_when_free(raft);
     let wiring = wiring(&sender);
-    actor_threads.start(inbox, move || ApplyActor::new(core, wiring));
+    actor_threads.start(inbox, (), move || ApplyActor::new(core, wiring));
     sender
 }
 
@@ -378,8 +378,9 @@ impl ApplyActor {
 impl Actor for ApplyActor {
     type Message = CommittedEntries;
     type Control = Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, committed: CommittedEntries, turn: &Turn) {
+    fn on_message(&mut self, committed: CommittedEntries, turn: &mut Turn<Self>) {
         self.entry_timer.begin_entry(turn.now);
         self.is_busy = true;
         for mut entry in committed.entries {
@@ -407,7 +408,7 @@ impl Actor for ApplyActor {
         }
     }
 
-    fn on_control(&mut self, message: Control, _: &Turn) -> Flow {
+    fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
         match message {
             Control::Defragment(waiter) => {
                 self.defragment_waiters.push(waiter);
@@ -428,7 +429,7 @@ impl Actor for ApplyActor {
         }
     }
 
-    fn on_turn_end(&mut self, turn: &Turn) {
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         self.commit();
         // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
         if let Some(job) = self.core.take_hash_job() {

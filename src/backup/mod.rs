@@ -32,11 +32,12 @@ pub mod uploader;
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 
+pub use crate::actor::timers::unix_time;
 use crate::{apply::View, storage, telemetry::logs::timestamp};
 
 /// While nothing changes, an empty object is written after this number of seconds. It shows that nothing is missing.
@@ -82,11 +83,6 @@ pub enum Error {
     Failed(String),
     #[error(transparent)]
     Storage(#[from] storage::Error),
-}
-
-#[allow(clippy::disallowed_methods)] // times in a backup do not affect the results of requests
-pub fn unix_time() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns the number of whole seconds since 1970.

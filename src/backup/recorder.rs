@@ -19,7 +19,7 @@ use super::{
     timeline::{Mark, Timeline},
 };
 use crate::{
-    actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow},
+    actor::{Actor, Inbox, Message, NoEffect, Sender, Turn, shell::Flow},
     apply::{self, View},
     mvcc::store::SCHEDULED_COMPACT_KEY,
     storage::{Bucket, WriteBatch},
@@ -160,8 +160,9 @@ impl Compressor {
 impl Actor for Compressor {
     type Message = Input;
     type Control = ();
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, input: Input, _: &Turn) {
+    fn on_message(&mut self, input: Input, _: &mut Turn<Self>) {
         match input {
             Input::Batch { from_index, to, records } => {
                 if from_index != self.pending.to.index {
@@ -185,9 +186,7 @@ impl Actor for Compressor {
         }
     }
 
-    fn on_control(&mut self, (): (), _: &Turn) -> Flow {
+    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
         Flow::Continue
     }
-
-    fn on_turn_end(&mut self, _: &Turn) {}
 }

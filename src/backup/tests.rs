@@ -366,7 +366,7 @@ fn batches_that_were_not_recorded_are_a_gap() {
     let (sender, inbox) = recorder::inbox();
     let mut recorder = Recorder::new(Arc::default(), Some(sender), at(1));
     let queue = Arc::new(Queue::new("unused".into()));
-    let (mut compressor, turn) = (Compressor::new(queue.clone()), Turn { now: Instant::now() });
+    let (mut compressor, mut turn) = (Compressor::new(queue.clone()), Turn::new(Instant::now()));
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, "new", "row");
     batch.delete(Bucket::Key, "compacted");
@@ -374,7 +374,7 @@ fn batches_that_were_not_recorded_are_a_gap() {
         recorder.record_at(10, at(index), batch);
     }
     let tick = Input::Tick { position: at(5), second: 10, is_last: false };
-    std::iter::from_fn(|| inbox.try_recv()).chain([tick]).for_each(|input| compressor.on_message(input, &turn));
+    std::iter::from_fn(|| inbox.try_recv()).chain([tick]).for_each(|input| compressor.on_message(input, &mut turn));
     let taken = [(); 3].map(|()| queue.take());
     assert_eq!(taken.each_ref().map(|changes| (changes.from_index, changes.to.index)), [(1, 2), (3, 4), (5, 5)]);
     let mut records = record::decompress(&taken[0].blocks[0]).unwrap();

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use super::{Expirer, LeaseNotice, LeaseSet, Renewal};
 use crate::{
     actor::{
-        Actor, Inbox, Message, Sender, Turn,
+        Actor, Inbox, Message, NoEffect, Sender, Turn,
         placement::ActorThreads,
         shell::Flow,
         spawn_task,
@@ -116,7 +116,7 @@ pub fn start<P: Proposer + Send>(
 ) {
     let timer = Arc::new(Timer::default());
     let actor_timer = timer.clone();
-    actor_threads.start(inbox, move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
+    actor_threads.start(inbox, (), move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
     spawn_task(async move {
         loop {
             let now = start.elapsed().as_millis() as u64;
@@ -358,8 +358,9 @@ impl<P: Proposer> LeaseActor<P> {
 impl<P: Proposer> Actor for LeaseActor<P> {
     type Message = LeaseRequest;
     type Control = Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, request: LeaseRequest, turn: &Turn) {
+    fn on_message(&mut self, request: LeaseRequest, turn: &mut Turn<Self>) {
         self.extend_after_stall(turn.now);
         match request {
             LeaseRequest::Renew { id, answer } => {
@@ -396,7 +397,7 @@ impl<P: Proposer> Actor for LeaseActor<P> {
         }
     }
 
-    fn on_control(&mut self, message: Control, turn: &Turn) -> Flow {
+    fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
         self.extend_after_stall(turn.now);
         match message {
             Control::Notices(notices) => {
@@ -428,7 +429,7 @@ impl<P: Proposer> Actor for LeaseActor<P> {
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, turn: &Turn) {
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         self.propose_revocations_and_checkpoints(turn.now);
     }
 }
@@ -456,24 +457,24 @@ mod tests {
         let view = Box::new(move || leases.current_set().clone());
         let mut actor =
             LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), actor_start);
-        let turn = |elapsed_ms| Turn { now: actor_start + Duration::from_millis(elapsed_ms) };
-        actor.on_control(Control::BecameLeader { term: 2 }, &turn(0));
-        actor.on_turn_end(&turn(60_000));
+        let turn = |elapsed_ms| Turn::new(actor_start + Duration::from_millis(elapsed_ms));
+        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn(0));
+        actor.on_turn_end(&mut turn(60_000));
         let renew = |actor: &mut LeaseActor<IgnoringProposer>| {
             let (answer, renewed) = oneshot::channel();
-            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &turn(60_000));
+            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut turn(60_000));
             renewed
         };
         let mut connected = renew(&mut actor);
         for _ in 0..1_000 {
             drop(renew(&mut actor));
         }
-        actor.on_control(Control::Tick, &turn(67_000));
+        actor.on_control(Control::Tick, &mut turn(67_000));
         assert_eq!(actor.pending_renewals[&7].len(), 1);
-        actor.on_control(Control::Notices(vec![LeaseNotice::Revoked { id: 7 }]), &turn(67_000));
+        actor.on_control(Control::Notices(vec![LeaseNotice::Revoked { id: 7 }]), &mut turn(67_000));
         assert_eq!(connected.try_recv(), Ok(RenewalAnswer::Revoked));
         drop(renew(&mut actor));
-        actor.on_control(Control::Tick, &turn(67_000));
+        actor.on_control(Control::Tick, &mut turn(67_000));
         assert!(actor.pending_renewals.is_empty());
     }
 
@@ -485,15 +486,15 @@ mod tests {
         let view = Box::new(move || leases.current_set().clone());
         let expirer = Expirer::new(100, 7_000, None);
         let mut actor = LeaseActor::new(expirer, IgnoringProposer, view, timer.clone(), start);
-        let turn = |ms| Turn { now: start + Duration::from_millis(ms) };
+        let turn = |ms| Turn::new(start + Duration::from_millis(ms));
         timer.on_check(1, None);
-        actor.on_control(Control::BecameLeader { term: 2 }, &turn(1));
+        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn(1));
         let mut remaining = |ms, timer_runs_first| {
             if timer_runs_first {
                 assert_eq!(timer.on_check(ms, None), ![101, 20_201].contains(&ms), "the actor needs a tick");
             }
-            actor.on_control(Control::Tick, &turn(ms));
-            actor.on_turn_end(&turn(ms));
+            actor.on_control(Control::Tick, &mut turn(ms));
+            actor.on_turn_end(&mut turn(ms));
             timer.on_check(ms, None);
             actor.expirer.remaining_ms(7, ms)
         };
@@ -535,10 +536,10 @@ mod tests {
         leases.borrow_mut().grant(7, 60, batch).expect("the lease is granted");
         checkpoint(20).expect("the lease is granted");
         let mut actor = LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), start);
-        actor.on_control(Control::BecameLeader { term: 2 }, &Turn { now: start });
+        actor.on_control(Control::BecameLeader { term: 2 }, &mut Turn::new(start));
         let mut renewal_clears_checkpoint = || {
             let (answer, mut renewed) = oneshot::channel();
-            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &Turn { now: start });
+            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut Turn::new(start));
             matches!(renewed.try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: true }))
         };
         assert!(renewal_clears_checkpoint());
@@ -557,11 +558,11 @@ mod tests {
         let start = Instant::now();
         let mut actor = LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), start);
         leases.borrow_mut().grant(7, 60, &mut WriteBatch::default()).expect("the lease is granted");
-        let turn = Turn { now: start + Duration::from_secs(1) };
-        actor.on_control(Control::Notices(vec![LeaseNotice::Granted { id: 7, ttl: 60 }]), &turn);
-        actor.on_control(Control::BecameLeader { term: 2 }, &turn);
+        let mut turn = Turn::new(start + Duration::from_secs(1));
+        actor.on_control(Control::Notices(vec![LeaseNotice::Granted { id: 7, ttl: 60 }]), &mut turn);
+        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn);
         let (answer, mut renewed) = oneshot::channel();
-        actor.on_message(LeaseRequest::Renew { id: 7, answer }, &turn);
+        actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut turn);
         assert_eq!(renewed.try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: false }));
     }
 }

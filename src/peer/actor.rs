@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     actor::{
-        Actor, Stats, Turn,
+        Actor, NoEffect, Stats, Turn,
         shell::{Flow, exit_on_panic},
         stats::Refusal,
     },
@@ -153,8 +153,9 @@ impl PeerActor {
 impl Actor for PeerActor {
     type Message = OutgoingMessage;
     type Control = Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, OutgoingMessage(message): OutgoingMessage, _: &Turn) {
+    fn on_message(&mut self, OutgoingMessage(message): OutgoingMessage, _: &mut Turn<Self>) {
         if message.r#type() == MessageType::MsgSnap {
             self.send_snapshot(message);
         } else if !self.try_send(message) {
@@ -162,7 +163,7 @@ impl Actor for PeerActor {
         }
     }
 
-    fn on_control(&mut self, control: Control, _: &Turn) -> Flow {
+    fn on_control(&mut self, control: Control, _: &mut Turn<Self>) -> Flow {
         match control {
             Control::Send(message) => {
                 if !self.try_send(*message) {
@@ -188,7 +189,7 @@ impl Actor for PeerActor {
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, _: &Turn) {
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
         if std::mem::take(&mut self.has_lost_messages) {
             self.shared.events.on_unreachable(self.id);
         }

@@ -14,7 +14,7 @@ use super::{
     write_times::WriteTimes,
 };
 use crate::{
-    actor::{Actor, Sender, Turn, placement::ActorThreads, shell::Flow},
+    actor::{Actor, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow},
     apply,
     pb::raftpb,
     request::AnswerQueues,
@@ -44,7 +44,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 /// Starts the raft actor with an existing inbox. The other actors need the sender of this inbox before raft starts.
 pub fn start(actor_threads: &mut ActorThreads, inbox: RaftInbox, core: Core, wiring: Wiring) {
-    actor_threads.start(inbox, move || RaftActor::new(core, wiring));
+    actor_threads.start(inbox, (), move || RaftActor::new(core, wiring));
 }
 
 pub struct RaftActor {
@@ -173,8 +173,9 @@ impl RaftActor {
 impl Actor for RaftActor {
     type Message = Input;
     type Control = Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, input: Input, turn: &Turn) {
+    fn on_message(&mut self, input: Input, turn: &mut Turn<Self>) {
         match input {
             Input::Propose(proposal) => {
                 proposal.ticket.reply.end_stage(Stage::Raft, turn.now);
@@ -185,7 +186,7 @@ impl Actor for RaftActor {
         }
     }
 
-    fn on_control(&mut self, message: Control, turn: &Turn) -> Flow {
+    fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
         match message {
             Control::Tick => {
                 self.wiring.status.is_tick_queued.store(false, Ordering::Release);
@@ -229,7 +230,7 @@ impl Actor for RaftActor {
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, turn: &Turn) {
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
         let applied = self.wiring.applied.load(Ordering::Relaxed);
         if self.send_commit_at.is_some_and(|at| turn.now >= at) {

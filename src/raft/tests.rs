@@ -14,7 +14,7 @@ use super::{
     core::Recovered,
 };
 use crate::{
-    actor::{Gate, Inbox, shell::SteppedActor},
+    actor::{Gate, Inbox, stepped::SteppedActor},
     apply::{AnswerQueues, ApplyInbox, ConfChanged, Error, ReplySender, Ticket},
     cluster::bootstrap::InitialCluster,
     pb::{

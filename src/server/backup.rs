@@ -127,7 +127,7 @@ impl PreparedBackup {
             metrics: replica.metrics.clone(),
         };
         let (compressor, uploader_end) = uploader::start(wiring).context("cannot start a thread for the backup")?;
-        actor_threads.start(self.inbox, move || compressor);
+        actor_threads.start(self.inbox, (), move || compressor);
         let ticker = spawn_task(tick(replica.clone(), self.sender.clone(), status, checker));
         Ok(RunningBackup { sender: self.sender, ticker, uploader_end })
     }

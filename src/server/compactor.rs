@@ -1,113 +1,114 @@
-//! The compactor actor: starts compactions according to the auto-compaction schedule, one at a time.
+//! The actor `compactor`: starts compactions according to the auto-compaction schedule, one at a time.
 
-use std::sync::{
-    Arc,
-    mpsc::{Receiver, TryRecvError, sync_channel},
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
 };
-use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 
 use crate::{
-    actor::{self, Actor, Inbox, Turn, placement::ActorThreads, shell::Flow, shell::exit_on_panic, spawn_task},
+    actor::{self, Actor, Environment, Inbox, Turn, placement::ActorThreads, shell::Flow},
+    apply::ViewCell,
     config::{Config, Retention},
     mvcc::auto_compaction::Schedule,
     node::{Caller, Error, Node},
     pb::etcdserverpb::CompactionRequest,
-    request,
+    raft, request,
 };
 
-/// A message that makes the compactor check its schedule.
-pub struct Tick;
+/// The request has a shorter timeout of its own, unless the election timeout is very long.
+const COMPACT_TIMEOUT: Duration = Duration::from_secs(120);
 
-impl actor::Message for Tick {
-    const KINDS: &'static [&'static str] = &["tick"];
-}
-
-/// Starts the compactor and its ticks if the configuration asks for auto-compaction.
+/// Starts the compactor if the configuration asks for auto-compaction.
 pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) -> anyhow::Result<()> {
+    let (view, raft_status) = (node.replica.view.clone(), node.replica.raft_status.clone());
     let schedule = match config.retention().map_err(|e| anyhow!(e))? {
         Retention::Off => return Ok(()),
-        Retention::Period(period) => {
-            Schedule::periodic(period.to_std(), Duration::ZERO, node.replica.view.load().kv.revision)
-        }
+        Retention::Period(period) => Schedule::periodic(period.to_std(), Duration::ZERO, view.load().kv.revision),
         Retention::Revisions(count) => Schedule::by_revision(count),
     };
-    let tick_interval = schedule.tick_interval();
-    let (sender, inbox) = Inbox::new("compactor", 1, usize::MAX);
-    let (node, runtime) = (node.clone(), tokio::runtime::Handle::current());
-    let start = Instant::now();
-    actor_threads.start_restartable(inbox, move || Compactor {
-        schedule: schedule.clone(),
-        node: node.clone(),
-        runtime: runtime.clone(),
-        start,
-        running: None,
-    });
-    spawn_task(async move {
-        let mut ticks = super::ticks(tick_interval);
-        ticks.tick().await;
-        loop {
-            ticks.tick().await;
-            let _ = sender.try_send(Tick);
-        }
-    });
+    let compactor = Compactor { schedule, view, raft_status, start: Instant::now(), is_compacting: false };
+    let (_, inbox) = Inbox::new("compactor", 1, usize::MAX);
+    actor_threads.start_restartable(inbox, node.clone(), move || compactor.clone());
     Ok(())
 }
 
-struct Compactor {
-    schedule: Schedule,
-    node: Arc<Node>,
-    /// The runtime in which compaction requests run.
-    runtime: tokio::runtime::Handle,
-    start: Instant,
-    /// The compaction in progress: its revision, and a channel that receives whether it has succeeded.
-    running: Option<(i64, Receiver<bool>)>,
+enum Message {
+    Tick,
+    Compacted { revision: i64, result: Result<(), String> },
 }
 
-impl Compactor {
-    fn compact(&mut self, revision: i64) {
-        let (result_tx, result_rx) = sync_channel(1);
-        let node = self.node.clone();
-        tracing::info!(revision, "starting auto-compaction");
-        self.runtime.spawn(exit_on_panic("auto-compaction", async move {
-            let outcome = node.keys.compact(&Caller::MEMBER, CompactionRequest { revision, physical: false }).await;
-            // A client may have compacted this revision already, which counts as success.
-            let is_compacted = matches!(outcome, Ok(_) | Err(Error::Request(request::Error::Compacted)));
-            match outcome {
-                Err(e) if !is_compacted => tracing::warn!(revision, "auto-compaction failed: {e}; it will be retried"),
-                _ => tracing::info!(revision, "finished auto-compaction"),
-            }
-            let _ = result_tx.send(is_compacted);
-        }));
-        self.running = Some((revision, result_rx));
+impl actor::Message for Message {
+    const KINDS: &'static [&'static str] = &["tick", "compacted"];
+
+    fn kind(&self) -> usize {
+        usize::from(matches!(self, Self::Compacted { .. }))
     }
+}
+
+struct Compact {
+    revision: i64,
+}
+
+#[derive(Clone)]
+struct Compactor {
+    schedule: Schedule,
+    view: ViewCell,
+    raft_status: Arc<raft::Status>,
+    start: Instant,
+    is_compacting: bool,
 }
 
 impl Actor for Compactor {
-    type Message = Tick;
+    type Message = Message;
     type Control = ();
+    type Effect = Compact;
 
-    fn on_message(&mut self, _: Tick, turn: &Turn) {
+    fn on_start(&mut self, turn: &mut Turn<Self>) {
+        turn.after(self.schedule.tick_interval(), Message::Tick);
+    }
+
+    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         let now = turn.now.saturating_duration_since(self.start);
-        if let Some((revision, result_rx)) = &self.running {
-            match result_rx.try_recv() {
-                Ok(true) => self.schedule.on_compacted(now, *revision),
-                Ok(false) | Err(TryRecvError::Disconnected) => {}
-                Err(TryRecvError::Empty) => return,
+        match message {
+            Message::Tick => {
+                turn.after(self.schedule.tick_interval(), Message::Tick);
+                let (current, is_leader) = (self.view.load().kv.revision, self.raft_status.read().is_leader);
+                if !self.is_compacting
+                    && let Some(revision) = self.schedule.tick(now, current, is_leader)
+                {
+                    tracing::info!(revision, "starting auto-compaction");
+                    self.is_compacting = true;
+                    let timed_out = Message::Compacted { revision, result: Err("timeout".to_owned()) };
+                    turn.run(Compact { revision }, COMPACT_TIMEOUT, timed_out);
+                }
             }
-            self.running = None;
-        }
-        let current_revision = self.node.replica.view.load().kv.revision;
-        let is_leader = self.node.replica.raft_status.read().is_leader;
-        if let Some(revision) = self.schedule.tick(now, current_revision, is_leader) {
-            self.compact(revision);
+            Message::Compacted { revision, result } => {
+                self.is_compacting = false;
+                match result {
+                    Ok(()) => {
+                        tracing::info!(revision, "finished auto-compaction");
+                        self.schedule.on_compacted(now, revision);
+                    }
+                    Err(e) => tracing::warn!(revision, "auto-compaction failed: {e}; it will be retried"),
+                }
+            }
         }
     }
 
-    fn on_control(&mut self, (): (), _: &Turn) -> Flow {
+    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
         Flow::Continue
     }
+}
 
-    fn on_turn_end(&mut self, _: &Turn) {}
+impl Environment<Compactor> for Arc<Node> {
+    async fn run(&self, Compact { revision }: Compact) -> Message {
+        let result = match self.keys.compact(&Caller::MEMBER, CompactionRequest { revision, physical: false }).await {
+            // A client may have compacted this revision already.
+            Ok(_) | Err(Error::Request(request::Error::Compacted)) => Ok(()),
+            Err(e) => Err(e.to_string()),
+        };
+        Message::Compacted { revision, result }
+    }
 }

@@ -25,7 +25,7 @@ use super::{
     jobs::{JobKind, JobQueue},
 };
 use crate::actor::{
-    self, Actor, Inbox, Sender, Stats, Turn,
+    self, Actor, Inbox, NoEffect, Sender, Stats, Turn,
     placement::{ActorThreads, Thread},
     shell::{Flow, exit_on_panic},
     spawn_task,
@@ -127,7 +127,7 @@ pub fn start(
         }
     }));
     let sender = snapshotter.sender.clone();
-    actor_threads.start(inbox, move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
+    actor_threads.start(inbox, (), move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
     spawn_task(async move {
         loop {
             let is_due = schedule.is_due(applied.load(Relaxed), log_bytes.load(Relaxed));
@@ -180,8 +180,9 @@ impl Drop for EndGuard {
 impl Actor for SnapshotterActor {
     type Message = Message;
     type Control = JobEnded;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, message: Message, _: &Turn) {
+    fn on_message(&mut self, message: Message, _: &mut Turn<Self>) {
         let is_accepted = match message {
             // The tick is dropped if the last checkpoint is still running and another one is already planned.
             Message::Tick => self.checkpoint_ticks.try_send(()).is_ok(),
@@ -192,12 +193,12 @@ impl Actor for SnapshotterActor {
         }
     }
 
-    fn on_control(&mut self, JobEnded(kind): JobEnded, _: &Turn) -> Flow {
+    fn on_control(&mut self, JobEnded(kind): JobEnded, _: &mut Turn<Self>) -> Flow {
         self.queues[kind as usize].end();
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, _: &Turn) {
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
         for kind in JobKind::ALL {
             while let Some(job) = self.queues[kind as usize].start_next() {
                 self.run_on_new_thread(kind, job);
@@ -214,7 +215,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::actor::shell::SteppedActor;
+    use crate::actor::stepped::SteppedActor;
 
     #[test]
     fn a_slow_checkpoint_and_a_panic_do_not_stop_later_jobs() {

@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc::SyncSender};
 
 use super::{AppendStats, Error, Wal};
 use crate::{
-    actor::{Actor, Inbox, Message, Sender, Turn, placement::ActorThreads, shell::Flow},
+    actor::{Actor, Inbox, Message, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow},
     pb::{raftpb, walpb},
 };
 
@@ -168,7 +168,7 @@ pub fn start<M, C>(
 ) -> WalSender {
     let (sender, mut inbox) = Inbox::new("wal", APPENDS_MAX, APPEND_BYTES_MAX);
     inbox.wake_when_free(raft);
-    actor_threads.start(inbox, move || WalActor::new(writer, notify_raft));
+    actor_threads.start(inbox, (), move || WalActor::new(writer, notify_raft));
     sender
 }
 
@@ -205,13 +205,14 @@ impl WalActor {
 impl Actor for WalActor {
     type Message = Append;
     type Control = Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, append: Append, _: &Turn) {
+    fn on_message(&mut self, append: Append, _: &mut Turn<Self>) {
         let durable_number = self.writer.add(append);
         self.report_durable(durable_number);
     }
 
-    fn on_control(&mut self, message: Control, _: &Turn) -> Flow {
+    fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
         match message {
             Control::RecordSnapshot(record) => {
                 if let Err(e) = self.writer.write_snapshot_record(&record) {
@@ -230,7 +231,7 @@ impl Actor for WalActor {
         }
     }
 
-    fn on_turn_end(&mut self, _: &Turn) {
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
         let durable_number = self.writer.write();
         self.report_durable(durable_number);
     }

@@ -15,10 +15,7 @@ use std::{
 };
 
 use actd::{
-    actor::{
-        Actor, Gate, Inbox, Sender, Turn,
-        shell::{Flow, SteppedActor},
-    },
+    actor::{Actor, Gate, Inbox, NoEffect, Sender, Turn, shell::Flow, stepped::SteppedActor},
     apply::{self, AnswerQueues, AnswerReceiver, ApplyActor, ApplySender, CommittedEntries, Outcome, ViewCell},
     auth::Auth,
     cluster::Members,
@@ -619,8 +616,9 @@ pub fn rows_size(rows: &dyn Storage) -> u64 {
 impl Actor for RecordingApplier {
     type Message = CommittedEntries;
     type Control = apply::Control;
+    type Effect = NoEffect;
 
-    fn on_message(&mut self, work: CommittedEntries, turn: &Turn) {
+    fn on_message(&mut self, work: CommittedEntries, turn: &mut Turn<Self>) {
         for entry in work.entries {
             let (index, term, is_conf_change) = (entry.index, entry.term, entry.is_conf_change);
             self.applied_records.borrow_mut().push(AppliedRecord::Entry {
@@ -629,7 +627,7 @@ impl Actor for RecordingApplier {
                 data: entry.data.clone(),
                 is_conf_change,
             });
-            self.actor.on_message(CommittedEntries { entries: vec![entry] }, turn);
+            self.actor.on_message(CommittedEntries { entries: vec![entry] }, &mut Turn::new(turn.now));
             self.entries_in_batch += 1;
             // At these indexes, the states of all members are compared. So the batch must end here on every member.
             let is_compared_index = index % 16 == 0 || is_conf_change;
@@ -645,19 +643,19 @@ impl Actor for RecordingApplier {
         }
     }
 
-    fn on_control(&mut self, mut message: apply::Control, turn: &Turn) -> Flow {
+    fn on_control(&mut self, mut message: apply::Control, turn: &mut Turn<Self>) -> Flow {
         if let apply::Control::Defragment(answer) = message {
             let (ask, done) = oneshot::channel();
             let has_to_wait = is_compacting(&self.view.load());
             self.pending_defragmentations.push(PendingDefragmentation { done, answer, has_to_wait });
             message = apply::Control::Defragment(ask);
         }
-        self.actor.on_control(message, turn)
+        self.actor.on_control(message, &mut Turn::new(turn.now))
     }
 
-    fn on_turn_end(&mut self, turn: &Turn) {
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         self.entries_in_batch = 0;
-        self.actor.on_turn_end(turn);
+        self.actor.on_turn_end(&mut Turn::new(turn.now));
         self.check_defragmentations();
     }
 

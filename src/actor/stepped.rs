@@ -1,0 +1,112 @@
+//! An actor without a thread and without a clock, for simulations and tests.
+
+use std::{
+    sync::atomic::Ordering,
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use futures_util::{FutureExt, future::LocalBoxFuture};
+
+use super::{
+    Actor, Environment, Inbox, Message, NoEffect,
+    shell::{AfterTurn, Flow, Shell},
+    timers::next_multiple,
+    turn::{Event, Request},
+};
+
+/// The caller starts each turn and passes the current time. The futures of effects and notices must work without a runtime.
+pub struct SteppedActor<A: Actor> {
+    shell: Shell<A>,
+    pending: Vec<Pending<A>>,
+    /// The time of the first turn. Ticks count from it.
+    start: Option<Instant>,
+    /// The time since 1970 at the first turn. A change of it is a step of the clock.
+    pub unix_time_at_start: Duration,
+}
+
+/// A timer, notice or effect. It ends with its future or at its deadline.
+struct Pending<A: Actor> {
+    /// The kind of message, unless this is an effect.
+    kind: Option<usize>,
+    future: Option<LocalBoxFuture<'static, A::Message>>,
+    deadline: Option<(Instant, A::Message)>,
+}
+
+impl<A: Actor<Effect = NoEffect>> SteppedActor<A> {
+    pub fn new(inbox: Inbox<A::Message, A::Control>, core: A) -> Self {
+        Self::with_effects(inbox, core, ())
+    }
+}
+
+impl<A: Actor> SteppedActor<A> {
+    /// Creates the actor. Its turns have no time limit, so that the number of messages per turn does not depend on the
+    /// real clock.
+    pub fn with_effects(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
+        inbox.stats.controls.turn_micros_max.store(u64::MAX, Ordering::Relaxed);
+        let shell = Shell::new(inbox, core, environment);
+        Self { shell, pending: Vec::new(), start: None, unix_time_at_start: Duration::ZERO }
+    }
+
+    pub fn core(&self) -> &A {
+        &self.shell.core
+    }
+
+    /// Whether [`Self::turn`] should be called now. It must also be called once at the start, and at [`Self::next_deadline`].
+    pub fn is_due(&self) -> bool {
+        self.shell.inbox.waker.scheduled.load(Ordering::Acquire) || self.shell.core.has_work()
+    }
+
+    /// Returns the time of the next timer or timeout.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.pending.iter().filter_map(|pending| Some(pending.deadline.as_ref()?.0)).min()
+    }
+
+    pub fn turn(&mut self, now: Instant) -> Flow {
+        let waker = self.shell.inbox.waker.clone();
+        waker.scheduled.store(false, Ordering::Release);
+        let uptime = now - *self.start.get_or_insert(now);
+        self.deliver_results(now);
+        let (after, requests) = self.shell.turn(now, self.unix_time_at_start + uptime);
+        // New futures are first polled in the next turn.
+        let mut is_due = after == AfterTurn::Again;
+        for request in requests {
+            let new = self.begin(request, now, uptime);
+            is_due |= new.future.is_some();
+            self.pending.retain(|old| old.kind.is_none() || old.kind != new.kind);
+            self.pending.push(new);
+        }
+        waker.scheduled.fetch_or(is_due, Ordering::AcqRel);
+        if after == AfterTurn::Stop { Flow::Stop } else { Flow::Continue }
+    }
+
+    fn begin(&self, request: Request<A>, now: Instant, uptime: Duration) -> Pending<A> {
+        match request {
+            Request::Wait(event, message) => {
+                let kind = Some(message.kind());
+                let (future, deadline) = match event {
+                    Event::Delay(delay) => (None, Some((now + delay, message))),
+                    Event::Tick(period) => (None, Some((now + (next_multiple(uptime, period) - uptime), message))),
+                    Event::Notice(change) => (Some(change.map(|()| message).boxed_local()), None),
+                };
+                Pending { kind, future, deadline }
+            }
+            Request::Effect { effect, timeout, on_timeout } => Pending {
+                kind: None,
+                future: Some((self.shell.run_effect)(effect)),
+                deadline: Some((now + timeout, on_timeout)),
+            },
+        }
+    }
+
+    fn deliver_results(&mut self, now: Instant) {
+        let waker = self.shell.inbox.waker.clone().into();
+        self.pending.retain_mut(|pending| {
+            let message = match pending.future.as_mut().map(|f| f.poll_unpin(&mut Context::from_waker(&waker))) {
+                Some(Poll::Ready(message)) => Some(message),
+                _ => pending.deadline.take_if(|(deadline, _)| *deadline <= now).map(|(_, message)| message),
+            };
+            message.map(|message| self.shell.add_result(message, now)).is_none()
+        });
+    }
+}

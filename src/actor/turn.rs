@@ -1,0 +1,128 @@
+//! What a core can ask of its shell: timers, notices and effects. A core never waits. Each request ends in a message.
+//!
+//! | request | on a server | in a simulation |
+//! |---|---|---|
+//! | timer | actix's `run_later` | [`SteppedActor`](super::stepped::SteppedActor) tells when the next one is due |
+//! | notice, effect | actix's `spawn`, on the actor's thread | the same futures, polled at each turn |
+//!
+//! An effect is a plain value, such as "ask member 3 for its hash". The server and the simulation each have their own
+//! [`Environment`] that carries it out.
+//!
+//! These messages are handled before those of the inbox, appear in the same statistics, and wait while the actor is paused.
+//! They need no room in the inbox, because the actor has asked for each of them. When a core is restarted after a panic,
+//! the requests of the old core no longer lead to messages.
+
+use std::{
+    panic::resume_unwind,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use tokio::sync::Semaphore;
+
+use super::Actor;
+
+/// The current turn of an actor. The core receives it with each call.
+pub struct Turn<A: Actor> {
+    /// Time at which the turn began. Cores use this time because they must not read the clock.
+    pub now: Instant,
+    /// The same moment as the time since 1970. Unlike `now`, it can jump.
+    pub unix_time: Duration,
+    /// What the core has asked for in this turn. Unit tests of a core read this.
+    pub requests: Vec<Request<A>>,
+}
+
+pub enum Request<A: Actor> {
+    /// Replaces the timer or notice that waits for a message of the same [kind](super::Message::kind).
+    Wait(Event, A::Message),
+    Effect {
+        effect: A::Effect,
+        timeout: Duration,
+        on_timeout: A::Message,
+    },
+}
+
+/// What a timer or notice waits for.
+pub enum Event {
+    Delay(Duration),
+    /// The next multiple of this period.
+    Tick(Duration),
+    Notice(LocalBoxFuture<'static, ()>),
+}
+
+impl<A: Actor> Turn<A> {
+    pub fn new(now: Instant) -> Self {
+        Self { now, unix_time: Duration::ZERO, requests: Vec::new() }
+    }
+
+    /// Asks for `message` after `delay`. An actor has one timer or notice for each kind of message, so this replaces the
+    /// previous one, unless it has already fired.
+    pub fn after(&mut self, delay: Duration, message: A::Message) {
+        self.requests.push(Request::Wait(Event::Delay(delay), message));
+    }
+
+    /// Like [`Self::after`], but waits for the next multiple of `period` on a clock that all actors share. Use this for
+    /// regular work: a thread then wakes only once for all its actors.
+    pub fn at_next_tick(&mut self, period: Duration, message: A::Message) {
+        self.requests.push(Request::Wait(Event::Tick(period), message));
+    }
+
+    /// Like [`Self::after`], but waits for a published value to change, for example the leader or the view. `change` must
+    /// do nothing but wait, as `raft::Status::until` does.
+    pub fn when(&mut self, change: impl Future + 'static, message: A::Message) {
+        self.requests.push(Request::Wait(Event::Notice(change.map(drop).boxed_local()), message));
+    }
+
+    /// Starts an effect. The core later gets exactly one message for it: its result, or `on_timeout`. After a timeout, the
+    /// effect is cancelled, but may have been carried out.
+    pub fn run(&mut self, effect: A::Effect, timeout: Duration, on_timeout: A::Message) {
+        self.requests.push(Request::Effect { effect, timeout, on_timeout });
+    }
+}
+
+/// Carries out the effects of an actor. It makes no decisions.
+pub trait Environment<A: Actor>: 'static {
+    /// Runs on the actor's thread, so it must leave blocking work to a [`Worker`]. A panic counts as one of the actor.
+    fn run(&self, effect: A::Effect) -> impl Future<Output = A::Message>;
+}
+
+/// The effect type of an actor without effects.
+pub enum NoEffect {}
+
+impl<A: Actor<Effect = NoEffect>> Environment<A> for () {
+    async fn run(&self, effect: NoEffect) -> A::Message {
+        match effect {}
+    }
+}
+
+/// Runs blocking jobs on another thread, one at a time and in order. A job cannot be cancelled once it has begun. So if a
+/// disk hangs, later jobs time out while they wait, and neither overtake the first one nor use more threads.
+#[derive(Clone)]
+pub struct Worker(Arc<Semaphore>);
+
+impl Default for Worker {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(1)))
+    }
+}
+
+impl Worker {
+    /// Passes a panic of the job on to the caller.
+    pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
+        let permit = self.0.clone().acquire_owned().await;
+        let job = move || {
+            let _permit = permit;
+            job()
+        };
+        match tokio::task::spawn_blocking(job).await.map_err(tokio::task::JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
