@@ -308,6 +308,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The continuous backup is late"
           description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
+      - alert: actdBackupShared
+        expr: actd_problem{problem="backup_shared"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: Another cluster writes to the same backup"
+          description: "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant. Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it."
       - alert: actdBackupSettingsDiffer
         expr: actd_problem{problem="backup_settings_differ"} == 1
         for: 5m

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Alarms, CommittedEntry, ConfChanged, Error, Outcome, ReplySender, View,
+    Alarms, CommittedEntry, ConfChanged, Epochs, Error, Outcome, ReplySender, View,
     rules::{self, Needs},
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     mvcc::{
         self,
         change::Change,
-        hash::{CompactionHashJob, HashKv},
+        hash::{CompactionHashJob, EPOCH_KEY, EPOCH_LINKS_KEY, HashKv},
         saved_index::SavedIndex,
         store::{OperationCounts, Store},
     },
@@ -101,10 +101,12 @@ pub struct Core {
     settings: Settings,
     applied_index: u64,
     applied_term: u64,
+    epochs: Epochs,
     /// The writes for the next commit, except the writes of `store`, which has a batch of its own.
     batch: WriteBatch,
-    /// The applied index that was last committed to storage.
+    /// The applied index and term that were last committed to storage.
     stored_index: u64,
+    stored_term: u64,
     effects: Effects,
     compact_waiters: Vec<CompactWaiter>,
     /// Whether the hash of a compaction was computed, but is not in a published view yet. If so, the next
@@ -134,6 +136,8 @@ impl Core {
         auth.initialize(&mut batch);
         let applied_index = read_meta_number(&*storage, APPLIED_INDEX_KEY)?;
         let applied_term = read_meta_number(&*storage, APPLIED_TERM_KEY)?;
+        let (epoch, links) = (storage.get(Bucket::Meta, EPOCH_KEY)?, storage.get(Bucket::Meta, EPOCH_LINKS_KEY)?);
+        let epochs = Epochs::decode(epoch.as_deref(), links.as_deref(), applied_index);
         Ok(Self {
             storage,
             store,
@@ -145,8 +149,10 @@ impl Core {
             settings,
             applied_index,
             applied_term,
+            epochs,
             batch,
             stored_index: applied_index,
+            stored_term: applied_term,
             effects: Effects::default(),
             compact_waiters: Vec::new(),
             has_new_hash: false,
@@ -178,7 +184,7 @@ impl Core {
     }
 
     /// Applies a committed entry. For metrics, returns the kind of the request and whether it succeeded.
-    pub fn apply(&mut self, entry: CommittedEntry) -> Option<(RequestKind, bool)> {
+    pub fn apply(&mut self, mut entry: CommittedEntry) -> Option<(RequestKind, bool)> {
         if entry.index <= self.applied_index {
             // After a restart, raft dispatches some entries again that were already applied. They have no effect. But
             // raft waits for a notice after each membership change, so send it a notice in which `change` is `None`.
@@ -196,16 +202,18 @@ impl Core {
         assert_eq!(entry.index, self.applied_index + 1, "gap in the committed log");
         assert!(entry.term >= self.applied_term, "the terms of committed entries must not decrease");
         self.applied_index = entry.index;
-        self.applied_term = entry.term;
+        let is_new_term = std::mem::replace(&mut self.applied_term, entry.term) < entry.term;
 
         if entry.is_conf_change {
+            self.epochs.add(&entry, is_new_term, &mut self.batch);
             self.apply_conf_change(entry);
             return None;
         }
         if entry.data.is_empty() && entry.ticket.is_none() {
+            self.epochs.add(&entry, is_new_term, &mut self.batch);
             return None; // each leader starts its term with an empty entry
         }
-        let (request, caller) = match entry.ticket {
+        let (request, caller) = match entry.ticket.take() {
             Some(ticket) => (ticket.request, Some((ticket.reply, ticket.permit))),
             None => (None, None),
         };
@@ -217,6 +225,10 @@ impl Core {
                 Err(e) => cannot_apply(entry.index, &e),
             },
         };
+        match logged.request {
+            Request::ClusterMemberAttrSet(_) => self.epochs.add_published_name(&entry, &mut self.batch),
+            _ => self.epochs.add(&entry, is_new_term, &mut self.batch),
+        }
         let (kind, is_physical) = (logged.request.kind(), is_physical_compaction(&logged.request));
         let outcome = self.execute(logged, entry.index, caller.is_some());
         let succeeded = outcome.is_ok();
@@ -520,7 +532,10 @@ impl Core {
         }
         if has_applied && !(sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning()) {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
-            batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
+            self.epochs.write_state(&mut batch);
+            if std::mem::replace(&mut self.stored_term, self.applied_term) != self.applied_term {
+                batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
+            }
         }
         self.effects.batch = copies_batch.then(|| batch.clone());
         if !batch.is_empty() {
@@ -556,6 +571,7 @@ impl Core {
             v2: self.v2.clone(),
             applied_index: self.applied_index,
             applied_term: self.applied_term,
+            epochs: self.epochs.clone(),
         }
     }
 }

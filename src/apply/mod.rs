@@ -21,6 +21,7 @@
 mod actor;
 mod alarms;
 mod core;
+mod epochs;
 mod revisions;
 mod rules;
 #[cfg(test)]
@@ -30,6 +31,7 @@ mod view;
 pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Recorder, Wiring, hash_job_starter, start};
 pub use alarms::Alarms;
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, Core, Settings, read_meta_number};
+pub use epochs::{Epochs, Link, LogState};
 pub use revisions::{RevisionMark, RevisionMarks};
 pub use rules::check_name_length;
 pub use view::{PublishedView, View, ViewCell};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
-use super::{Alarms, RevisionMarks};
+use super::{Alarms, Epochs, RevisionMarks};
 use crate::{auth::Auth, cluster::Members, lease::LeaseSet, mvcc, v2};
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
@@ -19,6 +19,7 @@ pub struct View {
     pub v2: Arc<v2::Store>,
     pub applied_index: u64,
     pub applied_term: u64,
+    pub epochs: Epochs,
 }
 
 impl View {

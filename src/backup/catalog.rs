@@ -5,19 +5,30 @@
 //! SERIES/changes/TEN_MINUTES/OBJECT
 //!
 //! SERIES = START_SECOND-CLUSTER_ID-MEMBER_ID[-IDENTITY]
-//! OBJECT = FROM_INDEX-TO_INDEX-REVISION-FROM_SECOND-TO_SECOND-MEMBER_ID
+//! OBJECT = FROM_INDEX-TO_INDEX-REVISION-FROM_SECOND-TO_SECOND-MEMBER_ID[-EPOCH]
 //! ```
 //!
 //! A **series** is one history of one cluster. A member starts a new one if it cannot continue the newest: the cluster was
 //! restored or created again, the key has changed, or changes were compacted before they could be uploaded. Each name
 //! contains the member that wrote it, so members never overwrite each other's objects. Their changes may overlap.
+//!
+//! A copy of a disk can continue a series while the original does so, too. Their epochs differ (see [`super::ancestry`]), so
+//! the series is read as two **branches**, named `SERIES@EPOCH`. Both contain the objects from before the copy.
+//!
+//! Nothing is restored from a series that has a [rival](Series::is_rival_of), unless the user chooses one.
 
-use std::{cmp::Reverse, collections::BTreeMap, fmt, str::FromStr};
+use std::{cmp::Reverse, fmt, str::FromStr};
 
-use super::{Error, IDLE_SECONDS, Position, format_second};
+use super::{
+    Error, IDLE_SECONDS, Position,
+    ancestry::{Ancestry, Lineage},
+    format_second,
+};
 
 /// Changes are grouped in directories of this number of seconds, so that the newest are found quickly.
 const DIRECTORY_SECONDS: u64 = 600;
+/// Times on different machines are compared with this tolerance.
+const CLOCK_TOLERANCE_SECONDS: u64 = 2;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesId {
@@ -77,33 +88,42 @@ pub struct Object {
     pub to_second: u64,
     pub member_id: u64,
     pub bytes: u64,
+    /// The second at which the target has stored the object, by its own clock.
+    pub stored_at: u64,
 }
 
 impl Object {
     pub fn name(&self) -> String {
-        let Self { series, from_index, to: Position { index, revision }, from_second, to_second, member_id, .. } = self;
+        let Self {
+            series, from_index, to: Position { index, revision, epoch }, from_second, to_second, member_id, ..
+        } = self;
         let dir = match self.is_base {
             true => "bases".to_owned(),
             false => format!("changes/{}", to_second - to_second % DIRECTORY_SECONDS),
         };
-        format!("{series}/{dir}/{from_index}-{index}-{revision}-{from_second}-{to_second}-{member_id:x}")
+        let epoch = if *epoch == 0 { String::new() } else { format!("-{epoch:x}") };
+        format!("{series}/{dir}/{from_index}-{index}-{revision}-{from_second}-{to_second}-{member_id:x}{epoch}")
     }
 
     pub fn parse(name: &str, bytes: u64) -> Option<Self> {
         let ((series, path), (_, file)) = name.split_once('/').zip(name.rsplit_once('/'))?;
-        let [from_index, index, revision, from, to, member_id] = file.split('-').collect::<Vec<_>>()[..] else {
+        let [from_index, index, revision, from, to, member_id, epoch, ..] =
+            file.split('-').chain(["0"]).collect::<Vec<_>>()[..]
+        else {
             return None;
         };
         let second = |text: &str| text.parse::<u32>().ok().map(u64::from);
+        let hex = |text| u64::from_str_radix(text, 16).ok();
         let object = Self {
             series: series.parse().ok()?,
             is_base: path.starts_with("bases/"),
             from_index: from_index.parse().ok()?,
-            to: Position { index: index.parse().ok()?, revision: revision.parse().ok()? },
+            to: Position { index: index.parse().ok()?, revision: revision.parse().ok()?, epoch: hex(epoch)? },
             from_second: second(from)?,
             to_second: second(to)?,
-            member_id: u64::from_str_radix(member_id, 16).ok()?,
+            member_id: hex(member_id)?,
             bytes,
+            stored_at: 0,
         };
         (object.name() == name).then_some(object)
     }
@@ -213,26 +233,99 @@ pub fn merge_spans(mut spans: Vec<Span>) -> Vec<Span> {
     spans
 }
 
-/// The objects of a series, from old to new.
+/// The objects of a series or of one of its branches, from old to new.
 #[derive(Clone, Debug, Default)]
 pub struct Series {
     pub id: SeriesId,
     pub bases: Vec<Object>,
     pub changes: Vec<Object>,
+    /// The last epoch, if the series has several branches.
+    branch: Option<u64>,
+    /// The last state, and its ancestors.
+    lineage: Lineage,
 }
 
 impl Series {
-    /// Groups objects by their series. The series that ends last comes first.
-    pub fn group(mut objects: Vec<Object>) -> Vec<Self> {
-        objects.sort_by_key(Object::order);
-        let mut by_id = BTreeMap::<SeriesId, Self>::new();
-        for object in objects {
-            let series = by_id.entry(object.series).or_insert_with(|| Self { id: object.series, ..Self::default() });
-            if object.is_base { &mut series.bases } else { &mut series.changes }.push(object);
-        }
-        let mut all: Vec<_> = by_id.into_values().collect();
+    /// Groups objects by their series and branches. The one that ends last comes first.
+    pub fn group(mut objects: Vec<Object>, ancestry: &Ancestry) -> Vec<Self> {
+        objects.sort_by_key(|object| (object.series, object.order()));
+        let series = objects.chunk_by(|a, b| a.series == b.series);
+        let mut all: Vec<_> = series.flat_map(|objects| Self::branches(objects, ancestry)).collect();
         all.sort_by_key(|series| Reverse((series.last_second(), series.id)));
         all
+    }
+
+    /// Takes the objects of one series, from old to new.
+    fn branches(objects: &[Object], ancestry: &Ancestry) -> Vec<Self> {
+        let (mut branches, mut is_assigned) = (Vec::new(), vec![false; objects.len()]);
+        while let Some(last) = is_assigned.iter().rposition(|is_assigned| !is_assigned) {
+            // Objects without an epoch belong to each branch.
+            let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].to.epoch != 0).unwrap_or(last);
+            let Position { epoch, index, .. } = objects[end].to;
+            let lineage = ancestry.lineage(epoch, index);
+            // A copy may be the only one that writes. The original then shows itself by confirming seconds in an epoch
+            // that has ended. The times of both the member and the target must agree on this, since either can be wrong.
+            let (mut own, mut current, mut began_at, mut ended_at) = (Vec::new(), epoch, u64::MAX, u64::MAX);
+            for (i, object) in objects.iter().enumerate().rev().filter(|(_, object)| !lineage.excludes(object.to)) {
+                if std::mem::replace(&mut current, object.to.epoch) != object.to.epoch {
+                    ended_at = began_at;
+                }
+                began_at = began_at.min(object.to_second.max(object.stored_at) + CLOCK_TOLERANCE_SECONDS);
+                let is_idle = object.from_index == object.to.index && ![0, epoch].contains(&object.to.epoch);
+                if !is_idle || object.to_second.min(object.stored_at) <= ended_at {
+                    is_assigned[i] = true;
+                    own.push(*object);
+                }
+            }
+            let (bases, changes) = own.into_iter().rev().partition(|object| object.is_base);
+            branches.push(Self { id: objects[0].series, bases, changes, branch: Some(epoch), lineage });
+        }
+        if let [only] = &mut branches[..] {
+            only.branch = None;
+        }
+        branches
+    }
+
+    /// Takes changes that are known to belong to one history.
+    pub fn of_changes(mut changes: Vec<Object>) -> Self {
+        changes.sort_by_key(Object::order);
+        Self { changes, ..Self::default() }
+    }
+
+    /// Returns the value for `--series`.
+    pub fn name(&self) -> String {
+        self.branch.map_or_else(|| self.id.to_string(), |epoch| format!("{}@{epoch:x}", self.id))
+    }
+
+    /// Returns whether both can be restored, but belong to different histories, and no operator has replaced one by the other.
+    pub fn is_rival_of(&self, other: &Self) -> bool {
+        let is_comparable = |series: &Self| series.lineage.is_known() && !series.bases.is_empty();
+        if !is_comparable(self) || !is_comparable(other) {
+            return false;
+        }
+        if self.id == other.id {
+            return self.branch != other.branch;
+        }
+        let (earlier, later) = if self.id < other.id { (self, other) } else { (other, self) };
+        let identities = [self.id.identity, other.id.identity];
+        if self.id.cluster_id == other.id.cluster_id && (identities[0] == identities[1] || identities.contains(&0)) {
+            return !later.lineage.contains(earlier.end()) && !earlier.lineage.contains(later.end());
+        }
+        // Only a restore or a recovery gives the same data another identity. The earlier cluster must have ended before it.
+        !later.lineage.has_common_ancestor(&earlier.lineage)
+            || earlier.last_second() > later.id.start + CLOCK_TOLERANCE_SECONDS
+    }
+
+    fn end(&self) -> Position {
+        self.newest().map_or_else(Position::default, |object| object.to)
+    }
+
+    /// Returns whether this series has `revision`, and `other` may have different data in it.
+    fn has_other_state(&self, revision: i64, other: &Self) -> bool {
+        let is_common = |a: &Self, b: &Self| {
+            a.objects().any(|object| object.to.revision >= revision && b.lineage.contains(object.to))
+        };
+        self.plan(Goal::Revision(revision)).is_some() && !is_common(self, other) && !is_common(other, self)
     }
 
     pub fn objects(&self) -> impl Iterator<Item = &Object> {
@@ -244,7 +337,7 @@ impl Series {
     }
 
     pub fn last_revision(&self) -> i64 {
-        self.newest().map_or(0, |object| object.to.revision)
+        self.end().revision
     }
 
     /// This is not always the object with the latest time, because a clock may have been wrong.
@@ -329,22 +422,59 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
         Goal::Newest => newest.plan(goal).map(|plan| (newest, plan)),
         _ => with_base().find_map(|series| Some((series, series.plan(goal)?))),
     };
+    check_no_rival(catalog, found.as_ref().map_or(newest, |(series, _)| series))?;
     let (series, mut plan) = found.ok_or_else(|| Error::Failed(explain_missing(catalog, newest, goal)))?;
-    for other in catalog.iter().filter(|other| other.id != series.id) {
+    for other in catalog.iter().filter(|other| other.name() != series.name()) {
         plan.warnings.extend(compare_series(series, &plan, other).map_err(|reason| {
-            Error::Failed(format!("{reason}; choose with --series={} or --series={}", other.id, series.id))
+            Error::Failed(format!("{reason}; choose with --series={} or --series={}", other.name(), series.name()))
         })?);
     }
     Ok(plan)
 }
 
+/// Fails if the user must choose between `series` and others. The error names all of them.
+pub fn check_no_rival(catalog: &[Series], series: &Series) -> Result<(), Error> {
+    let rivals: Vec<_> = catalog.iter().filter(|other| other.is_rival_of(series)).collect();
+    if rivals.is_empty() {
+        return Ok(());
+    }
+    let origin = match rivals.iter().all(|other| other.lineage.has_common_ancestor(&series.lineage)) {
+        true => "they have a common past, as after a disk was copied or replaced by an old one",
+        false => "several clusters use this URL, or a cluster was created again",
+    };
+    let line = |series: &Series| {
+        let (name, revision, end) = (series.name(), series.last_revision(), format_second(series.last_second()));
+        format!("\n  --series={name}  (revision {revision} at {end})")
+    };
+    Err(Error::Failed(format!(
+        "the backup contains different histories: {origin}. Choose one, or delete the others with `actdctl backup delete`:{}",
+        [series].into_iter().chain(rivals).map(line).collect::<String>()
+    )))
+}
+
 /// Checks whether the user might want `other` instead of `series`. Returns a warning, or an error if that is likely.
 fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option<String>, String> {
     let (id, end, revision) = (other.id, format_second(other.last_second()), other.last_revision());
+    let name = other.name();
     if other.bases.is_empty() {
         let is_newer = plan.goal == Goal::Newest && other.last_second() > series.last_second();
         return Ok(is_newer.then(|| format!("the newer series {id} goes on until {end}, but has no complete base")));
     }
+    if series.lineage.is_known() && other.lineage.is_known() {
+        // They are no rivals. So they have one history, or an operator has gone back to an earlier state.
+        let is_abandoned = !series.lineage.contains(other.end()) && !other.lineage.contains(series.end());
+        return match plan.goal {
+            Goal::Newest if is_abandoned => Ok(Some(format!(
+                "this cluster was restored or recovered, and lacks writes of the series {name}, which had revision \
+                 {revision} at {end}"
+            ))),
+            Goal::Revision(wanted) if is_abandoned && other.has_other_state(wanted, series) => {
+                Err(format!("revision {wanted} was written before a restore or recovery, and again after it"))
+            }
+            _ => Ok(None),
+        };
+    }
+    // An older release has written one of them, so only ids, times and revisions can be compared.
     let is_same_cluster = id.cluster_id == series.id.cluster_id;
     let overlaps_in_time = id.start < plan.second && other.last_second() > series.id.start + 1;
     let is_other_history = id.identity != 0 && series.id.identity != 0 && id.identity != series.id.identity;

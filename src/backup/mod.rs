@@ -9,11 +9,13 @@
 //! * [`uploader`] writes them to the [`target`], which is a directory or a bucket. It also writes bases, and deletes what
 //!   [`thinning`] no longer keeps.
 //! * [`catalog`] has the names of objects, [`object`] their checksums and encryption, [`record`] their content.
+//! * [`ancestry`] tells which objects belong to one history, if several clusters have written to the same place.
 //! * [`replay`] reads the state at a time or revision. The [`timeline`] tells which revision belongs to a time.
 //!
 //! The applier never waits for a backup. If the inbox or the queue is full, changes are dropped, and the uploader later
 //! reads them from the store. `snapshot::backup` is something else: etcd's backup file, which clients download.
 
+pub mod ancestry;
 pub mod catalog;
 #[cfg(feature = "cloud")]
 mod cloud;
@@ -48,11 +50,13 @@ pub const IDLE_SECONDS: u64 = 10;
 pub struct Position {
     pub index: u64,
     pub revision: i64,
+    /// See `apply::epochs`. 0 if it is unknown. The names of objects have it, but their records do not.
+    pub epoch: u64,
 }
 
 impl Position {
     pub fn of(view: &View) -> Self {
-        Self { index: view.applied_index, revision: view.kv.revision }
+        Self { index: view.applied_index, revision: view.kv.revision, epoch: view.epochs.current().epoch }
     }
 }
 
@@ -61,14 +65,28 @@ impl Position {
 pub struct BackupState {
     /// Empty if there is no continuous backup.
     pub url: String,
+    pub target: Option<target::Target>,
     pub settings: shipper::BackupSettings,
     /// Also exists without a backup.
     pub timeline: Arc<timeline::Timeline>,
     pub shipper_state: ArcSwap<shipper::ShipperState>,
     /// Why the backup is late, if this member ships it.
     pub problem: ArcSwapOption<String>,
+    /// The series of another cluster that writes to the same place, if this member ships the backup.
+    pub rival: ArcSwapOption<catalog::SeriesId>,
     /// Whether another member has reported that it encrypts the backup, and this one has no key.
     pub lacks_key: AtomicBool,
+}
+
+impl BackupState {
+    /// Records in the backup that this member has wrong data, so that nobody restores or continues what it has written.
+    /// Blocks.
+    pub fn mark_as_wrong(&self, identity: u64, member_id: u64) {
+        let wrong = ancestry::WrongMember::new(identity, member_id, current_second());
+        if let Some(Err(e)) = self.target.as_ref().map(|target| target.add_to_ancestry(&wrong.name())) {
+            tracing::error!("cannot record in the backup that the data of this member is wrong: {e}");
+        }
+    }
 }
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -78,6 +96,11 @@ pub enum Error {
     /// The key does not fit, or there is none.
     #[error("cannot read the object {object}: {reason}")]
     Key { object: String, reason: &'static str },
+    #[error(
+        "the backup contains two histories with different entries up to log index {index}, as after a virtual machine was \
+         copied or reverted with its memory; only earlier times and later bases can be restored (see the object {object})"
+    )]
+    Diverged { object: String, index: u64 },
     /// The target cannot be reached, or the backup does not contain what was asked for.
     #[error("{0}")]
     Failed(String),

@@ -40,6 +40,11 @@ pub enum Record<B = Bytes> {
     RowHash(u64),
     /// The budgets of owners and prefixes, as JSON. They are not in the store, so they belong to no commit.
     Budgets(B),
+    /// The next commit continues the state that has this log index and running hash (`apply::epochs`).
+    Continues {
+        index: u64,
+        hash: u64,
+    },
 }
 
 impl Record<&[u8]> {
@@ -63,6 +68,7 @@ impl Record<&[u8]> {
             }
             Self::RowHash(hash) => write(6, &[*hash], &[]),
             Self::Budgets(json) => write(7, &[], &[json]),
+            Self::Continues { index, hash } => write(8, &[*index, *hash], &[]),
         }
     }
 }
@@ -72,8 +78,9 @@ impl Record {
     pub fn decode(input: &mut Bytes) -> Option<Self> {
         let number = |input: &mut Bytes| decode_varint(input).ok();
         let bucket = |input: &mut Bytes| BUCKETS.get(usize::try_from(number(input)?).ok()?).copied();
-        let position =
-            |input: &mut Bytes| Some(Position { index: number(input)?, revision: number(input)?.try_into().ok()? });
+        let position = |input: &mut Bytes| {
+            Some(Position { index: number(input)?, revision: number(input)?.try_into().ok()?, epoch: 0 })
+        };
         let string = |input: &mut Bytes| {
             let len = usize::try_from(number(input)?).ok().filter(|len| *len <= input.len())?;
             Some(input.split_to(len))
@@ -86,6 +93,7 @@ impl Record {
             5 => Self::Mark(Mark { second: number(input)?, position: position(input)? }),
             6 => Self::RowHash(number(input)?),
             7 => Self::Budgets(string(input)?),
+            8 => Self::Continues { index: number(input)?, hash: number(input)? },
             _ => return None,
         })
     }

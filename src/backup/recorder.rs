@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     actor::{Actor, Inbox, Message, NoEffect, Sender, Turn, shell::Flow},
-    apply::{self, View},
-    mvcc::store::SCHEDULED_COMPACT_KEY,
+    apply::{self, LogState, View},
+    mvcc::{hash::EPOCH_KEY, store::SCHEDULED_COMPACT_KEY},
     storage::{Bucket, WriteBatch},
 };
 
@@ -71,12 +71,13 @@ pub struct Recorder {
     backup: Option<BackupSender>,
     /// The state after the last batch.
     position: Position,
+    log_state: LogState,
     last_second: u64,
 }
 
 impl Recorder {
     pub fn new(timeline: Arc<Timeline>, backup: Option<BackupSender>, position: Position) -> Self {
-        Self { timeline, backup, position, last_second: 0 }
+        Self { timeline, backup, position, log_state: LogState::default(), last_second: 0 }
     }
 
     /// Records the step to the state `to`. Without `batch`, the backup gets a gap, which the uploader fills.
@@ -87,7 +88,8 @@ impl Recorder {
             self.timeline.add(Mark { second, position: from });
         }
         let Some((batch, backup)) = batch.zip(self.backup.as_ref()) else { return };
-        let _ = backup.sender.try_send_later(Input::Batch { from_index: from.index, to, records: encode(batch, to) });
+        let records = encode(self.log_state, batch, to);
+        let _ = backup.sender.try_send_later(Input::Batch { from_index: from.index, to, records });
         if backup.sender.stats.depth_bytes() >= BLOCK_BYTES {
             backup.sender.wake();
         }
@@ -102,19 +104,23 @@ impl apply::Recorder for Recorder {
     fn record(&mut self, view: &View, batch: Option<&WriteBatch>) {
         if view.applied_index > self.position.index {
             self.record_at(current_second(), Position::of(view), batch);
+            self.log_state = view.epochs.current();
         }
     }
 }
 
-fn encode(batch: &WriteBatch, to: Position) -> Vec<u8> {
+fn encode(from: LogState, batch: &WriteBatch, to: Position) -> Vec<u8> {
     let row_bytes =
         batch.writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, |value| value.len()) + 8);
-    let mut records = Vec::with_capacity(row_bytes.sum());
+    let mut records = Vec::with_capacity(row_bytes.sum::<usize>() + 16);
+    if from.epoch != 0 {
+        Record::<&[u8]>::Continues { index: from.index, hash: from.hash }.encode(&mut records);
+    }
     for (bucket, key, value) in &batch.writes {
         match (*bucket, value) {
             // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
             (Bucket::Key, None) => {}
-            (Bucket::Meta, _) if key != SCHEDULED_COMPACT_KEY => {}
+            (Bucket::Meta, _) if key != SCHEDULED_COMPACT_KEY && key != EPOCH_KEY => {}
             (bucket, Some(value)) => Record::Put(bucket, &key[..], &value[..]).encode(&mut records),
             (bucket, None) => Record::Delete(bucket, &key[..]).encode(&mut records),
         }

@@ -3,6 +3,9 @@
 //! The changes of two members may overlap. Rows of keys are merged by their revision. Other rows are merged by the log
 //! index of their commit: each commit contains the final value of all rows that it has changed, so a commit that overlaps
 //! with the previous one leads to the right state, too.
+//!
+//! The plan has only objects of one history. A process that was copied with its memory keeps its epoch, though. So the running
+//! hashes are checked as well ([`HashCheck`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +14,14 @@ use prost::Message;
 
 use super::{
     Error, Position,
-    catalog::{Goal, Plan},
+    catalog::{Goal, Object, Plan},
     object::Reader,
     record::Record,
     target::Target,
 };
 use crate::{
-    mvcc::Revision,
+    apply::LogState,
+    mvcc::{Revision, hash::EPOCH_KEY},
     pb::{leasepb, record::KeyValue},
     storage::Bucket,
 };
@@ -57,13 +61,15 @@ pub fn replay(
 ) -> Result<Replayed, Error> {
     let limit = match plan.goal {
         Goal::Newest => None,
-        Goal::Revision(revision) => Some(Position { index: u64::MAX, revision }),
+        Goal::Revision(revision) => Some(Position { index: u64::MAX, revision, epoch: 0 }),
         Goal::Second(second) => Some(position_at(target, plan, second)?),
     };
     let (mut download, mut state) = (target.download(&plan.objects, on_progress), State { limit, ..State::default() });
+    let mut hashes = HashCheck::default();
     for object in &plan.objects {
         let mut reader = Reader::new(target, &mut download, object)?;
         while let Some(record) = reader.next_record()? {
+            hashes.check(object, &record)?;
             match record {
                 Record::Put(Bucket::Key, key, value) => {
                     if state.accept_key_row(&key, &value).map_err(|reason| reader.damaged(reason))? {
@@ -75,7 +81,7 @@ pub fn replay(
                         return Ok(state.finish());
                     }
                 }
-                Record::Mark(_) | Record::RowHash(_) => {}
+                Record::Mark(_) | Record::RowHash(_) | Record::Continues { .. } => {}
                 Record::Budgets(json) => state.budgets = Some(copy(&json)),
                 other => state.uncommitted.push(other),
             }
@@ -85,6 +91,42 @@ pub fn replay(
         }
     }
     Ok(state.finish())
+}
+
+/// Checks that objects have the same running hash wherever they name the same log index. It must get them from old to new.
+#[derive(Default)]
+pub struct HashCheck(BTreeMap<u64, u64>);
+
+impl HashCheck {
+    /// Number of states that are remembered. Objects overlap by a few seconds.
+    const STATES_MAX: usize = 1 << 16;
+
+    /// Reads the rest of an object, and checks its frames and hashes.
+    pub fn verify(&mut self, object: &Object, mut reader: Reader<'_>) -> Result<(), Error> {
+        let mut result = Ok(());
+        while let Some(record) = reader.next_record()? {
+            result = result.and(self.check(object, &record));
+        }
+        result
+    }
+
+    fn check(&mut self, object: &Object, record: &Record) -> Result<(), Error> {
+        let (index, hash) = match record {
+            Record::Continues { index, hash } => (*index, *hash),
+            // Without an epoch, the row is left from an earlier cluster.
+            Record::Put(Bucket::Meta, key, row) if key == EPOCH_KEY && object.to.epoch != 0 => {
+                LogState::decode(row).map_or((0, 0), |state| (state.index, state.hash))
+            }
+            _ => return Ok(()),
+        };
+        if self.0.len() >= Self::STATES_MAX {
+            self.0.pop_first();
+        }
+        match self.0.insert(index, hash) {
+            Some(other) if other != hash => Err(Error::Diverged { object: object.name(), index }),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Returns the state at the beginning of `second`. A member that was behind tells an older one, so the newest counts.

@@ -69,7 +69,7 @@ pub struct Observation {
     pub is_current: bool,
     /// Up to this uptime, this member is known to have all writes of its cluster.
     pub confirmed_at: Duration,
-    /// Whether the disk is neither full nor damaged.
+    /// Whether the disk is neither full nor damaged, and no alarm calls this member corrupt.
     pub is_healthy: bool,
     /// Whether other members encrypt the backup, and this one has no key.
     pub lacks_key: bool,

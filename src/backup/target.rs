@@ -17,7 +17,8 @@ use tokio::{runtime::Runtime, task::JoinHandle};
 
 use super::{
     Error,
-    catalog::{Object, Series, SeriesId},
+    ancestry::{self, Ancestry},
+    catalog::{Object, SeriesId},
     current_second,
     object::Key,
 };
@@ -97,7 +98,8 @@ impl Target {
     pub fn list(&self, dir: &str) -> Result<Vec<Object>, Error> {
         let objects = self.store.list(Some(&self.path(dir))).try_filter_map(async |meta| {
             let name = meta.location.as_ref().strip_prefix(self.root.as_ref()).unwrap_or_default();
-            Ok(Object::parse(name.trim_start_matches('/'), meta.size))
+            let stored_at = u64::try_from(meta.last_modified.timestamp()).unwrap_or(0);
+            Ok(Object::parse(name.trim_start_matches('/'), meta.size).map(|object| Object { stored_at, ..object }))
         });
         RUNTIME.block_on(objects.try_collect()).map_err(failed)
     }
@@ -106,9 +108,18 @@ impl Target {
         Ok(self.list_dirs("")?.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// Returns the whole content of the backup. The series that ends last comes first.
-    pub fn catalog(&self) -> Result<Vec<Series>, Error> {
-        Ok(Series::group(self.list("")?))
+    /// Must be called after the objects were listed. Their links are written before them, so it then has all of these.
+    pub fn ancestry(&self) -> Result<Ancestry, Error> {
+        let listed = self.store.list(Some(&self.path(ancestry::DIRECTORY))).try_collect::<Vec<_>>();
+        let mut ancestry = Ancestry::default();
+        for meta in RUNTIME.block_on(listed).map_err(failed)? {
+            ancestry.add(meta.location.filename().unwrap_or_default());
+        }
+        Ok(ancestry)
+    }
+
+    pub fn add_to_ancestry(&self, name: &str) -> Result<(), Error> {
+        self.upload(&format!("{}/{name}", ancestry::DIRECTORY)).finish().map(drop)
     }
 
     /// Returns the directories with changes of a series in ascending order, each with its first second.

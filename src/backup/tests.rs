@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
+    ancestry::Ancestry,
     catalog::{self, Goal, Object, Series, SeriesId, Span},
     object::{Key, Reader, Writer},
     queue::{Changes, Queue},
@@ -12,14 +13,14 @@ use super::{
     replay::{Replayed, replay},
     shipper::{Observation, Rank, Shipper, ShipperState},
     target::{Target, without_credentials},
-    thinning::{SeriesSummary, find_obsolete},
+    thinning::{SeriesSummary, find_obsolete, only_own},
     timeline::{ClockState, Mark, Reading, Timeline, TimelineCheck},
     *,
 };
 use crate::{
     actor::{Actor, Turn},
     config::{BackupUrl, KeepRule},
-    mvcc::Revision,
+    mvcc::{Revision, hash::EPOCH_KEY},
     pb::record::KeyValue,
     storage::{Bucket, WriteBatch},
 };
@@ -28,7 +29,7 @@ const SERIES: SeriesId = SeriesId { start: 1, cluster_id: 0xc1, member_id: 1, id
 
 /// In these tests, each log entry has one revision with the same number.
 fn at(index: u64) -> Position {
-    Position { index, revision: index as i64 }
+    Position { index, revision: index as i64, epoch: 0 }
 }
 
 fn base(index: u64, second: u64) -> Object {
@@ -39,9 +40,13 @@ fn changes((from_index, to): (u64, u64), (from_second, to_second): (u64, u64)) -
     Object { series: SERIES, from_index, to: at(to), from_second, to_second, ..Object::default() }
 }
 
+fn group(objects: Vec<Object>) -> Vec<Series> {
+    Series::group(objects, &Ancestry::default())
+}
+
 /// Returns the last log index of each object that is read for `goal`.
 fn planned(objects: &[Object], goal: Goal) -> Result<Vec<u64>, String> {
-    let plan = catalog::plan(&Series::group(objects.to_vec()), goal).map_err(|e| e.to_string())?;
+    let plan = catalog::plan(&group(objects.to_vec()), goal).map_err(|e| e.to_string())?;
     Ok(plan.objects.iter().map(|object| object.to.index).collect())
 }
 
@@ -64,12 +69,12 @@ fn a_plan_begins_at_the_last_base_before_its_goal() {
 fn the_second_after_a_base_needs_the_changes_since_the_base() {
     // Returns the last log index and the second of the result, and the number of warnings.
     let read = |objects: &[Object]| {
-        let plan = catalog::plan(&Series::group(objects.to_vec()), Goal::Second(11)).unwrap();
+        let plan = catalog::plan(&group(objects.to_vec()), Goal::Second(11)).unwrap();
         (plan.objects.last().unwrap().to.index, plan.second, plan.warnings.len())
     };
     // The base was taken during second 10, and the entries up to 8 were applied later in that second.
     let mut objects = vec![changes((5, 5), (10, 10)), base(5, 11)];
-    assert_eq!(Series::group(objects.clone())[0].spans(), []);
+    assert_eq!(group(objects.clone())[0].spans(), []);
     assert_eq!(read(&objects), (5, 10, 0), "the backup ends at second 10");
     objects.push(changes((5, 8), (10, 11)));
     assert_eq!(read(&objects), (8, 11, 0));
@@ -82,11 +87,11 @@ fn the_second_after_a_base_needs_the_changes_since_the_base() {
 fn a_missing_object_is_a_gap_unless_another_member_has_its_changes() {
     let mut objects = vec![base(5, 11), changes((5, 8), (10, 12)), changes((9, 12), (14, 17))];
     assert!(planned(&objects, Goal::Newest).unwrap_err().ends_with("the last good time is 1970-01-01T00:00:12Z"));
-    let series = &Series::group(objects.clone())[0];
+    let series = &group(objects.clone())[0];
     assert_eq!((series.spans(), series.unreachable_changes()), (vec![Span { first: 11, last: 12 }], vec![&objects[2]]));
     objects.push(changes((7, 13), (11, 18)));
     assert_eq!(planned(&objects, Goal::Newest), Ok(vec![5, 8, 13]));
-    assert!(Series::group(objects)[0].unreachable_changes().is_empty());
+    assert!(group(objects)[0].unreachable_changes().is_empty());
 }
 
 #[test]
@@ -121,11 +126,74 @@ fn two_clusters_in_one_backup_are_not_confused() {
     assert!(planned(&split, Goal::Second(50)).unwrap_err().contains("two clusters have written"));
 }
 
+/// The epoch `b` has left `a` at index 8, and `c` at index 5. `d` has no known parent.
+fn ancestry() -> Ancestry {
+    let mut ancestry = Ancestry::default();
+    ["a-0-0", "b-a-8", "c-a-5", "d-0-0"].into_iter().for_each(|name| ancestry.add(name).unwrap());
+    ancestry
+}
+
+fn in_epoch(epoch: u64, object: Object) -> Object {
+    Object { to: Position { epoch, ..object.to }, stored_at: object.to_second, ..object }
+}
+
+/// Returns the names of the histories, each with the last log indexes of its changes.
+fn branches(objects: &[Object]) -> Vec<(String, Vec<u64>)> {
+    let ends = |series: &Series| series.changes.iter().map(|object| object.to.index).collect();
+    Series::group(objects.to_vec(), &ancestry()).iter().map(|series| (series.name(), ends(series))).collect()
+}
+
+#[test]
+fn a_series_that_two_copies_have_continued_has_two_branches() {
+    let mut objects = vec![in_epoch(0xa, base(5, 11)), in_epoch(0xa, changes((5, 8), (10, 12)))];
+    objects.push(in_epoch(0xb, changes((8, 10), (12, 14))));
+    // A slow upload, and one from a member whose clock is ahead.
+    objects.push(Object { stored_at: 50, ..in_epoch(0xa, changes((8, 8), (12, 13))) });
+    objects.push(Object { stored_at: 13, ..in_epoch(0xa, changes((8, 8), (13, 50))) });
+    assert_eq!(branches(&objects), [("1-c1-1".to_owned(), vec![8, 8, 8, 10])]);
+    objects.truncate(3);
+    for (original, index) in [(changes((8, 9), (12, 30)), 9), (changes((8, 8), (12, 30)), 8)] {
+        let objects = [&objects[..], &[in_epoch(0xa, original)]].concat();
+        assert_eq!(branches(&objects), [("1-c1-1@a".to_owned(), vec![8, index]), ("1-c1-1@b".to_owned(), vec![8, 10])]);
+        let error = catalog::plan(&Series::group(objects, &ancestry()), Goal::Second(12)).unwrap_err().to_string();
+        assert!(error.contains("--series=1-c1-1@a") && error.contains("--series=1-c1-1@b"), "{error}");
+    }
+
+    // Neither deletes what the other needs.
+    objects.extend([changes((8, 9), (12, 30)), changes((9, 12), (30, 40))].map(|object| in_epoch(0xa, object)));
+    let is_only_own = only_own(objects.iter(), &ancestry().lineage(0xa, u64::MAX), &ancestry());
+    assert_eq!(objects.iter().map(is_only_own).collect::<Vec<_>>(), [false, false, false, true, true]);
+}
+
+#[test]
+fn the_user_chooses_between_histories_unless_a_restore_has_replaced_one() {
+    let first = [base(5, 2), changes((5, 8), (1, 100))].map(|object| in_epoch(0xa, object));
+    let first = first.map(|object| Object { series: SeriesId { identity: 7, ..SERIES }, ..object });
+    // Returns the number of warnings, or `None` if the user must choose.
+    let read = |epoch, identity, start, goal| {
+        let series = SeriesId { start, identity, ..SERIES };
+        let second = [base(6, start + 1), changes((6, 20), (start, 200))];
+        let second = second.map(|object| Object { series, ..in_epoch(epoch, object) });
+        match catalog::plan(&Series::group([first, second].concat(), &ancestry()), goal) {
+            Ok(plan) => Some(plan.warnings.len()),
+            Err(e) => e.to_string().contains("--series=1-c1-1-7").then_some(None).expect("both are named"),
+        }
+    };
+    let goals = [Goal::Newest, Goal::Second(50), Goal::Revision(5), Goal::Revision(7)];
+    let read_all = |epoch, identity, start| goals.map(|goal| read(epoch, identity, start, goal));
+    assert_eq!(read_all(0xb, 7, 90), [Some(0); 4], "a new series of the same cluster");
+    assert_eq!(read_all(0xb, 8, 110), [Some(0); 4], "a restore of the newest state");
+    assert_eq!(read_all(0xc, 8, 110), [Some(1), Some(0), Some(0), None], "a restore of an earlier state");
+    assert_eq!(read_all(0xb, 8, 90), [None; 4], "a restored copy beside the original");
+    assert_eq!(read_all(0xc, 7, 110), [None; 4], "an old disk");
+    assert_eq!(read_all(0xd, 8, 110), [None; 4], "a new cluster");
+}
+
 #[test]
 fn thinning_keeps_what_the_rule_promises() {
     const HOUR: u64 = 3600;
     let rule: KeepRule = KeepRule::DEFAULT.parse().unwrap();
-    let mut all = [SeriesSummary { id: SERIES, bases: Vec::new(), last_second: 0, last_revision: 7 }];
+    let mut all = [SeriesSummary { bases: Vec::new(), last_second: 0, last_revision: 7 }];
     let mut first_change = 0;
     for hour in 1..=40 * 24 {
         all[0].bases.push(base(hour, hour * HOUR + 1));
@@ -150,7 +218,7 @@ fn thinning_keeps_what_the_rule_promises() {
     let id = SeriesId { start: 2, ..SERIES };
     let bases: Vec<_> = (1000..2000).map(|hour| Object { series: id, ..base(hour, hour * HOUR) }).collect();
     let (now, newest, [old]) = (2000 * HOUR, bases.last().copied(), all);
-    let mut all = [old, SeriesSummary { id, bases, last_second: now, last_revision: 1 }];
+    let mut all = [old, SeriesSummary { bases, last_second: now, last_revision: 1 }];
     let obsolete = find_obsolete(&all, &rule, now).remove(0);
     assert_eq!(obsolete.bases, all[0].bases[..all[0].bases.len() - 1]);
     assert_eq!((obsolete.changes_up_to_index, obsolete.replacement), (40 * 24, all[0].bases.last().copied()));
@@ -179,6 +247,7 @@ fn write(target: &Target, object: Object, records: &[Record]) -> Object {
             Record::Mark(mark) => Record::Mark(*mark),
             Record::RowHash(hash) => Record::RowHash(*hash),
             Record::Budgets(json) => Record::Budgets(&json[..]),
+            Record::Continues { index, hash } => Record::Continues { index: *index, hash: *hash },
         };
         // A frame for each record.
         let mut encoded = Vec::new();
@@ -223,7 +292,7 @@ fn user(name: &'static str) -> Record {
 
 /// Returns the revisions of the replayed rows, and the other results.
 fn replay_to(target: &Target, goal: Goal) -> Result<(Vec<i64>, Replayed), Error> {
-    let (plan, mut revisions) = (catalog::plan(&target.catalog()?, goal)?, Vec::new());
+    let (plan, mut revisions) = (catalog::plan(&group(target.list("")?), goal)?, Vec::new());
     let replayed = replay(target, &plan, drop, &mut |key, _| {
         revisions.push(Revision::from_row_key(key).unwrap().0.main);
         Ok(())
@@ -264,6 +333,23 @@ fn overlapping_changes_of_two_members_are_merged() {
 
     write(&target, changes((6, 8), (13, 14)), &[row(8, 0), commit(8)]);
     assert!(replay_to(&target, Goal::Newest).unwrap_err().to_string().contains("rows are missing"));
+}
+
+#[test]
+fn changes_of_another_history_with_the_same_epoch_are_not_replayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, commit) = (target(&dir, None), |index| Record::Commit(at(index)));
+    let state = |index: u64, hash: u64| {
+        Record::Put(Bucket::Meta, EPOCH_KEY.into(), [index, 0xa, hash].map(u64::to_be_bytes).concat().into())
+    };
+    write(&target, in_epoch(0xa, base(2, 10)), &[Record::Reset, row(2, 0), state(2, 20), commit(2)]);
+    for (index, previous_hash) in [(3, 20), (4, 31)] {
+        let continues = Record::Continues { index: index - 1, hash: previous_hash };
+        let records = [continues, row(index as i64, 0), state(index, 10 * index), commit(index)];
+        write(&target, in_epoch(0xa, changes((index - 1, index), (7 + index, 8 + index))), &records);
+    }
+    assert_eq!(replay_to(&target, Goal::Second(11)).unwrap().1.revision, 3);
+    assert!(matches!(replay_to(&target, Goal::Newest), Err(Error::Diverged { index: 3, .. })));
 }
 
 #[test]
@@ -332,6 +418,24 @@ fn only_seconds_between_timely_read_rounds_are_known() {
     let step = at_once(Reading { second: 110, ..reading(2, 1) });
     assert_eq!(known_seconds(&[round(1, 1), step, round(3, 1), round(4, 1)]), "+--+------", "a step of the clock");
     assert_eq!(known_seconds(&[round(2, 1), None, None, round(5, 1), round(6, 1)]), "-----+----", "a wrong clock");
+}
+
+#[test]
+fn a_clock_that_has_jumped_is_not_trusted_until_it_was_compared_again() {
+    let reading = |uptime, shift| Reading {
+        uptime: Duration::from_secs(uptime),
+        second: 100 + uptime - shift,
+        position: at(1),
+        term: 1,
+        is_alone: false,
+    };
+    let timeline = Timeline::default();
+    let mut check = TimelineCheck::new(reading(0, 0), &timeline);
+    check.on_round(reading(2, 0), reading(2, 0), &timeline);
+    let readings = [reading(2, 0), reading(3, 9), reading(8, 9), reading(9, 9)];
+    assert_eq!(readings.map(|now| check.has_clock_jumped(now)), [false, true, true, false]);
+    timeline.add(Mark { second: 94, position: at(1) });
+    assert_eq!(timeline.position_at(102, at(5)), Some(at(1)), "the change came after this second");
 }
 
 #[test]

@@ -4,14 +4,16 @@
 //! of later intervals that have a base. So a jump of the clock, or a long time in which the cluster did not run, ages the
 //! backup by one interval at most.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog::{Object, SeriesId};
+use super::{
+    ancestry::{Ancestry, Lineage},
+    catalog::Object,
+};
 use crate::config::KeepRule;
 
 /// What must be known about a series. Its changes are too many to list them each time.
 pub struct SeriesSummary {
-    pub id: SeriesId,
     /// From old to new.
     pub bases: Vec<Object>,
     pub last_second: u64,
@@ -66,6 +68,22 @@ pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Ob
         })
     };
     all.iter().map(obsolete_of).collect()
+}
+
+/// Takes objects of a series. Returns a function that tells whether an object of this series is needed by no other history
+/// than `own`. If a copy of a disk has continued the series, both need the objects from before the copy.
+pub fn only_own<'a>(
+    objects: impl Iterator<Item = &'a Object>,
+    own: &Lineage,
+    ancestry: &Ancestry,
+) -> Box<dyn Fn(&Object) -> bool> {
+    let mut other_ends = BTreeMap::new();
+    for end in objects.map(|object| object.to).filter(|end| own.excludes(*end)) {
+        let last_index = other_ends.entry(end.epoch).or_default();
+        *last_index = end.index.max(*last_index);
+    }
+    let others: Vec<_> = other_ends.into_iter().map(|(epoch, index)| ancestry.lineage(epoch, index)).collect();
+    Box::new(move |object| others.iter().all(|other| other.excludes(object.to)))
 }
 
 fn first_of_each_interval<'a>(bases: &[&'a Object], interval: u64) -> Vec<&'a Object> {

@@ -10,7 +10,8 @@
 //! 2. The seconds between two rounds are known if the rounds took at most [`ROUND_GAP_MAX`] together with the time between
 //!    them. This is the most that a note can be late. They are also known if nothing was written in between. Otherwise they
 //!    stay unknown, and a new [`Period`] begins.
-//! 3. A step of the clock also begins a new period. No second is known while the clock differs from those of a quorum.
+//! 3. A step of the clock also begins a new period. No second is known while the clock differs from those of a quorum,
+//!    or after a step until the clocks were compared again.
 //!
 //! The backup and `/revision` offer only known seconds.
 
@@ -93,6 +94,8 @@ impl Timeline {
     /// Must be called at the first change in each second, before readers see the change.
     pub fn add(&self, mark: Mark) {
         self.change(|state| {
+            // A change cannot come before a second that is confirmed, even if the clock has stepped back.
+            let mark = Mark { second: mark.second.max(state.periods.back().map_or(0, |period| period.last)), ..mark };
             if state.marks.back().is_none_or(|last| last.second < mark.second) {
                 state.marks.push_back(mark);
             }
@@ -164,6 +167,8 @@ pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 const CLOCK_STEP_MAX: u64 = 2;
 /// Members compare their clocks only every few seconds. So a clock may be wrong for this long before that is noticed.
 const WRONG_CLOCK_SECONDS: u64 = 10;
+/// After this time, a member has compared its clock with all others that it reaches (`peer::probe`).
+const CLOCK_COMPARISON_TIME: Duration = Duration::from_secs(6);
 
 /// How the clock of this member compares with those of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,24 +207,43 @@ pub struct Reading {
     pub is_alone: bool,
 }
 
+impl Reading {
+    /// Returns whether the clock has jumped between `earlier` and this reading.
+    fn has_jumped_since(self, earlier: Self) -> bool {
+        self.second.abs_diff(earlier.second + (self.uptime - earlier.uptime).as_secs()) > CLOCK_STEP_MAX
+    }
+}
+
 /// Decides which seconds of the timeline are known, from the read rounds of the member.
 #[derive(Debug)]
 pub struct TimelineCheck {
     /// The times at the beginning of the last successful round, and the state at its end.
     confirmed: Reading,
     was_clock_wrong: bool,
+    /// The last reading that was checked for a step of the clock, and the uptime at the last step.
+    last_reading: Reading,
+    jumped_at: Option<Duration>,
 }
 
 impl TimelineCheck {
     /// Must be called when the member has joined its cluster. Begins the first period.
     pub fn new(now: Reading, timeline: &Timeline) -> Self {
         timeline.start_period(Mark { second: now.second, position: now.position });
-        Self { confirmed: now, was_clock_wrong: false }
+        Self { confirmed: now, was_clock_wrong: false, last_reading: now, jumped_at: None }
+    }
+
+    /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped and
+    /// was not compared with the others since. A single member has only its own clock.
+    pub fn has_clock_jumped(&mut self, now: Reading) -> bool {
+        if now.has_jumped_since(std::mem::replace(&mut self.last_reading, now)) && !now.is_alone {
+            (self.jumped_at, self.was_clock_wrong) = (Some(now.uptime), true);
+        }
+        self.jumped_at.is_some_and(|jumped_at| now.uptime < jumped_at + CLOCK_COMPARISON_TIME)
     }
 
     /// Returns false if a read round would tell nothing new.
     pub fn needs_round(&self, now: Reading) -> bool {
-        (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
+        self.was_clock_wrong || (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
     }
 
     /// Returns the uptime up to which the member is known to have all writes.
@@ -233,15 +257,14 @@ impl TimelineCheck {
         let is_on_time = ended.uptime - last.uptime <= ROUND_GAP_MAX || last.is_alone && ended.is_alone;
         // The first entry of a new leader is empty.
         let is_unchanged = ended.position.index <= last.position.index + u64::from(ended.term > last.term);
-        let has_jumped =
-            |now: Reading| now.second.abs_diff(last.second + (now.uptime - last.uptime).as_secs()) > CLOCK_STEP_MAX;
-        if (is_on_time || is_unchanged) && !self.was_clock_wrong && !has_jumped(began) && !has_jumped(ended) {
+        let has_jumped = began.has_jumped_since(last) || ended.has_jumped_since(last);
+        if (is_on_time || is_unchanged) && !self.was_clock_wrong && !has_jumped {
             timeline.extend_period(began.second);
         } else {
             timeline.start_period(Mark { second: ended.second, position: ended.position });
         }
-        *self =
-            Self { confirmed: Reading { uptime: began.uptime, second: began.second, ..ended }, was_clock_wrong: false };
+        (self.confirmed, self.was_clock_wrong) =
+            (Reading { uptime: began.uptime, second: began.second, ..ended }, false);
     }
 
     /// Must be called instead of a read round while the clock is [`ClockState::Wrong`].

@@ -16,7 +16,8 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Error, Position,
+    Error, IDLE_SECONDS, Position,
+    ancestry::{Ancestry, Lineage, WrongMember, link_name},
     catalog::{Object, Series, SeriesId},
     current_second,
     object::{Reader, Writer},
@@ -32,12 +33,14 @@ use crate::{
         shell::exit_on_thread_panic,
         threads::{self, Pacer},
     },
-    apply::{APPLIED_INDEX_KEY, ViewCell},
+    apply::{APPLIED_INDEX_KEY, Epochs, Link, View, ViewCell},
     config::KeepRule,
     mvcc::{
         Revision,
+        hash::{EPOCH_KEY, EPOCH_LINKS_KEY},
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
+    pb::etcdserverpb::AlarmType,
     storage::{self, Bucket, CurrentStore, Storage, fjall::AllRows},
     telemetry::Metrics,
 };
@@ -46,6 +49,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
 /// missing, a new base is written.
 const BASE_CHECK_SECONDS: u64 = 60;
+/// Another cluster is reported for this number of seconds after it has written to the same target.
+const RIVAL_SECONDS: u64 = 2 * BASE_CHECK_SECONDS;
 /// While clients write, reading a base pauses for this time after each millisecond, up to a total.
 const BASE_PAUSE: Duration = Duration::from_millis(2);
 const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
@@ -86,6 +91,8 @@ pub struct Status {
     pub base_error: Option<String>,
     /// Since when the series has no base, so that it cannot be restored.
     pub without_base_since: Option<Instant>,
+    /// The series of another cluster that writes to the same target, as of the last check.
+    pub rival: Option<SeriesId>,
     /// Whether old objects were deleted after the last base.
     is_thinned: bool,
 }
@@ -109,6 +116,7 @@ pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
         member: Arc::new(wiring),
         newest: None,
         budgets_version: 0,
+        linked_epoch: 0,
         base_job: None,
         seconds_without_base: 0..0,
         _end_signal: end_signal,
@@ -116,6 +124,11 @@ pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
     let run = move || uploader.run(&queue);
     thread::Builder::new().name("backup-changes".to_owned()).spawn(exit_on_thread_panic("backup", run))?;
     Ok((compressor, ended))
+}
+
+/// Returns the members that a CORRUPT alarm names.
+pub fn corrupt_members(view: &View) -> Vec<u64> {
+    view.alarms.list(AlarmType::Corrupt as i32).iter().map(|alarm| alarm.member_id).collect()
 }
 
 /// Turns a panic into an error, so that operators see it. The libraries for buckets panic on some invalid settings.
@@ -130,6 +143,8 @@ struct Uploader {
     newest: Option<Object>,
     /// The version of the budgets in the last object with changes. A replay may skip the other objects.
     budgets_version: u64,
+    /// The last epoch whose links are known to be in the backup.
+    linked_epoch: u64,
     /// The thread that writes a base.
     base_job: Option<JoinHandle<()>>,
     /// In these seconds, no base is due.
@@ -189,15 +204,27 @@ impl Uploader {
         member.target.create_directory()?;
         let mut same_id = member.target.series_ids()?;
         same_id.retain(|series| series.cluster_id == member.cluster_id);
-        let newest = member.newest_changes(&same_id)?;
-        if newest.is_some_and(|newest| newest.to.index > member.view.load().applied_index) {
-            // Either another member is a little ahead, or the backup belongs to an earlier cluster with the same ID.
+        let identity = (member.identity)();
+        let is_candidate = |series: &&SeriesId| identity == 0 || [0, identity].contains(&series.identity);
+        let mut ends = member.newest_changes(same_id.iter().filter(is_candidate))?;
+        let (ancestry, own) = (member.target.ancestry()?, Position::of(&member.view.load()));
+        let may_be_ahead = |end: &Object| {
+            end.to.index > own.index && (own.epoch == 0 || ancestry.lineage(end.to.epoch, end.to.index).contains(own))
+        };
+        if ends.iter().any(may_be_ahead) {
+            // Either another member is a little ahead, or this member has an old copy of the data.
             if changes.is_last {
                 return Ok(());
             }
             (member.wait_until_current)().map_err(Error::Failed)?;
         }
+        let (own, has_others) = (member.own_lineage(&ancestry), !ends.is_empty());
+        let has_epochs = own.is_known() && ends.iter().any(|end| end.to.epoch != 0);
+        ends.retain(|end| own.contains(end.to));
+        let newest = ends.into_iter().max_by_key(|end| (end.to_second, end.series));
         let reason = match newest.map(|newest| (newest, member.read_head(&newest))) {
+            None if has_epochs => "the last series belongs to another history".to_owned(),
+            None if has_others => "it is not known whether the cluster's data continues the last series".to_owned(),
             None => "it contains nothing of this cluster yet".to_owned(),
             Some((newest, Ok(head))) => {
                 let state = StoreState::read(&member.storage, newest.to.revision)?;
@@ -215,8 +242,7 @@ impl Uploader {
         let state = StoreState::read(&member.storage, 0)?;
         // The new series must sort after the old ones, even if one of them began in this second.
         let start = same_id.iter().map(|series| series.start + 1).fold(current_second(), u64::max);
-        let (cluster_id, member_id, identity) = (member.cluster_id, member.member_id, (member.identity)());
-        let series = SeriesId { start, cluster_id, member_id, identity };
+        let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id, identity };
         let (from_index, to, to_second) = (state.position.index, state.position, changes.second);
         let object = Object { series, from_index, to, to_second, ..Object::default() };
         let (object, writer) = self.begin_changes(object, &object, u64::MAX)?;
@@ -257,6 +283,10 @@ impl Uploader {
         };
         object.from_second = previous.to_second.max(known_from).min(object.to_second);
         object.member_id = member.member_id;
+        if self.linked_epoch != object.to.epoch {
+            member.upload_links()?;
+            self.linked_epoch = object.to.epoch;
+        }
         let mut marks = member.timeline.marks_for(object.from_second, object.to_second);
         // The object may have changes of seconds that are not confirmed. The next member must not take them for quiet.
         marks.extend(member.timeline.last_mark().filter(|mark| mark.second > object.to_second));
@@ -287,7 +317,7 @@ impl Uploader {
     fn check_base(&mut self) {
         let (now, interval) = (current_second(), self.member.rule.base_interval());
         // A base is named after the time at which it is taken, so the member must not be behind.
-        let is_current = self.member.timeline.last_second() + ROUND_GAP_MAX.as_secs() >= now;
+        let is_current = self.member.timeline.last_second().abs_diff(now) <= ROUND_GAP_MAX.as_secs();
         let is_due = is_current
             && !self.seconds_without_base.contains(&now)
             && self.base_job.as_ref().is_none_or(JoinHandle::is_finished)
@@ -296,20 +326,28 @@ impl Uploader {
         let interval_start = now - now % interval;
         self.seconds_without_base = now..(now + BASE_CHECK_SECONDS).min(interval_start + interval);
         self.start_base_job(move |member| {
-            let bases = member.target.list(&format!("{series}/bases"))?;
+            let mut bases = member.target.list(&format!("{series}/bases"))?;
+            // This also replaces links that were lost while the target was not mounted.
+            let mut ancestry = member.upload_links()?;
+            member.mark_corrupt_members(series, &mut ancestry)?;
+            let own = member.own_lineage(&ancestry);
+            let is_usable = |object: &Object| !own.excludes(object.to) && !ancestry.is_suspect(object);
+            bases.retain(is_usable);
             let mut status = member.status.lock();
             status.without_base_since =
                 bases.is_empty().then(|| status.without_base_since.unwrap_or_else(Instant::now));
             drop(status);
             // The second of a base is the one after it was taken.
             let has_base = bases.iter().any(|base| base.to_second > interval_start && base.to_second <= now + interval);
-            if !has_base || !member.is_restorable(&newest, &bases)? {
+            if !has_base || !member.is_restorable(&newest, &bases, is_usable)? {
                 member.write_base(series, StoreState::read(&member.storage, 0)?)?;
             }
             if (member.is_clock_agreed)() && !member.status.lock().is_thinned {
                 member.delete_old_objects(series)?;
                 member.status.lock().is_thinned = true;
             }
+            let rival = member.find_rival(series)?;
+            member.status.lock().rival = rival;
             Ok(())
         });
     }
@@ -331,13 +369,55 @@ impl Uploader {
 }
 
 impl Wiring {
-    /// Returns the newest changes in these series. Skips those that are known to belong to another cluster.
-    fn newest_changes(&self, all: &[SeriesId]) -> Result<Option<Object>, Error> {
-        let (mut newest, own) = (Vec::new(), (self.identity)());
-        for series in all.iter().filter(|series| own == 0 || [0, own].contains(&series.identity)) {
-            newest.extend(self.target.newest_changes(*series)?);
+    /// Returns the newest changes of each of these series.
+    fn newest_changes<'a>(&self, all: impl IntoIterator<Item = &'a SeriesId>) -> Result<Vec<Object>, Error> {
+        all.into_iter().filter_map(|series| self.target.newest_changes(*series).transpose()).collect()
+    }
+
+    /// Returns the states of this member's history, including the rest of its current epoch.
+    fn own_lineage(&self, ancestry: &Ancestry) -> Lineage {
+        let (epochs, mut ancestry) = (self.view.load().epochs.clone(), ancestry.clone());
+        ancestry.links.extend(epochs.links.iter());
+        ancestry.lineage(epochs.current().epoch, u64::MAX)
+    }
+
+    /// Writes the links of this member's epochs that the backup lacks. Returns the ancestry afterwards.
+    fn upload_links(&self) -> Result<Ancestry, Error> {
+        // The view can be older than the changes that are uploaded, but the store cannot.
+        let links = Epochs::decode(None, self.storage.get(Bucket::Meta, EPOCH_LINKS_KEY)?.as_deref(), 0).links;
+        let mut ancestry = self.target.ancestry()?;
+        let is_new = |link: &&Link| ancestry.links.insert(**link);
+        links.iter().filter(is_new).try_for_each(|link| self.target.add_to_ancestry(&link_name(link)))?;
+        Ok(ancestry)
+    }
+
+    /// Records the members that an alarm calls corrupt, unless all that they have written is suspect already.
+    fn mark_corrupt_members(&self, series: SeriesId, ancestry: &mut Ancestry) -> Result<(), Error> {
+        for member_id in corrupt_members(&self.view.load()) {
+            let is_trusted = |object: &Object| object.member_id == member_id && !ancestry.is_suspect(object);
+            if self.target.list(&series.to_string())?.iter().any(is_trusted) {
+                let wrong = WrongMember::new(series.identity, member_id, current_second());
+                self.target.add_to_ancestry(&wrong.name())?;
+                ancestry.wrong_members.push(wrong);
+            }
         }
-        Ok(newest.into_iter().max_by_key(|object| (object.to_second, object.series)))
+        Ok(())
+    }
+
+    /// Returns a series to which another cluster has just written.
+    fn find_rival(&self, own_series: SeriesId) -> Result<Option<SeriesId>, Error> {
+        let since = current_second() - RIVAL_SECONDS;
+        let mut recent = self.newest_changes(self.target.series_ids()?.iter().filter(|id| **id != own_series))?;
+        recent.extend(self.target.changes_since(own_series, since)?);
+        recent.retain(|object| object.to_second > since.max(own_series.start + IDLE_SECONDS));
+        // Without a read round, an epoch that this member has not reached yet would count as another history.
+        if recent.iter().all(|object| object.to.epoch == self.view.load().epochs.current().epoch)
+            || (self.wait_until_current)().is_err()
+        {
+            return Ok(None);
+        }
+        let own = self.own_lineage(&self.target.ancestry()?);
+        Ok(recent.iter().find(|object| own.is_known() && own.excludes(object.to)).map(|object| object.series))
     }
 
     fn note_failure(&self, error: &Error) {
@@ -361,11 +441,16 @@ impl Wiring {
     }
 
     /// Checks that no changes are missing between the last base and `newest`.
-    fn is_restorable(&self, newest: &Object, bases: &[Object]) -> Result<bool, Error> {
+    fn is_restorable(
+        &self,
+        newest: &Object,
+        bases: &[Object],
+        is_usable: impl Fn(&Object) -> bool,
+    ) -> Result<bool, Error> {
         let Some(base) = bases.iter().max_by_key(|base| base.order()) else { return Ok(false) };
         let mut objects = self.target.changes_since(base.series, base.last_second().min(newest.to_second))?;
-        objects.push(*base);
-        let reached = Series::group(objects)[0].chain(base).end;
+        objects.retain(is_usable);
+        let reached = Series::of_changes(objects).chain(base).end;
         if reached.index < newest.to.index {
             tracing::warn!(after_revision = reached.revision, "changes are missing in the backup; writing a new base");
         }
@@ -390,8 +475,8 @@ impl Wiring {
         Ok(read(false)?.map_or_else(|| read(true), |row| Ok(Some(row)))?.map(|row| xxh3_64(&row)))
     }
 
-    /// Checks that the store continues the history in the backup, and still has all rows since then. The cluster ID
-    /// does not show this, because a cluster that is restored or created again can have the same ID.
+    /// Checks that the store still has all rows since `newest`, which is one of its ancestors by its epoch. The comparison
+    /// of a row finds a process that was reverted with its memory.
     fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
         let own_hash = self.row_hash(newest.to.revision).ok().flatten();
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
@@ -415,6 +500,7 @@ impl Wiring {
             member_id,
             ..Object::default()
         };
+        self.upload_links()?;
         let mut writer = Writer::new(&self.target, &base)?;
         if let Some((_, json)) = (self.budgets_unless)(0) {
             writer.add(&Record::Budgets(&json))?;
@@ -432,26 +518,30 @@ impl Wiring {
 
     fn delete_old_objects(&self, current: SeriesId) -> Result<(), Error> {
         let target = &self.target;
-        let mut all = Vec::new();
+        let (mut all, mut listed) = (Vec::new(), Vec::new());
         for id in target.series_ids()?.into_iter().filter(|id| id.is_same_history(current)) {
-            let mut bases = target.list(&format!("{id}/bases"))?;
-            bases.sort_by_key(Object::order);
-            let newest = target
-                .newest_changes(id)?
-                .into_iter()
-                .chain(bases.last().copied())
-                .max_by_key(Object::order)
-                .unwrap_or_default();
-            all.push(SeriesSummary { id, bases, last_second: newest.to_second, last_revision: newest.to.revision });
+            listed.push((id, target.list(&format!("{id}/bases"))?, target.newest_changes(id)?));
         }
-        for (series, obsolete) in all.iter().zip(thinning::find_obsolete(&all, &self.rule, current_second())) {
+        let ancestry = target.ancestry()?;
+        let own = self.own_lineage(&ancestry);
+        for (_, bases, newest) in &listed {
+            let mut bases: Vec<_> = bases.iter().copied().filter(|base| !own.excludes(base.to)).collect();
+            bases.sort_by_key(Object::order);
+            let newest = newest.iter().chain(bases.last()).copied().max_by_key(Object::order).unwrap_or_default();
+            all.push(SeriesSummary { bases, last_second: newest.to_second, last_revision: newest.to.revision });
+        }
+        let all_obsolete = thinning::find_obsolete(&all, &self.rule, current_second());
+        for ((id, bases, newest), mut obsolete) in listed.iter().zip(all_obsolete) {
             let mut changes = Vec::new();
-            for (_, dir) in target.change_dirs(series.id)?.iter().filter(|(first, _)| *first < obsolete.changes_before)
-            {
+            for (_, dir) in target.change_dirs(*id)?.iter().filter(|(first, _)| *first < obsolete.changes_before) {
                 changes.extend(target.list(dir)?);
             }
+            let is_only_own = thinning::only_own(bases.iter().chain(newest).chain(&changes), &own, &ancestry);
+            obsolete.bases.retain(&is_only_own);
             changes.retain(|object| {
-                object.to_second < obsolete.changes_before && object.to.index <= obsolete.changes_up_to_index
+                object.to_second < obsolete.changes_before
+                    && object.to.index <= obsolete.changes_up_to_index
+                    && is_only_own(object)
             });
             // From old to new, so that an interruption leaves no hole.
             changes.sort_by_key(Object::order);
@@ -464,7 +554,7 @@ impl Wiring {
             }
             target.delete(&changes)?;
             target.delete(&obsolete.bases)?;
-            target.delete_leftovers(series.id);
+            target.delete_leftovers(*id);
         }
         Ok(())
     }
@@ -498,7 +588,8 @@ impl StoreState {
         let index = meta(APPLIED_INDEX_KEY).and_then(|value| value.try_into().ok()).map(u64::from_be_bytes);
         let index = index.ok_or_else(|| storage::Error::Fatal("the store has no applied index".to_owned()))?;
         let revision = revision_of(rows.last_key.as_deref()).max(compact_revision).max(1);
-        Ok(Self { rows, position: Position { index, revision }, compact_revision, second: current_second() })
+        let epoch = Epochs::decode(meta(EPOCH_KEY), None, index).current().epoch;
+        Ok(Self { rows, position: Position { index, revision, epoch }, compact_revision, second: current_second() })
     }
 
     fn write(self, writer: &mut Writer, is_base: bool, on_row: &mut dyn FnMut()) -> Result<(), Error> {

@@ -1,6 +1,10 @@
 //! The commands `backup list`, `verify` and `delete`, and what all commands need to read a continuous backup.
 
-use std::{collections::BTreeMap, fmt::Write, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    time::Duration,
+};
 
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -16,11 +20,17 @@ use super::{
 };
 use crate::backup::{
     self,
+    ancestry::{Ancestry, Lineage},
     catalog::{self, Goal, Object, Plan, Series, SeriesId, Span},
     current_second, format_second,
     object::{Key, Reader},
+    replay::HashCheck,
     target::Target,
 };
+use crate::config::BackupUrl;
+
+/// Time limit for looking at the backup in passing.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --backup-url of the running cluster)");
 pub const KEY_FILE: Flag = Flag::text("backup-key-file", "", "file with the key of an encrypted backup");
@@ -57,6 +67,11 @@ pub struct Backup {
     pub url: String,
     pub target: Target,
     catalog: Vec<Series>,
+    ancestry: Ancestry,
+    /// The names of the objects that also belong to branches that `--series` has left out.
+    shared: BTreeSet<String>,
+    /// Whether the user has named a series.
+    is_chosen: bool,
 }
 
 impl Backup {
@@ -70,19 +85,52 @@ impl Backup {
         };
         let parsed = url.parse().map_err(|e| Exit::bad_args(format!("--{url_flag} is invalid: {e}")))?;
         let target = Target::new(&parsed, Key::read(call.given.text(KEY_FILE.name))?)?;
-        let mut catalog = blocking(|| target.catalog()).map_err(|e| Exit::failed(format!("cannot list {url}: {e}")))?;
+        let listed = blocking(|| Ok::<_, backup::Error>((target.list("")?, target.ancestry()?)));
+        let (objects, ancestry) = listed.map_err(|e| Exit::failed(format!("cannot list {url}: {e}")))?;
         let wanted = call.given.text(SERIES.name);
-        catalog.retain(|series| wanted.is_empty() || series.id.to_string() == wanted);
+        let is_wanted = |series: &Series| ["", &series.id.to_string(), &series.name()].contains(&wanted);
+        let (catalog, others): (Vec<_>, Vec<_>) = Series::group(objects, &ancestry).into_iter().partition(is_wanted);
+        let other_branches = others.iter().filter(|other| catalog.iter().any(|series| series.id == other.id));
+        let shared = other_branches.flat_map(Series::objects).map(Object::name).collect();
         match (catalog.is_empty(), wanted) {
             (true, "") => Err(Exit::failed(format!("there is no backup at {url}"))),
             (true, _) => Err(Exit::failed(format!("the backup at {url} has no series {wanted}"))),
-            (false, _) => Ok(Self { url, target, catalog }),
+            (false, _) => Ok(Self { url, target, catalog, ancestry, shared, is_chosen: !wanted.is_empty() }),
         }
     }
 
-    /// Ignores the series of other clusters from now on.
-    pub fn retain_series(&mut self, is_own: impl Fn(SeriesId) -> bool) -> Result<(), Exit> {
-        self.catalog.retain(|series| is_own(series.id));
+    /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are those of the
+    /// members to `/revision`.
+    pub fn retain_own(&mut self, answers: &[&Value]) -> Result<(), Exit> {
+        if self.is_chosen {
+            return Ok(());
+        }
+        let links = answers.iter().filter_map(|answer| answer["epoch_links"].as_array()).flatten();
+        links.filter_map(Value::as_str).for_each(|name| _ = self.ancestry.add(name));
+        // Members and series of older releases do not tell the id, the identity or the epoch.
+        let number =
+            |answer: &Value, field| u64::from_str_radix(answer[field].as_str().unwrap_or("0"), 16).unwrap_or(0);
+        let lineages: Vec<_> =
+            answers.iter().map(|answer| self.ancestry.lineage(number(answer, "epoch"), u64::MAX)).collect();
+        let has_same_ids = |answer: &Value, series: SeriesId| {
+            let fits = |field, id| id == 0 || [0, id].contains(&number(answer, field));
+            fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
+        };
+        let has_epochs = lineages.iter().any(Lineage::is_known);
+        let is_own = |object: &Object| match has_epochs && object.to.epoch != 0 {
+            true => lineages.iter().any(|lineage| lineage.contains(object.to)),
+            false => answers.iter().any(|answer| has_same_ids(answer, object.series)),
+        };
+        // Of several branches, only the one that has come furthest on the way to this cluster is its past.
+        let mut own = BTreeMap::<SeriesId, Vec<Object>>::new();
+        let end = |objects: &[Object]| objects.iter().map(Object::order).max();
+        for branch in &self.catalog {
+            let objects: Vec<_> = branch.objects().copied().filter(is_own).collect();
+            if end(&objects) > own.get(&branch.id).and_then(|best| end(best)) {
+                own.insert(branch.id, objects);
+            }
+        }
+        self.catalog = Series::group(own.into_values().flatten().collect(), &self.ancestry);
         match self.catalog.is_empty() {
             true => Err(Exit::failed(format!(
                 "the backup at {} has no series of this cluster; name another one with --series",
@@ -102,6 +150,21 @@ impl Backup {
         let mut plan = catalog::plan(&self.catalog, goal)?;
         plan.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
         let end = plan.objects.last().map(|object| object.to);
+        let has_same_end = |other: &Plan| goal != Goal::Newest || other.objects.last().map(|object| object.to) == end;
+        if let Some(suspect) = plan.objects.iter().find(|object| self.ancestry.is_suspect(object)) {
+            let (member_id, series) = (suspect.member_id, suspect.series);
+            let text = format!("the member {member_id:x} has written this state, and was found to have wrong data");
+            let mut trusted = self.catalog.clone();
+            trusted.iter_mut().for_each(|series| remove_objects(series, |object| self.ancestry.is_suspect(object)));
+            // Without its objects, a backup can end earlier, or have only a base of this second.
+            let is_equal =
+                |other: &Plan| other.goal == plan.goal && other.warnings == plan.warnings && has_same_end(other);
+            match catalog::plan(&trusted, goal).ok().filter(is_equal) {
+                Some(other) => (self.catalog, plan) = (trusted, other),
+                None if self.is_chosen => eprintln!("Warning: {text}"),
+                None => return Err(Exit::failed(format!("{text}; to use it anyway, add --series={series}"))),
+            }
+        }
         loop {
             let bar = progress_bar(&plan.objects);
             let shown = bar.clone();
@@ -114,13 +177,10 @@ impl Backup {
                 .chain(&plan.with_marks)
                 .find(|object| object.name() == *name)
                 .expect("the object was read");
-            for series in &mut self.catalog {
-                [&mut series.bases, &mut series.changes]
-                    .into_iter()
-                    .for_each(|objects| objects.retain(|object| *object != damaged));
-            }
-            let has_same_end =
-                |other: &Plan| goal != Goal::Newest || other.objects.last().map(|object| object.to) == end;
+            // The objects that replace it must not be suspect.
+            let is_removed =
+                |object: &Object| *object == damaged || !self.is_chosen && self.ancestry.is_suspect(object);
+            self.catalog.iter_mut().for_each(|series| remove_objects(series, is_removed));
             let Some(other) = catalog::plan(&self.catalog, goal).ok().filter(has_same_end) else {
                 let advice = match damaged.is_base {
                     true => "`actdctl backup list` shows other bases".to_owned(),
@@ -134,6 +194,11 @@ impl Backup {
             plan = other;
         }
     }
+}
+
+fn remove_objects(series: &mut Series, is_removed: impl Fn(&Object) -> bool) {
+    series.bases.retain(|object| !is_removed(object));
+    series.changes.retain(|object| !is_removed(object));
 }
 
 /// Runs a function that blocks, from an async function.
@@ -171,6 +236,41 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     Err(error)
 }
 
+/// Returns a line that says whether the backup has newer data than the member at `endpoint`, which has `revision`. The line
+/// is empty if it has not, or if there is no backup.
+pub async fn describe_newer_data(call: &Call, target: connect::Target, endpoint: String, revision: i64) -> String {
+    let Ok(answer) = ask_member(call, target, endpoint, 0).await else { return String::new() };
+    let Some(url) = answer["backup_url"].as_str().filter(|url| !url.is_empty()).map(str::to_owned) else {
+        return String::new();
+    };
+    let (result_tx, result) = tokio::sync::oneshot::channel();
+    let parsed = url.parse::<BackupUrl>().map_err(|e| backup::Error::Failed(e.to_string()));
+    let list = move || {
+        let target = Target::new(&parsed?, None)?;
+        let is_own = |id: &SeriesId| {
+            answer["cluster_id"] == format!("{:x}", id.cluster_id) && answer["identity"] == format!("{:x}", id.identity)
+        };
+        let own = target.series_ids()?.into_iter().filter(is_own);
+        own.filter_map(|id| target.newest_changes(id).transpose()).collect::<Result<Vec<_>, _>>()
+    };
+    // A thread of its own, because the command must be able to end while the target hangs.
+    std::thread::spawn(move || result_tx.send(list()));
+    let reason = match tokio::time::timeout(LIST_TIMEOUT, result).await {
+        Ok(Ok(Ok(ends))) => {
+            let newest = ends.iter().map(|end| end.to.revision).max().filter(|newest| *newest > revision);
+            return newest.map_or_else(String::new, |newest| {
+                format!(
+                    "THE BACKUP HAS NEWER DATA: revision {newest}. To keep these writes, do not recover, but run `actdctl \
+                     restore --from={url}`.\n"
+                )
+            });
+        }
+        Ok(Ok(Err(e))) => e.to_string(),
+        _ => "no response".to_owned(),
+    };
+    format!("The backup at {url} may have newer data, but cannot be read: {reason}.\n")
+}
+
 /// Creates a progress bar for reading objects. It is visible only if standard error is a terminal.
 fn progress_bar<'a>(objects: impl IntoIterator<Item = &'a Object>) -> ProgressBar {
     let style =
@@ -198,7 +298,15 @@ async fn list(call: Call) -> Result<(), Exit> {
         Format::Json => format!("{}\n", to_json(&backup.catalog)),
         _ => timeline(&backup.catalog, current_second()),
     };
-    write(text.as_bytes())
+    write(text.as_bytes())?;
+    if let Err(e) = check_no_rivals(&backup.catalog) {
+        eprintln!("Warning: {e}");
+    }
+    Ok(())
+}
+
+fn check_no_rivals(catalog: &[Series]) -> Result<(), backup::Error> {
+    catalog.iter().try_for_each(|series| catalog::check_no_rival(catalog, series))
 }
 
 fn to_json(catalog: &[Series]) -> Value {
@@ -209,7 +317,7 @@ fn to_json(catalog: &[Series]) -> Value {
             .into_iter()
             .map(|span| json!({ "first": format_second(span.first), "last": format_second(span.last) }));
         json!({
-            "name": series.id.to_string(),
+            "name": series.name(),
             "bases": series.bases.iter().map(base).collect::<Vec<_>>(),
             "spans": spans.collect::<Vec<_>>(),
             "newest_revision": series.last_revision(),
@@ -229,7 +337,7 @@ fn timeline(catalog: &[Series], now: u64) -> String {
         last + 1 - first - covered.iter().map(overlap).sum::<u64>()
     };
     for series in catalog.iter().rev() {
-        let _ = writeln!(text, "Series {} (cluster {:x})", series.id, series.id.cluster_id);
+        let _ = writeln!(text, "Series {} (cluster {:x})", series.name(), series.id.cluster_id);
         if series.bases.is_empty() {
             text += "  no complete base, so nothing can be restored\n";
         }
@@ -291,20 +399,27 @@ async fn delete(call: Call) -> Result<(), Exit> {
     if call.given.text(SERIES.name).is_empty() {
         return Err(Exit::bad_args("expected: backup delete --series SERIES; `actdctl backup list` shows the series"));
     }
-    let Backup { target, catalog, .. } = open_without_arguments(&call).await?;
+    let Backup { target, mut catalog, shared, .. } = open_without_arguments(&call).await?;
+    if catalog.len() > 1 {
+        let names: Vec<_> = catalog.iter().map(|branch| format!("--series={}", branch.name())).collect();
+        return Err(Exit::failed(format!("this series has several histories; choose {}", names.join(" or "))));
+    }
     write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())).as_bytes())?;
     if !call.given.is_on("yes") && !is_confirmed()? {
         return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
     }
-    let series = &catalog[0];
+    let series = &mut catalog[0];
+    remove_objects(series, |object| shared.contains(&object.name()));
     blocking(|| target.delete(&series.changes).and_then(|()| target.delete(&series.bases)))?;
     target.delete_leftovers(series.id);
     write(format!("Deleted {} objects.\n", series.objects().count()).as_bytes())
 }
 
 async fn verify(call: Call) -> Result<(), Exit> {
-    let Backup { url, target, catalog } = open_without_arguments(&call).await?;
-    let objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
+    let Backup { url, target, catalog, ancestry, .. } = open_without_arguments(&call).await?;
+    check_no_rivals(&catalog)?;
+    let mut objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
+    objects.sort_by_key(|object| (object.series, object.order()));
     let bar = progress_bar(&objects);
     let mut unreadable = blocking(|| find_unreadable(&target, &objects, &bar))?;
     bar.finish_and_clear();
@@ -336,6 +451,12 @@ async fn verify(call: Call) -> Result<(), Exit> {
     }
     let unreachable = catalog.iter().flat_map(Series::unreachable_changes);
     problems.extend(unreachable.map(|object| format!("changes are missing before the object {}", object.name())));
+    let suspects = || objects.iter().filter(|object| ancestry.is_suspect(object));
+    for member_id in suspects().map(|object| object.member_id).collect::<BTreeSet<_>>() {
+        let last = suspects().filter(|object| object.member_id == member_id).map(|object| object.to_second).max();
+        let until = format_second(last.unwrap_or(0));
+        problems.push(format!("the member {member_id:x} had wrong data, and has written objects until {until}"));
+    }
     if problems.is_empty() {
         let result = match checked.len() == objects.len() {
             true => format!("The backup at {url} is intact"),
@@ -362,10 +483,14 @@ fn find_unreadable(
         target.download(&objects[first..], move |bytes| bar.inc(bytes))
     };
     let (mut errors, mut download) = (BTreeMap::<_, Vec<_>>::new(), download_from(0));
+    let mut hashes = HashCheck::default();
     for (i, object) in objects.iter().enumerate() {
-        match Reader::new(target, &mut download, object).and_then(Reader::verify) {
+        if i > 0 && objects[i - 1].series != object.series {
+            hashes = HashCheck::default();
+        }
+        match Reader::new(target, &mut download, object).and_then(|reader| hashes.verify(object, reader)) {
             Ok(()) => continue,
-            Err(e @ (backup::Error::Damaged { .. } | backup::Error::Key { .. })) => {
+            Err(e @ (backup::Error::Damaged { .. } | backup::Error::Key { .. } | backup::Error::Diverged { .. })) => {
                 errors.entry(object.series).or_default().push(e);
             }
             // A member has deleted the object meanwhile, because it is too old.
@@ -399,7 +524,7 @@ Series 99-c1-1 (cluster c1)
   1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:31Z, 2.0 kB
 Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
 ";
-        assert_eq!(timeline(&Series::group(objects.into()), 7503), expected);
+        assert_eq!(timeline(&Series::group(objects.into(), &Ancestry::default()), 7503), expected);
     }
 
     #[test]
@@ -411,6 +536,6 @@ Series 99-c1-1 (cluster c1)
   1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
 Newest second: 1970-01-01T00:01:39Z (1 s ago). Size: 4.0 kB.
 ";
-        assert_eq!(timeline(&Series::group(objects.into()), 100), expected);
+        assert_eq!(timeline(&Series::group(objects.into(), &Ancestry::default()), 100), expected);
     }
 }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     backup::{
-        catalog::{Goal, Plan, SeriesId},
+        catalog::{Goal, Plan},
         format_second,
         replay::replay,
         timeline::CLOCK_DIFFERENCE_MAX,
@@ -113,7 +113,7 @@ struct History<'a> {
     target: Target,
     /// Opened when it is needed.
     backup: Option<Backup>,
-    /// Whether the result is written to the cluster. Then it must come from this cluster, and from exactly the given time.
+    /// Whether the result is written to the cluster. Then it must be known to come from this cluster, and from exactly the given time.
     is_for_undo: bool,
 }
 
@@ -202,8 +202,8 @@ impl<'a> History<'a> {
             Some(backup) => backup,
             None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await?),
         };
-        if self.is_for_undo && self.call.given.text(SERIES.name).is_empty() {
-            backup.retain_series(|id| answers.iter().any(|answer| is_own_series(answer, id)))?;
+        if self.is_for_undo || !answers.is_empty() {
+            backup.retain_own(&answers.iter().map(|answer| &answer.body).collect::<Vec<_>>())?;
         }
         let goal = match moment {
             Moment::Second(second) => Goal::Second(second),
@@ -247,15 +247,6 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
         }
         _ => Ok(()),
     }
-}
-
-/// Returns whether the cluster of the member that gave this answer can have written the series.
-fn is_own_series(answer: &Answer, series: SeriesId) -> bool {
-    // Members and series of older releases do not tell the id or the identity.
-    let fits = |field: &str, id: u64| {
-        id == 0 || answer.body[field].as_str().is_none_or(|own| own == "0" || own == format!("{id:x}"))
-    };
-    fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
 }
 
 /// Returns a line that tells how far back the store reaches, according to the answers of the members.

@@ -14,6 +14,7 @@ use http::Method;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    backup::describe_newer_data,
     command::{Call, Command, Exit, Flag},
     connect::Target,
     http::{NO_SUCH_PAGE, request},
@@ -279,7 +280,11 @@ async fn recover(call: Call) -> Result<(), Exit> {
          second cluster.\n",
         lost.join(" or ")
     );
-    write(format!("\n{}{warning}", remains.loss(successor)).as_bytes())?;
+    let endpoint = successor.client_urls.iter().chain(&survey.target.endpoints).next().cloned().unwrap_or_default();
+    let anonymous = Target { user: None, ..survey.target.clone() };
+    let backup =
+        timeout(3 * ASK_TIMEOUT, describe_newer_data(&survey.call, anonymous, endpoint, successor.revision)).await;
+    write(format!("\n{}{}{warning}", remains.loss(successor), backup.unwrap_or_default()).as_bytes())?;
     if runs_etcd(successor) {
         return Err(Exit::failed(format!(
             "{name} runs etcd, which this command cannot recover; stop it, and start it once with --force-new-cluster"

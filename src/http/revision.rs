@@ -4,12 +4,13 @@
 //!
 //! ```json
 //! { "revision": 7, "oldest_revision": 5, "next_readable_second": 1798027387, "cluster_id": "c1",
-//!   "identity": "5e", "backup_url": "s3://bucket/etcd", "received_ms": 1798027391250, "answered_ms": 1798027391250 }
+//!   "identity": "5e", "epoch": "9b", "epoch_links": ["9b-0-0"], "backup_url": "s3://bucket/etcd",
+//!   "received_ms": 1798027391250, "answered_ms": 1798027391250 }
 //! ```
 //!
 //! `revision` is null if this member did not run then, was behind, or has forgotten it. `next_readable_second` is the first
 //! second from `at` on whose revision is known and not compacted. `backup_url` is empty if there is no continuous backup.
-//! The last two fields show the member's clock. All this is as public as `/metrics` and `/debug/vars`, which also show
+//! The epochs tell which objects of a backup are this cluster's (`backup::ancestry`). The last two fields show the member's clock. All this is as public as `/metrics` and `/debug/vars`, which also show
 //! revisions and flags.
 
 use std::time::Duration;
@@ -18,7 +19,7 @@ use serde_json::json;
 
 use super::query_values;
 use crate::{
-    backup::{Position, unix_time},
+    backup::{Position, ancestry::link_name, unix_time},
     node::Node,
     web::{self, Response},
 };
@@ -45,6 +46,8 @@ pub async fn respond(node: &Node, query: &str) -> Response {
         "next_readable_second": second.and_then(|second| timeline.next_known_second(second, oldest_revision)),
         "cluster_id": format!("{:x}", node.replica.settings.cluster_id),
         "identity": format!("{:x}", node.replica.peer_client.identity().random),
+        "epoch": format!("{:x}", current.epoch),
+        "epoch_links": view.epochs.links.iter().map(link_name).collect::<Vec<_>>(),
         "backup_url": backup.url,
         "received_ms": received.as_millis() as u64,
         "answered_ms": unix_time().as_millis() as u64,

@@ -203,8 +203,11 @@ fn hash_rows(
     Ok(hash)
 }
 
+/// Keys of `Bucket::Meta` that etcd does not know. `apply::epochs` describes them.
+pub const EPOCH_KEY: &[u8] = b"epoch";
+pub const EPOCH_LINKS_KEY: &[u8] = b"epoch_links";
 /// Keys of `Bucket::Meta` whose values may differ between members with the same state.
-const LOCAL_META_KEYS: [&[u8]; 3] = [b"term", b"consistent_index", b"storageVersion"];
+const LOCAL_META_KEYS: [&[u8]; 5] = [b"term", b"consistent_index", b"storageVersion", EPOCH_KEY, EPOCH_LINKS_KEY];
 
 /// Computes a hash of all rows in storage. Members with the same data may have different hashes, because they delete
 /// obsolete rows at different times.

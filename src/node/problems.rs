@@ -240,6 +240,7 @@ impl Problems {
             refusals: refusals::counts(),
             certificates: files.certificates,
             split: self.split.load().as_deref().cloned(),
+            backup_rival: replica.backup.rival.load().as_deref().map(ToString::to_string),
             backup_problem: replica.backup.problem.load().as_deref().cloned(),
         }
     }

@@ -50,7 +50,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A backup whose settings are checked.
 pub struct PreparedBackup {
-    target: Target,
+    pub target: Target,
     rule: KeepRule,
     pub settings: BackupSettings,
     pub sender: BackupSender,
@@ -164,7 +164,9 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
             others,
             is_current,
             confirmed_at: checker.check.confirmed_at(),
-            is_healthy: !replica.is_disk_full.load(Relaxed) && replica.storage.damage().is_none(),
+            is_healthy: !replica.is_disk_full.load(Relaxed)
+                && replica.storage.damage().is_none()
+                && !uploader::corrupt_members(&replica.view.load()).contains(&replica.settings.member_id),
             lacks_key: lacks_key(&replica),
             applied_index: replica.view.load().applied_index,
             uploaded_index: status.uploaded_index,
@@ -178,6 +180,7 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
                 false => tracing::info!("another member ships the backup from now on"),
             }
         }
+        replica.backup.rival.store(status.rival.filter(|_| shipper.is_shipping).map(Arc::new));
         let problem = shipper.is_shipping.then(|| problem(&replica, &shipper, is_current, status));
         replica.backup.problem.store(problem.flatten().map(Arc::new));
         if shipper.is_shipping {

@@ -80,7 +80,14 @@ pub async fn check_own_data(node: Arc<Node>) {
             log_finding(&node, own.hash_revision, &finding);
         }
         match finding {
-            Finding::Wrong(_) => std::process::exit(1),
+            Finding::Wrong(_) => {
+                let replica = node.replica.clone();
+                let mark = move || {
+                    replica.backup.mark_as_wrong(replica.peer_client.identity().random, replica.settings.member_id);
+                };
+                let _ = tokio::time::timeout(Duration::from_secs(3), tokio::task::spawn_blocking(mark)).await;
+                std::process::exit(1)
+            }
             Finding::Suspicious(_) => {
                 let newer = node.replica.view.until(|view| view.kv.revision > own.hash_revision);
                 if tokio::time::timeout(pause, newer).await.is_ok() {

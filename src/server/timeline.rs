@@ -51,6 +51,9 @@ impl TimelineChecker {
 
     async fn run_round(&mut self) -> bool {
         let (replica, began) = (&self.replica, read(&self.replica, self.began));
+        if self.check.has_clock_jumped(began) {
+            return false;
+        }
         if clock_state(replica) == ClockState::Wrong {
             self.check.on_wrong_clock(&replica.backup.timeline);
             return false;

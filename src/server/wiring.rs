@@ -135,6 +135,7 @@ impl SharedState {
             logins,
             backup: Arc::new(BackupState {
                 url: config.backup_url.clone(),
+                target: backup.map(|backup| backup.target.clone()),
                 settings: backup.map(|backup| backup.settings).unwrap_or_default(),
                 ..BackupState::default()
             }),

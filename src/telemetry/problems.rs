@@ -177,6 +177,10 @@ problems! {
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
         "Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
+    BACKUP_SHARED, Warning, "backup_shared", "actdBackupShared",
+        "Another cluster writes to the same backup",
+        "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant.",
+        "Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it.";
     BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
         "The members have different settings for the continuous backup",
         "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",

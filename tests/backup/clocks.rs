@@ -1,39 +1,19 @@
 //! Members whose clocks are wrong.
 
-use std::{fs::File, os::unix::fs::FileExt, process::Command};
-
 use crate::{
-    common::{self, Server},
+    common::{self, Server, clock::Clock},
     support::*,
 };
 
-/// The wall clock of one server.
-struct Clock(File);
-
-impl Clock {
-    /// Takes effect at the next start of the server. Returns `None` if the program is static, so that it loads no library.
-    fn of(server: &mut Server) -> Option<Self> {
-        let libraries = Command::new("ldd").arg(program()).output().ok()?;
-        String::from_utf8_lossy(&libraries.stdout).contains("libc.so").then_some(())?;
-        let [library, file] = ["clock.so", "clock"].map(|name| &*server.dir().join(name).display().to_string().leak());
-        let mut compiler = Command::new(common::require_tool("cc")?);
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup/clock.c");
-        stdout(compiler.args(["-shared", "-fPIC", source, "-o", library]).output().expect("run the compiler"));
-        server.env.extend([("LD_PRELOAD", library), ("CLOCK_SHIFT_FILE", file)]);
-        let clock = Self(File::create(file).expect("create a file"));
-        clock.shift(0);
-        Some(clock)
-    }
-
-    fn shift(&self, seconds: i64) {
-        self.0.write_all_at(&seconds.to_ne_bytes(), 0).expect("write the file");
-    }
+/// Takes effect at the next start of the server.
+fn clock_of(server: &mut Server) -> Option<Clock> {
+    Clock::new(&program(), server.dir()).inspect(|clock| server.env.extend(clock.env))
 }
 
 #[test]
 fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 3);
-    let Some(clock) = Clock::of(&mut servers[2]) else { return };
+    let Some(clock) = clock_of(&mut servers[2]) else { return };
     clock.shift(-4);
     common::start_all(&mut servers);
     let good = put(&servers[0], "key", "good");
@@ -60,7 +40,7 @@ fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
     let place = Place::directory();
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 2);
     servers.iter_mut().for_each(|server| place.attach(server));
-    let Some(clock) = Clock::of(&mut servers[1]) else { return };
+    let Some(clock) = clock_of(&mut servers[1]) else { return };
     clock.shift(2);
     common::start_all(&mut servers);
     let is_reported = |server: &Server| problems(server).contains("the clock of this member differs from the others");
@@ -88,11 +68,35 @@ fn a_jump_of_the_clock_deletes_nothing() {
     let mut server =
         Server::prepare_in(&std::env::temp_dir(), &program(), &["--backup-keep=every 1s for 1h, every 2s for 1h"]);
     place.attach(&mut server);
-    let Some(clock) = Clock::of(&mut server) else { return };
+    let Some(clock) = clock_of(&mut server) else { return };
     server.restart();
     write_until_bases(&server, 2);
     let files = place.files("");
     clock.shift(40 * 86_400);
     write_until_bases(&server, 4);
     assert_eq!(files.iter().filter(|file| !file.exists()).count(), 0, "objects were deleted");
+}
+
+#[test]
+fn a_shipper_whose_clock_steps_back_does_not_rewrite_earlier_seconds() {
+    let place = Place::directory();
+    let mut servers = place.prepare_cluster();
+    let Some(clocks) = servers.iter_mut().map(clock_of).collect::<Option<Vec<_>>>() else { return };
+    common::start_all(&mut servers);
+    place.wait_for_revision(put(&servers[0], "key", "old"));
+    let seconds = [(); 6].map(|()| next_second());
+    clocks[shipping_member(&servers)].shift(-5);
+    put(&servers[0], "key", "new");
+    for _ in 0..3 {
+        next_second();
+        put(&servers[0], "other", "value");
+    }
+    place.wait_for_second(next_second());
+    servers.iter_mut().for_each(Server::kill);
+    for second in seconds {
+        let get =
+            format!("get key --at=@{second} --print-value-only --endpoints=unix:///nowhere --command-timeout=1ms");
+        let output = place.run(&get);
+        assert!(!output.status.success() || output.stdout == b"old\n", "second {second}: {output:?}");
+    }
 }

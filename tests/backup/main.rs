@@ -9,6 +9,7 @@ mod commands;
 #[path = "../common/mod.rs"]
 mod common;
 mod faults;
+mod histories;
 mod lag;
 mod losses;
 mod seconds;

@@ -1,4 +1,4 @@
-//! The continuous backup while the link of its shipper is slow or cut. All other tests of it are in `tests/backup`.
+//! The continuous backup while links are slow or cut. Most other tests of it are in `tests/backup`.
 
 use std::time::{Duration, Instant};
 
@@ -70,4 +70,19 @@ fn a_voter_ships_the_backup_while_the_standby_is_cut_off() {
 #[test]
 fn a_voter_ships_the_backup_while_the_link_of_the_standby_is_slow() {
     run(|| disturb_the_shipper(Link { is_cut: false, delay: Duration::from_millis(700), reset_probability: 0.0 }));
+}
+
+#[test]
+fn recover_says_that_the_backup_has_newer_data_than_the_survivor() {
+    run(|| async {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let url = format!("file://{}", dir.path().display());
+        let mut site = Site::start(3, 3, &[&format!("--backup-url={url}")]).await;
+        site.cut_off(&[2]);
+        site.write(0, 5).await;
+        site.members[0].terminate().await;
+        site.members[1].terminate().await;
+        let printed = eventually(async || site.actdctl(2, &["recover"], "")).await;
+        assert!(printed.contains("THE BACKUP HAS NEWER DATA") && printed.contains(&url), "{printed}");
+    });
 }

@@ -1,8 +1,12 @@
 //! Detection of members whose data has changed on disk.
 
-use std::time::{Duration, Instant};
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
 
 use actd::{
+    backup::current_second,
     pb::{
         etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest, StatusRequest},
         record::KeyValue,
@@ -13,9 +17,10 @@ use prost::Message;
 use tonic::Code;
 
 use crate::{
-    common,
+    common::{self, calls::text},
     members::{Cluster, Member, TIMEOUT},
     run,
+    site::eventually,
 };
 
 /// Timeout for a member that compares its own data with that of the others. If a busy machine needs a tenth of a second
@@ -201,6 +206,47 @@ fn a_member_that_differs_from_a_quorum_ends() {
         let cluster = Cluster::start(3, &[]).await;
         let leader = cluster.wait_for_leader().await;
         check_that_a_wrong_member_ends(cluster, (leader + 1) % 3).await;
+    });
+}
+
+#[test]
+fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
+    run(|| async {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let url = format!("file://{}/backup", dir.path().display());
+        let mut cluster = Cluster::start(3, &[&format!("--backup-url={url}")]).await;
+        let leader = cluster.wait_for_leader().await;
+        cluster.members[leader].client().kv.put(common::calls::put("k", "right")).await.expect("the put succeeds");
+        cluster.wait_until_equal().await;
+        // The follower with the lower id ships. It finds no backup, and so writes a base with its wrong data.
+        let wrong = (0..3).filter(|i| *i != leader).min_by_key(|i| cluster.members[*i].id).expect("a follower");
+        corrupt_member(&mut cluster, wrong).await;
+        let read = |second: u64| {
+            let program = common::server_under_test(env!("CARGO_BIN_EXE_actd")).with_file_name("actdctl");
+            let args =
+                format!("get k --print-value-only --at=@{second} --backup-url={url} --endpoints=unix:///nowhere");
+            let output = Command::new(program).args(args.split(' ')).arg("--command-timeout=1ms").output();
+            output.map(|output| text(&[output.stdout, output.stderr].concat())).expect("actdctl runs")
+        };
+        let mut kv = cluster.members[leader].client().kv;
+        let mut wait_for_value = async |expected: &str| {
+            eventually(async || {
+                let _ = kv.put(common::calls::put("other", "")).await;
+                let second = current_second() - 1;
+                let found = read(second);
+                if found.starts_with(expected) { Ok(second) } else { Err(found) }
+            })
+            .await
+        };
+        let is_shipping = |log: String| log.rfind("this member ships") > log.rfind("another member ships");
+        let shipping = || (0..3).filter(|i| is_shipping(cluster.members[*i].log())).collect::<Vec<_>>();
+        eventually(async || (shipping() == [wrong]).then_some(()).ok_or_else(shipping)).await;
+        std::fs::rename(dir.path().join("backup"), dir.path().join("lost")).expect("move the backup");
+        let second = wait_for_value("wrong").await;
+
+        assert_eq!(write_until_ended(&mut cluster, wrong).await, Some(1));
+        wait_for_value("right").await;
+        assert!(read(second).contains("was found to have wrong data"), "{}", read(second));
     });
 }
 

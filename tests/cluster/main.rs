@@ -5,6 +5,7 @@
 mod auth;
 mod auto_join;
 mod backup;
+mod backup_faults;
 mod bulk;
 #[path = "../common/mod.rs"]
 mod common;

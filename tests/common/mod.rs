@@ -5,6 +5,7 @@
 #![allow(dead_code)]
 
 pub mod calls;
+pub mod clock;
 pub mod disk;
 pub mod frames;
 pub mod raw;

@@ -100,6 +100,8 @@ pub struct Observation {
     pub certificates: Vec<(String, Duration)>,
     /// Why the continuous backup is late, if this member ships it.
     pub backup_problem: Option<String>,
+    /// The series of another cluster that writes to the same backup.
+    pub backup_rival: Option<String>,
     /// Describes another cluster that has the id of this one.
     pub split: Option<String>,
 }
@@ -227,6 +229,11 @@ impl Detector {
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
         found.extend(now.split.clone().map(|details| (&kinds::CLUSTER_SPLIT, details)));
+        found.extend(
+            now.backup_rival
+                .as_ref()
+                .map(|series| (&kinds::BACKUP_SHARED, format!("it writes to the series {series}"))),
+        );
         found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");

@@ -1,0 +1,163 @@
+//! Tells apart states that have the same log index, but come from different histories.
+//!
+//! A twin with the same flags, a cloned disk and an old disk all have the ids, indexes and terms of the original. So the
+//! applier keeps two more numbers. They are equal on all members, and snapshots carry them:
+//!
+//! * A **running hash** of the applied entries. It begins again with each entry in which a member publishes its name. Such
+//!   an entry has a random id, so it also stands for the entries before it.
+//! * The **epoch**: the hash after the last entry at which a copy could have gone its own way. These are a published name,
+//!   the first entry of a term, and a membership change. Each member publishes its name before it serves clients.
+//!
+//! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the continuous
+//! backup finds out whether one state descends from another (`backup::ancestry`).
+//!
+//! etcd and older releases do not update these rows, and a restore changes the index. Both numbers are then unknown until the
+//! next published name. The old row still names an ancestor, so it becomes the parent of the next epoch.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::CommittedEntry;
+use crate::{
+    mvcc::hash::{EPOCH_KEY, EPOCH_LINKS_KEY},
+    storage::{Bucket, WriteBatch},
+};
+
+/// Number of links that a member remembers. The backup has the older ones.
+const LINKS_MAX: usize = 64;
+
+/// The state after the log entry `index`. This is the row [`EPOCH_KEY`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogState {
+    pub index: u64,
+    pub epoch: u64,
+    pub hash: u64,
+}
+
+impl LogState {
+    pub fn decode(row: &[u8]) -> Option<Self> {
+        decode_triples(row).next().map(|[index, epoch, hash]| Self { index, epoch, hash })
+    }
+}
+
+/// Says that all states of `epoch` descend from the state of `parent` at `parent_index`. `parent` is 0 if it is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub epoch: u64,
+    pub parent: u64,
+    pub parent_index: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Epochs {
+    /// The last state that is known.
+    last: LogState,
+    /// Whether `last` is the state of the store, and not only an ancestor of it.
+    is_current: bool,
+    /// From old to new.
+    pub links: Arc<[Link]>,
+}
+
+impl Epochs {
+    /// Takes the rows [`EPOCH_KEY`] and [`EPOCH_LINKS_KEY`] of a store.
+    pub fn decode(state: Option<&[u8]>, links: Option<&[u8]>, applied_index: u64) -> Self {
+        let last = state.and_then(LogState::decode).unwrap_or_default();
+        let links = decode_triples(links.unwrap_or_default());
+        let links = links.map(|[epoch, parent, parent_index]| Link { epoch, parent, parent_index }).collect();
+        Self { last, is_current: last.epoch != 0 && last.index == applied_index, links }
+    }
+
+    /// Returns the state of the store. Its epoch and hash are 0 if they are unknown.
+    pub fn current(&self) -> LogState {
+        if self.is_current { self.last } else { LogState::default() }
+    }
+
+    /// Adds an entry in which a member publishes its name.
+    pub(super) fn add_published_name(&mut self, entry: &CommittedEntry, batch: &mut WriteBatch) {
+        self.begin_epoch(entry.index, xxh3_64_with_seed(&entry.data, entry.index), batch);
+    }
+
+    /// Adds any other entry.
+    pub(super) fn add(&mut self, entry: &CommittedEntry, is_new_term: bool, batch: &mut WriteBatch) {
+        if !self.is_current {
+            return;
+        }
+        let hash = xxh3_64_with_seed(&entry.data, self.last.hash.wrapping_add(entry.term));
+        if is_new_term || entry.is_conf_change {
+            self.begin_epoch(entry.index, hash, batch);
+        } else {
+            self.last = LogState { index: entry.index, hash, ..self.last };
+        }
+    }
+
+    fn begin_epoch(&mut self, index: u64, hash: u64, batch: &mut WriteBatch) {
+        let link = Link { epoch: hash.max(1), parent: self.last.epoch, parent_index: self.last.index };
+        let kept = &self.links[self.links.len().saturating_sub(LINKS_MAX - 1)..];
+        self.links = kept.iter().copied().chain([link]).collect();
+        (self.last, self.is_current) = (LogState { index, epoch: link.epoch, hash }, true);
+        let numbers = self.links.iter().flat_map(|link| [link.epoch, link.parent, link.parent_index]);
+        batch.put(Bucket::Meta, EPOCH_LINKS_KEY, numbers.flat_map(u64::to_be_bytes).collect::<Bytes>());
+    }
+
+    /// Must be called for each batch that changes the applied index.
+    pub(super) fn write_state(&self, batch: &mut WriteBatch) {
+        if self.is_current {
+            let LogState { index, epoch, hash } = self.last;
+            let row = [index, epoch, hash].map(u64::to_be_bytes);
+            batch.put(Bucket::Meta, EPOCH_KEY, Bytes::copy_from_slice(row.as_flattened()));
+        }
+    }
+}
+
+fn decode_triples(row: &[u8]) -> impl Iterator<Item = [u64; 3]> {
+    row.chunks_exact(24).map(|mut triple| [(); 3].map(|()| triple.get_u64()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies entries, given as term and data. Data that begins with `name` is a published name.
+    fn apply(mut epochs: Epochs, first_index: u64, entries: &[(u64, &'static str)]) -> (Epochs, WriteBatch) {
+        let (mut batch, mut last_term) = (WriteBatch::default(), 1);
+        for (&(term, data), index) in entries.iter().zip(first_index..) {
+            let entry = CommittedEntry { index, term, is_conf_change: false, data: data.into(), ticket: None };
+            match data.starts_with("name") {
+                true => epochs.add_published_name(&entry, &mut batch),
+                false => epochs.add(&entry, term > last_term, &mut batch),
+            }
+            last_term = term;
+        }
+        epochs.write_state(&mut batch);
+        (epochs, batch)
+    }
+
+    #[test]
+    fn a_copy_leaves_the_epoch_of_the_original_with_its_first_entry() {
+        let (common, _) = apply(Epochs::default(), 1, &[(1, "name a"), (1, "put")]);
+        let after = |entries| apply(common.clone(), 3, entries).0;
+        let (original, copy) = (after(&[(1, "put")]), after(&[(2, ""), (2, "name b")]));
+        let epoch = common.current().epoch;
+        assert_eq!(original.current().epoch, epoch);
+        assert_eq!((copy.links[1].parent, copy.links[1].parent_index), (epoch, 2));
+        assert_ne!(after(&[(1, "one"), (1, "same")]).current().hash, after(&[(1, "two"), (1, "same")]).current().hash);
+    }
+
+    #[test]
+    fn a_member_with_an_old_row_or_none_agrees_after_the_next_published_name() {
+        let (known, batch) = apply(Epochs::default(), 1, &[(1, "name a"), (1, "put")]);
+        let row = |key| batch.writes.iter().rfind(|write| write.1 == key).and_then(|write| write.2.as_deref());
+        let stored = |applied_index| Epochs::decode(row(EPOCH_KEY), row(EPOCH_LINKS_KEY), applied_index);
+        assert_eq!(stored(2), known);
+        let entries = [(1, "put"), (1, "put"), (1, "name b"), (1, "put")];
+        let expected = apply(known.clone(), 3, &entries).0.current();
+        for (epochs, parent) in [(stored(3), known.current()), (Epochs::default(), LogState::default())] {
+            assert_eq!(apply(epochs.clone(), 4, &entries[1..2]).0.current(), LogState::default());
+            let (epochs, _) = apply(epochs, 4, &entries[1..]);
+            let link = epochs.links.last().unwrap();
+            assert_eq!((epochs.current(), link.parent, link.parent_index), (expected, parent.epoch, parent.index));
+        }
+    }
+}
