@@ -408,8 +408,10 @@ impl Wiring {
     fn find_rival(&self, own_series: SeriesId) -> Result<Option<SeriesId>, Error> {
         let since = current_second() - RIVAL_SECONDS;
         let mut recent = self.newest_changes(self.target.series_ids()?.iter().filter(|id| **id != own_series))?;
+        // A history that has ended before this one began is no rival.
+        recent.retain(|object| object.to_second > own_series.start + IDLE_SECONDS);
         recent.extend(self.target.changes_since(own_series, since)?);
-        recent.retain(|object| object.to_second > since.max(own_series.start + IDLE_SECONDS));
+        recent.retain(|object| object.to_second > since);
         // Without a read round, an epoch that this member has not reached yet would count as another history.
         if recent.iter().all(|object| object.to.epoch == self.view.load().epochs.current().epoch)
             || (self.wait_until_current)().is_err()

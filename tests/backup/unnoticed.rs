@@ -130,7 +130,10 @@ fn an_interrupted_deletion_of_old_objects_leaves_no_hole() {
         !changes.iter().any(|file| file.exists())
     });
     drop(server);
-    place.files("/bases/").iter().for_each(|base| _ = fs::copy(base, in_copy(base)).expect("copy a base"));
+    fs::create_dir(copy.path().join("ancestry")).expect("create a directory");
+    for file in [place.files("/bases/"), files_below(&place.path().join("ancestry"))].concat() {
+        fs::copy(&file, in_copy(&file)).expect("copy an object");
+    }
 
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let (mut events, mut deletions) = (inotify::Reader::new(events, &mut buffer), 0);
