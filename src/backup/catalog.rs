@@ -316,6 +316,11 @@ impl Series {
             || earlier.last_second() > later.id.start + CLOCK_TOLERANCE_SECONDS
     }
 
+    /// Returns whether this series ends with a later state of the history of `other`.
+    fn continues(&self, other: &Self) -> bool {
+        self.lineage.contains(other.end()) && !other.lineage.contains(self.end())
+    }
+
     fn end(&self) -> Position {
         self.newest().map_or_else(Position::default, |object| object.to)
     }
@@ -410,8 +415,9 @@ pub struct Plan {
 /// Selects the objects for `goal`. `catalog` is the result of [`Series::group`].
 pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
     let with_base = || catalog.iter().filter(|series| !series.bases.is_empty());
-    let newest =
-        with_base().next().ok_or_else(|| Error::Failed("there is no complete backup at this URL".to_owned()))?;
+    // The series with the latest time is not always the newest, because a clock may have been ahead.
+    let newest = with_base().find(|series| !with_base().any(|other| other.continues(series)));
+    let newest = newest.ok_or_else(|| Error::Failed("there is no complete backup at this URL".to_owned()))?;
     // An idle cluster confirms only now and then that nothing has changed.
     let end = newest.last_second();
     let is_after_end = matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second));
@@ -457,7 +463,8 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
     let (id, end, revision) = (other.id, format_second(other.last_second()), other.last_revision());
     let name = other.name();
     if other.bases.is_empty() {
-        let is_newer = plan.goal == Goal::Newest && other.last_second() > series.last_second();
+        let is_newer =
+            plan.goal == Goal::Newest && (other.last_second() > series.last_second() || other.continues(series));
         return Ok(is_newer.then(|| format!("the newer series {id} goes on until {end}, but has no complete base")));
     }
     if series.lineage.is_known() && other.lineage.is_known() {

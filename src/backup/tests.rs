@@ -190,6 +190,14 @@ fn the_user_chooses_between_histories_unless_a_restore_has_replaced_one() {
 }
 
 #[test]
+fn the_newest_series_is_the_one_that_continues_the_others_whatever_the_clock_has_said() {
+    let ahead = [base(5, 9000), changes((5, 8), (9000, 9001))].map(|object| in_epoch(0xa, object));
+    let later = Object { series: SeriesId { start: 2, ..SERIES }, ..in_epoch(0xb, base(20, 100)) };
+    let catalog = Series::group(vec![ahead[0], ahead[1], later], &ancestry());
+    assert_eq!(catalog::plan(&catalog, Goal::Newest).unwrap().objects, [later]);
+}
+
+#[test]
 fn thinning_keeps_what_the_rule_promises() {
     const HOUR: u64 = 3600;
     let rule: KeepRule = KeepRule::DEFAULT.parse().unwrap();

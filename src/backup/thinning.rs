@@ -70,8 +70,8 @@ pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Ob
     all.iter().map(obsolete_of).collect()
 }
 
-/// Takes objects of a series. Returns a function that tells whether an object of this series is needed by no other history
-/// than `own`. If a copy of a disk has continued the series, both need the objects from before the copy.
+/// Returns a function that tells whether an object belongs to no other history than `own`. The other histories are those
+/// in `objects`. After a disk was copied, the objects from before the copy belong to both.
 pub fn only_own<'a>(
     objects: impl Iterator<Item = &'a Object>,
     own: &Lineage,

@@ -524,6 +524,9 @@ impl Wiring {
         for id in target.series_ids()?.into_iter().filter(|id| id.is_same_history(current)) {
             listed.push((id, target.list(&format!("{id}/bases"))?, target.newest_changes(id)?));
         }
+        // Without epochs, it is unknown whose history a series is.
+        let has_epoch = |object: &Object| object.to.epoch != 0;
+        listed.retain(|(id, bases, newest)| *id == current || bases.iter().chain(newest).any(has_epoch));
         let ancestry = target.ancestry()?;
         let own = self.own_lineage(&ancestry);
         for (_, bases, newest) in &listed {
@@ -533,12 +536,13 @@ impl Wiring {
             all.push(SeriesSummary { bases, last_second: newest.to_second, last_revision: newest.to.revision });
         }
         let all_obsolete = thinning::find_obsolete(&all, &self.rule, current_second());
-        for ((id, bases, newest), mut obsolete) in listed.iter().zip(all_obsolete) {
+        for ((id, ..), mut obsolete) in listed.iter().zip(all_obsolete) {
             let mut changes = Vec::new();
             for (_, dir) in target.change_dirs(*id)?.iter().filter(|(first, _)| *first < obsolete.changes_before) {
                 changes.extend(target.list(dir)?);
             }
-            let is_only_own = thinning::only_own(bases.iter().chain(newest).chain(&changes), &own, &ancestry);
+            let ends = listed.iter().flat_map(|(_, bases, newest)| bases.iter().chain(newest));
+            let is_only_own = thinning::only_own(ends.chain(&changes), &own, &ancestry);
             obsolete.bases.retain(&is_only_own);
             changes.retain(|object| {
                 object.to_second < obsolete.changes_before

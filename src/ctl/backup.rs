@@ -117,15 +117,20 @@ impl Backup {
             fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
         };
         let has_epochs = lineages.iter().any(Lineage::is_known);
-        let is_own = |object: &Object| match has_epochs && object.to.epoch != 0 {
-            true => lineages.iter().any(|lineage| lineage.contains(object.to)),
-            false => answers.iter().any(|answer| has_same_ids(answer, object.series)),
+        let is_own = |branch: &Series, object: &Object| {
+            let is_ancestor = |object: &Object| lineages.iter().any(|lineage| lineage.contains(object.to));
+            match (has_epochs, object.to.epoch) {
+                (false, _) => answers.iter().any(|answer| has_same_ids(answer, object.series)),
+                // A series without any epoch may be a history that this cluster has left.
+                (true, 0) => branch.changes.last().into_iter().chain(&branch.bases).any(is_ancestor),
+                (true, _) => is_ancestor(object),
+            }
         };
         // Of several branches, only the one that has come furthest on the way to this cluster is its past.
         let mut own = BTreeMap::<SeriesId, Vec<Object>>::new();
         let end = |objects: &[Object]| objects.iter().map(Object::order).max();
         for branch in &self.catalog {
-            let objects: Vec<_> = branch.objects().copied().filter(is_own).collect();
+            let objects: Vec<_> = branch.objects().copied().filter(|object| is_own(branch, object)).collect();
             if end(&objects) > own.get(&branch.id).and_then(|best| end(best)) {
                 own.insert(branch.id, objects);
             }

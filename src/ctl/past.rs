@@ -128,11 +128,11 @@ impl<'a> History<'a> {
 
     /// Asks all members what they know about `second`. Returns the answers of those that respond.
     async fn ask_members(&self, client: &Client, second: u64) -> Result<Vec<Answer>, client::Error> {
-        let members = match client.member_list(MemberListRequest::default()).await {
-            Err(client::Error::PermissionDenied(_)) => Vec::new(),
-            response => response?.members,
+        let list = match client.member_list(MemberListRequest::default()).await {
+            Err(client::Error::PermissionDenied(_)) => Default::default(),
+            response => response?,
         };
-        let listed = members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
+        let listed = list.members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
         let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
         let ask = |endpoint: String| async move {
             let sent = unix_time().as_millis() as i64;
@@ -141,7 +141,17 @@ impl<'a> History<'a> {
             let clock_ahead_ms = ahead("answered_ms", unix_time().as_millis() as i64).zip(ahead("received_ms", sent));
             Some(Answer { endpoint, body, clock_ahead_ms })
         };
-        Ok(join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten().collect())
+        let answers = join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten();
+        let (mut given, mut others): (Vec<Answer>, Vec<Answer>) =
+            answers.partition(|answer| self.target.endpoints.contains(&answer.endpoint));
+        // Another cluster may answer at a listed URL, for example at the default one on localhost.
+        let listing = json!({ "cluster_id": format!("{:x}", list.header.map_or(0, |header| header.cluster_id)) });
+        others.retain(|other| match given.is_empty() {
+            true => is_same_cluster(&listing, &other.body),
+            false => given.iter().any(|given| is_same_cluster(&given.body, &other.body)),
+        });
+        given.append(&mut others);
+        Ok(given)
     }
 
     /// Reads with `from_store` at the revision of `moment`. If the store does not have it, reads `request` from the backup.
@@ -247,6 +257,14 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
         }
         _ => Ok(()),
     }
+}
+
+/// Compares two answers to `/revision`. Older releases do not tell all fields, and 0 means unknown.
+fn is_same_cluster(a: &Value, b: &Value) -> bool {
+    ["cluster_id", "identity", "epoch"].into_iter().all(|field| {
+        let [a, b] = [a, b].map(|answer| answer[field].as_str().unwrap_or("0"));
+        a == b || a == "0" || b == "0"
+    })
 }
 
 /// Returns a line that tells how far back the store reaches, according to the answers of the members.

@@ -160,3 +160,14 @@ fn a_restored_cluster_continues_the_history_without_a_question() {
     assert!(failure(place.run(&ambiguous)).contains("choose with --series"));
     assert!(stdout(place.run("backup verify")).contains("is intact"));
 }
+
+#[test]
+fn another_cluster_at_the_client_url_of_a_member_does_not_decide_what_a_time_means() {
+    let other = Server::start(&program(), &[]);
+    let server = Server::start(&program(), &[&format!("--advertise-client-urls={}", other.endpoint())]);
+    (0..3).for_each(|_| _ = put(&other, "key", "value"));
+    put(&server, "key", "good");
+    let second = next_second();
+    (0..3).for_each(|_| _ = put(&server, "key", "bad"));
+    assert_eq!(run_on(&server, &format!("get key --at=@{second} --print-value-only")), "good\n");
+}
