@@ -5,7 +5,7 @@
 //!
 //! * A **running hash** of the applied entries. It begins again with each entry in which a member publishes its name. Such
 //!   an entry has a random id, so it also stands for the entries before it.
-//! * The **epoch**: the hash after the last entry at which a copy could have gone its own way. These are a published name,
+//! * The **epoch**: the hash after the last entry at which a copy of the disk could have diverged. These are a published name,
 //!   the first entry of a term, and a membership change. Each member publishes its name before it serves clients.
 //!
 //! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the continuous

@@ -263,8 +263,9 @@ impl Series {
             let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].to.epoch != 0).unwrap_or(last);
             let Position { epoch, index, .. } = objects[end].to;
             let lineage = ancestry.lineage(epoch, index);
-            // A copy may be the only one that writes. The original then shows itself by confirming seconds in an epoch
-            // that has ended. The times of both the member and the target must agree on this, since either can be wrong.
+            // If only the copy gets writes, the original still uploads empty objects in its old epoch. Those that are
+            // later than the next epoch form their own branch. One clock may be wrong, so they must be later by the
+            // clocks of both the member and the target.
             let (mut own, mut current, mut began_at, mut ended_at) = (Vec::new(), epoch, u64::MAX, u64::MAX);
             for (i, object) in objects.iter().enumerate().rev().filter(|(_, object)| !lineage.excludes(object.to)) {
                 if std::mem::replace(&mut current, object.to.epoch) != object.to.epoch {

@@ -404,7 +404,7 @@ impl Wiring {
         Ok(())
     }
 
-    /// Returns a series to which another cluster has just written.
+    /// Returns a series to which another cluster has written within [`RIVAL_SECONDS`].
     fn find_rival(&self, own_series: SeriesId) -> Result<Option<SeriesId>, Error> {
         let since = current_second() - RIVAL_SECONDS;
         let mut recent = self.newest_changes(self.target.series_ids()?.iter().filter(|id| **id != own_series))?;

@@ -29,7 +29,7 @@ use crate::backup::{
 };
 use crate::config::BackupUrl;
 
-/// Time limit for looking at the backup in passing.
+/// Time limit for listing the backup during `recover`.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --backup-url of the running cluster)");
@@ -126,7 +126,7 @@ impl Backup {
                 (true, _) => is_ancestor(object),
             }
         };
-        // Of several branches, only the one that has come furthest on the way to this cluster is its past.
+        // If a series has several branches, keep the one with the newest ancestor of this cluster.
         let mut own = BTreeMap::<SeriesId, Vec<Object>>::new();
         let end = |objects: &[Object]| objects.iter().map(Object::order).max();
         for branch in &self.catalog {
