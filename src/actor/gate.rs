@@ -3,8 +3,12 @@
 //! The message that carries a request also carries its permit. The permit is released when it is dropped: when the work
 //! is done or the message is lost. While the gate is full, callers wait in a [`FairQueue`]. Code that releases permits
 //! must never wait for one: that could deadlock.
+//!
+//! While callers wait, releasing a permit locks the queue and admits the next caller. The applier must not do this work,
+//! so it passes permits on with its answers. [`forbid_locks`] checks this.
 
 use std::{
+    cell::Cell,
     io,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -113,6 +117,31 @@ impl Drop for Permit {
     }
 }
 
+thread_local! {
+    static MAY_LOCK: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Restores the previous value of `MAY_LOCK` when it is dropped.
+#[must_use]
+pub struct LockRule(bool);
+
+impl Drop for LockRule {
+    fn drop(&mut self) {
+        MAY_LOCK.set(self.0);
+    }
+}
+
+/// Until the result is dropped, a debug assertion fails if this thread releases a permit or locks a gate in another way.
+pub fn forbid_locks() -> LockRule {
+    LockRule(MAY_LOCK.replace(false))
+}
+
+/// Drops a message whose receiver has stopped. Nobody else can release its permits, so [`forbid_locks`] does not apply.
+pub fn drop_undeliverable<T>(message: T) {
+    let _rule = LockRule(MAY_LOCK.replace(true));
+    drop(message);
+}
+
 /// Held by a caller while it waits in the queue. If the caller is cancelled, dropping this guard lets other callers
 /// proceed.
 struct WaitGuard<'a> {
@@ -161,7 +190,13 @@ impl Gate {
     }
 
     fn queue(&self) -> MutexGuard<'_, FairQueue<Waiter>> {
+        self.assert_may_lock();
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn assert_may_lock(&self) {
+        // A panic drops all permits on its way, and a second panic would abort the process.
+        debug_assert!(MAY_LOCK.get() || thread::panicking(), "this thread must not lock the gate {}", self.0.name);
     }
 
     fn try_take(&self, bytes: usize) -> bool {
@@ -186,6 +221,8 @@ impl Gate {
 
     /// Admits waiting callers until the next one does not fit.
     fn admit_waiting(&self) {
+        // Also checked if nobody waits, so that tests find a mistake without a full gate.
+        self.assert_may_lock();
         // Without waiting callers the lock is not needed. No caller is missed: each caller first increments `waiting`
         // and then looks for free space, while a release first frees the space and then reads `waiting`.
         if self.0.waiting.load(SeqCst) == 0 {

@@ -14,7 +14,7 @@ use std::sync::{
 };
 use std::time::{Duration, Instant};
 
-use super::{Message, Stats, stats::Refusal};
+use super::{Message, Stats, gate::drop_undeliverable, stats::Refusal};
 
 /// The actix message that wakes an actor.
 pub(super) struct WakeUp;
@@ -175,7 +175,7 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
 
     /// Sends a control message. Returns false if the actor has stopped.
     pub fn control(&self, message: C) -> bool {
-        let sent = self.control.send(message).is_ok();
+        let sent = self.control.send(message).map_err(drop_undeliverable).is_ok();
         self.waker.schedule();
         sent
     }

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::task::AtomicWaker;
 
-use super::Stats;
+use super::{Stats, gate::drop_undeliverable};
 
 /// A message, and the time since which it waits. There is no time after [`LaneSender::try_queue_for_later`].
 type Queued<T> = (Option<Instant>, T);
@@ -78,7 +78,7 @@ pub fn lane<T>(stats: &Arc<Stats>, kind: usize) -> (LaneSender<T>, LaneReceiver<
 impl<T> LaneSender<T> {
     /// Queues a message even if the lane is full, and wakes the receiver. Returns false if the receiver was dropped.
     pub fn send_unlimited(&self, message: T) -> bool {
-        self.queue(message, false).inspect(|()| self.wake()).is_ok()
+        self.queue(message, false).inspect(|()| self.wake()).map_err(drop_undeliverable).is_ok()
     }
 
     /// Queues a message. The caller must then call [`Self::wake`]. Returns the message if the lane is full or the receiver

@@ -341,6 +341,16 @@ fn draining_actor_handles_queued_messages_and_pauses() {
     assert_eq!(sender.stats.controls.state(), ActorState::Paused, "nothing is queued");
 }
 
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "this thread must not lock the gate test")]
+fn releasing_a_permit_can_be_forbidden() {
+    let gate = Gate::new("test", 2, 2);
+    let _rule = gate::forbid_locks();
+    let _released_by_the_panic = gate.try_enter(1);
+    drop(gate.try_enter(1));
+}
+
 #[tokio::test]
 async fn cancelled_callers_leave_the_queue() {
     let gate = Gate::new("gate", 1, 100);

@@ -15,7 +15,9 @@ use super::{
     PublishedView, View, ViewCell, core::Effects,
 };
 use crate::{
-    actor::{Actor, Inbox, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow, threads, threads::Pacer},
+    actor::{
+        Actor, Inbox, NoEffect, Sender, Turn, gate, placement::ActorThreads, shell::Flow, threads, threads::Pacer,
+    },
     auth::TokenChange,
     cluster::Members,
     lease::LeaseNotice,
@@ -381,6 +383,7 @@ impl Actor for ApplyActor {
     type Effect = NoEffect;
 
     fn on_message(&mut self, committed: CommittedEntries, turn: &mut Turn<Self>) {
+        let _rule = gate::forbid_locks();
         self.entry_timer.begin_entry(turn.now);
         self.is_busy = true;
         for mut entry in committed.entries {
@@ -409,6 +412,7 @@ impl Actor for ApplyActor {
     }
 
     fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
+        let _rule = gate::forbid_locks();
         match message {
             Control::Defragment(waiter) => {
                 self.defragment_waiters.push(waiter);
@@ -430,6 +434,7 @@ impl Actor for ApplyActor {
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let _rule = gate::forbid_locks();
         self.commit();
         // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
         if let Some(job) = self.core.take_hash_job() {

@@ -11,7 +11,6 @@ use super::{
     rules::{self, Needs},
 };
 use crate::{
-    actor::Permit,
     auth::{self, Auth, TokenChange},
     cluster::{Change as MemberChange, Members, Version},
     lease::{self, LeaseNotice, Leases},
@@ -80,16 +79,6 @@ pub struct Effects {
     pub batch: Option<WriteBatch>,
 }
 
-/// A caller that waits until a compaction has finished. This is the case when all obsolete rows are deleted and the
-/// hash of the compaction is computed.
-#[derive(Debug)]
-struct CompactWaiter {
-    reply: ReplySender,
-    outcome: Outcome,
-    /// Dropped when the caller gets its answer. Permits limit how many callers can wait.
-    _permit: Permit,
-}
-
 pub struct Core {
     storage: Arc<dyn Storage>,
     store: Store,
@@ -108,7 +97,9 @@ pub struct Core {
     stored_index: u64,
     stored_term: u64,
     effects: Effects,
-    compact_waiters: Vec<CompactWaiter>,
+    /// Callers that wait until a compaction has finished: all obsolete rows are deleted, and its hash is computed. Their
+    /// permits limit how many can wait.
+    compact_waiters: Vec<(ReplySender, Outcome)>,
     /// Whether the hash of a compaction was computed, but is not in a published view yet. If so, the next
     /// [`Core::commit`] leads to a new view even if no entry was applied.
     has_new_hash: bool,
@@ -214,7 +205,7 @@ impl Core {
             return None; // each leader starts its term with an empty entry
         }
         let (request, caller) = match entry.ticket.take() {
-            Some(ticket) => (ticket.request, Some((ticket.reply, ticket.permit))),
+            Some(ticket) => (ticket.request, Some(ticket.reply)),
             None => (None, None),
         };
         let logged = match request {
@@ -232,11 +223,11 @@ impl Core {
         let (kind, is_physical) = (logged.request.kind(), is_physical_compaction(&logged.request));
         let outcome = self.execute(logged, entry.index, caller.is_some());
         let succeeded = outcome.is_ok();
-        if let Some((reply, permit)) = caller {
+        if let Some(reply) = caller {
             if is_physical && matches!(outcome, Ok(_) | Err(Error::Compacted)) {
                 // The error `Compacted` means that the revision was already compacted. The caller then waits, too,
                 // because the earlier compaction may still have to delete obsolete rows. etcd does the same.
-                self.compact_waiters.push(CompactWaiter { reply, outcome, _permit: permit });
+                self.compact_waiters.push((reply, outcome));
             } else {
                 self.effects.answers.push((reply, outcome));
             }
@@ -469,7 +460,7 @@ impl Core {
     /// Returns the answers for all callers that still wait for a compaction. Must be called when another core replaces
     /// this one.
     pub fn into_answers(self) -> impl Iterator<Item = (ReplySender, Outcome)> {
-        self.compact_waiters.into_iter().map(|w| (w.reply, w.outcome))
+        self.compact_waiters.into_iter()
     }
 
     /// Returns how much of the clean-up after a compaction is done, see [`mvcc::Store::clean_up_progress`].
@@ -550,7 +541,7 @@ impl Core {
         // While clients write, the computation of the hash pauses and can take long. So the callers do not wait for the
         // hash.
         if !self.store.is_compacting() || has_applied && !self.store.is_cleaning() {
-            effects.answers.extend(self.compact_waiters.drain(..).map(|w| (w.reply, w.outcome)));
+            effects.answers.append(&mut self.compact_waiters);
         }
         Ok(Some(effects))
     }

@@ -56,9 +56,8 @@ fn entry(index: u64, request: &Request) -> CommittedEntry {
 fn entry_with_caller(index: u64, request: &Request) -> CommittedEntry {
     let ticket = Ticket {
         request: Some(Box::new(logged(request))),
-        reply: ReplySender::new(0).0,
+        reply: ReplySender::new(0, crate::actor::Gate::new("test", 1, 100).try_enter(1).unwrap()).0,
         deadline: std::time::Instant::now(),
-        permit: crate::actor::Gate::new("test", 1, 100).try_enter(1).unwrap(),
     };
     CommittedEntry { ticket: Some(ticket), ..entry(index, request) }
 }
@@ -375,10 +374,12 @@ fn unknown_alarm_action_is_an_error() {
     let mut core = open_core(&Arc::new(MemStorage::new()));
     let gate = crate::actor::Gate::new("test", 1, 100);
     let mut entry = entry_with_caller(1, &AlarmRequest { action: 9, ..Default::default() }.into());
-    entry.ticket.as_mut().unwrap().permit = gate.try_enter(1).unwrap();
+    entry.ticket.as_mut().unwrap().reply = ReplySender::new(0, gate.try_enter(1).unwrap()).0;
     core.apply(entry);
     let effects = core.commit().unwrap().unwrap();
     assert!(matches!(effects.answers[..], [(_, Err(Error::UnknownAlarmAction(9)))]));
+    assert_eq!(gate.slot_usage(), (1, 1), "the answer holds the permit");
+    drop(effects);
     assert_eq!(gate.slot_usage(), (0, 1), "the permit is released");
 }
 

@@ -13,7 +13,7 @@ use tokio::{sync::oneshot, time::Sleep};
 
 use super::span_attributes;
 use crate::{
-    actor::{Owner, Source},
+    actor::{Owner, Permit, Source},
     request::{Error, ReplySender, Request},
     telemetry::Span,
 };
@@ -164,9 +164,9 @@ impl Caller {
         }
     }
 
-    /// Creates a channel for one response.
-    pub(super) fn reply_channel<T>(&self) -> (ReplySender<T>, oneshot::Receiver<Result<T, Error>>) {
-        let (mut reply, answer) = ReplySender::new(self.runtime_number);
+    /// Creates a channel for one response. `permit` is released when the response arrives.
+    pub(super) fn reply_channel<T>(&self, permit: Permit) -> (ReplySender<T>, oneshot::Receiver<Result<T, Error>>) {
+        let (mut reply, answer) = ReplySender::new(self.runtime_number, permit);
         reply.owner.clone_from(&self.owner);
         (reply, answer)
     }

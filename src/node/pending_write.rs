@@ -15,6 +15,7 @@ use super::{
     authors::{self, Authors},
 };
 use crate::{
+    actor::Permit,
     request::{self, Outcome, ReplySender, Request, Response},
     telemetry::audit::{AuditLog, Event},
 };
@@ -52,8 +53,8 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// Creates the channel for the answer to the request.
-    pub fn reply_channel(&self) -> (ReplySender, oneshot::Receiver<Outcome>) {
-        let (mut reply, answer) = self.caller.reply_channel();
+    pub fn reply_channel(&self, permit: Permit) -> (ReplySender, oneshot::Receiver<Outcome>) {
+        let (mut reply, answer) = self.caller.reply_channel(permit);
         reply.has_changed_keys.clone_from(&self.notes.revokes_keys);
         (reply, answer)
     }

@@ -61,8 +61,9 @@ impl Replica {
         let (id, data) = (logged.header.id, Bytes::from(logged.encode(Version::RELEASE_3_5)));
         let permit = self.limits.proposals.try_enter_ahead_of_queue(data.len());
         let permit = permit.ok_or(request::Error::TooManyRequests)?;
-        let (reply, deadline) = (Caller::MEMBER.reply_channel().0, Instant::now() + self.settings.request_timeout);
-        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline, permit };
+        let (reply, deadline) =
+            (Caller::MEMBER.reply_channel(permit).0, Instant::now() + self.settings.request_timeout);
+        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: Some(term), ticket };
         self.raft.send_unlimited(Input::Propose(proposal)).map_err(|_| request::Error::Stopped)?;
         Ok(())
@@ -191,9 +192,9 @@ impl Replica {
         };
         let admitted_at = Instant::now();
         timer.stages.end(Stage::Gate, admitted_at);
-        let (mut reply, answer) = write.reply_channel();
+        let (mut reply, answer) = write.reply_channel(permit);
         reply.stages = Some(timer.stages.clone());
-        let ticket = Ticket { request, reply, deadline, permit };
+        let ticket = Ticket { request, reply, deadline };
         let proposal = Proposal { data, is_conf_change, id, required_leader_term, ticket };
         if self.raft.send_unlimited(Input::Propose(proposal)).is_err() {
             return Err(request::Error::Stopped.into());

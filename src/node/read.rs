@@ -45,8 +45,8 @@ impl Replica {
         let read = async {
             let permit = self.limits.reads.enter_from(caller.source(), 1).await?;
             stages.end(Stage::Gate, Instant::now());
-            let (reply, answer) = caller.reply_channel();
-            if self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline, permit })).is_err() {
+            let (reply, answer) = caller.reply_channel(permit);
+            if self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).is_err() {
                 return Err(request::Error::Stopped);
             }
             // Reads do not use the log, so this stage ends at once. The read now waits for other members.
@@ -77,8 +77,8 @@ impl Replica {
         let (caller, deadline) = (&Caller::MEMBER, Instant::now() + timeout);
         let round = async {
             let permit = self.limits.reads.enter_from(caller.source(), 1).await.ok()?;
-            let (reply, answer) = caller.reply_channel();
-            self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline, permit })).ok()?;
+            let (reply, answer) = caller.reply_channel(permit);
+            self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).ok()?;
             let index = answer.await.unwrap_or(Err(request::Error::Stopped)).ok()?;
             Some(self.view.until(|view| view.applied_index >= index).await)
         };

@@ -143,11 +143,11 @@ impl Cluster {
     /// Returns the id and the ticket for a new proposal.
     fn new_ticket(&mut self) -> (u64, Ticket) {
         self.last_request_id += 1;
-        let (reply, answer) = ReplySender::new(0);
-        self.answers.push((self.last_request_id, answer));
         let permit = self.gate.try_enter(1).unwrap();
+        let (reply, answer) = ReplySender::new(0, permit);
+        self.answers.push((self.last_request_id, answer));
         let deadline = self.now + Duration::from_secs(7);
-        (self.last_request_id, Ticket { request: None, reply, deadline, permit })
+        (self.last_request_id, Ticket { request: None, reply, deadline })
     }
 
     fn propose(&mut self, member: u64, key: &str) -> u64 {
@@ -169,10 +169,10 @@ impl Cluster {
     }
 
     fn read(&mut self, member: u64) -> oneshot::Receiver<Result<u64, Error>> {
-        let (reply, answer) = ReplySender::new(0);
-        let deadline = self.now + Duration::from_secs(7);
         let permit = self.gate.try_enter(1).unwrap();
-        self.node(member).core.read(ReadRequest { reply, deadline, permit });
+        let (reply, answer) = ReplySender::new(0, permit);
+        let deadline = self.now + Duration::from_secs(7);
+        self.node(member).core.read(ReadRequest { reply, deadline });
         answer
     }
 

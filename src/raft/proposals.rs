@@ -188,7 +188,7 @@ mod tests {
         let logged = logged(id, request);
         let data = logged.encode(Version::own()).into();
         let permit = Gate::new("test", 1, 1).try_enter(1).unwrap();
-        let ticket = Ticket { request: Some(Box::new(logged)), reply: ReplySender::new(0).0, deadline, permit };
+        let ticket = Ticket { request: Some(Box::new(logged)), reply: ReplySender::new(0, permit).0, deadline };
         Proposal { data, is_conf_change: false, id, required_leader_term: None, ticket }
     }
 

@@ -14,7 +14,6 @@ use raft::eraftpb as rs;
 
 use super::forwarded::ForwardedRequests;
 use crate::{
-    actor::Permit,
     request::ReplySender,
     sim::{self, Bug, HashMap},
 };
@@ -24,8 +23,6 @@ use crate::{
 pub struct ReadRequest {
     pub reply: ReplySender<u64>,
     pub deadline: Instant,
-    /// Permit of the read gate. Released when the request is answered.
-    pub permit: Permit,
 }
 
 struct ReadRound {
@@ -161,7 +158,7 @@ mod tests {
 
     fn request(now: Instant) -> ReadRequest {
         let permit = Gate::new("test", 1, 1).try_enter(1).unwrap();
-        ReadRequest { reply: ReplySender::new(0).0, deadline: now + Duration::from_secs(7), permit }
+        ReadRequest { reply: ReplySender::new(0, permit).0, deadline: now + Duration::from_secs(7) }
     }
 
     #[test]

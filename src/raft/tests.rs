@@ -105,10 +105,10 @@ impl TestMember {
 
     fn propose_request(&mut self, request: Request, data: &'static [u8], deadline: Instant) {
         self.last_request_id += 1;
-        let (reply, _) = ReplySender::new(0);
         let permit = self.gate.try_enter(data.len()).unwrap();
+        let (reply, _) = ReplySender::new(0, permit);
         let logged = LoggedRequest { header: RequestHeader::default(), request, mark: None };
-        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline, permit };
+        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
         self.core.propose(Proposal {
             data: Bytes::from_static(data),
             is_conf_change: false,
@@ -428,7 +428,7 @@ fn raft_continues_when_full_inboxes_have_room_again() {
             let data = Bytes::from(vec![b'x'; if proposed % 7 == 0 { 1_000 } else { 10 }]);
             let deadline = now + Duration::from_secs(7);
             let permit = gate.try_enter(1).unwrap();
-            let ticket = Ticket { request: None, reply: ReplySender::new(0).0, deadline, permit };
+            let ticket = Ticket { request: None, reply: ReplySender::new(0, permit).0, deadline };
             let proposal = Proposal { data, is_conf_change: false, id: proposed, required_leader_term: None, ticket };
             raft_tx.try_send(Input::Propose(proposal)).unwrap();
         }

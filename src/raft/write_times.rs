@@ -76,7 +76,7 @@ mod tests {
         times.on_appended(3, 9, 9, start + ms(3));
         times.on_persisted(2, start + ms(10));
         let mut committed = |index, is_leader, commit_ms| {
-            let (mut reply, _answer) = ReplySender::new(0);
+            let (mut reply, _answer) = ReplySender::new(0, crate::actor::Gate::new("test", 1, 1).try_enter(1).unwrap());
             let stages = Arc::new(Stages::new(start));
             reply.stages = Some(stages.clone());
             times.on_committed(index, &reply, is_leader, start + ms(commit_ms));

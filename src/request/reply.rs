@@ -2,6 +2,9 @@
 //!
 //! Callers wait in RPC runtimes. All answers of a batch for the same runtime are sent in one message. So a batch wakes
 //! each runtime only once, and not once per request.
+//!
+//! The permit of a request travels with its answer, and is released in the caller's runtime, even if the caller no longer
+//! waits. So neither raft nor the applier locks the caller's gate.
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -26,6 +29,8 @@ pub type Outcome = Result<Response, Error>;
 pub struct ReplySender<T = Response> {
     runtime: usize,
     answer_channel: oneshot::Sender<Result<T, Error>>,
+    /// Admits the request to raft and the applier.
+    permit: Permit,
     /// Measures how long each stage of the request takes. `None` if the request is not measured.
     pub stages: Option<Arc<Stages>>,
     /// Whose request it is. `None` if it comes from the member itself.
@@ -43,8 +48,6 @@ pub struct Ticket {
     pub reply: ReplySender,
     /// If raft has not committed the request by this time, the caller gets an error.
     pub deadline: Instant,
-    /// The permit that admits the request to raft and the applier. It is released when the request is finished.
-    pub permit: Permit,
 }
 
 impl Ticket {
@@ -53,11 +56,11 @@ impl Ticket {
     }
 }
 
-/// An answer on its way to the runtime of its caller, with the channel on which the caller waits.
+/// An answer on its way to the runtime of its caller, with the channel on which the caller waits and its permit.
 enum Delivery {
-    RequestOutcome(oneshot::Sender<Outcome>, Outcome),
+    RequestOutcome(oneshot::Sender<Outcome>, Outcome, Permit),
     /// Tells a linearizable read which log index must be applied before it may read.
-    ReadIndex(oneshot::Sender<Result<u64, Error>>, Result<u64, Error>),
+    ReadIndex(oneshot::Sender<Result<u64, Error>>, Result<u64, Error>, Permit),
 }
 
 /// Queues that bring answers to the RPC runtimes. There is one queue for each runtime.
@@ -72,8 +75,7 @@ pub struct AnswerReceiver {
 }
 
 impl AnswerQueues {
-    /// Creates a queue for each runtime. The queues need no limit, because each waiting caller gets only one answer,
-    /// and gates limit the number of callers.
+    /// Creates a queue for each runtime. The queues need no limit, because each answer holds a permit of a gate.
     pub fn new(runtimes: usize) -> (Self, Vec<AnswerReceiver>) {
         let new_queue = |runtime: usize| {
             // `Stats` needs a name with a static lifetime. So this name is never freed, which is harmless for a few
@@ -113,11 +115,11 @@ pub struct AnswerBatch {
 impl AnswerBatch {
     pub fn add(&mut self, reply: ReplySender, outcome: Outcome) {
         reply.end_stage(Stage::Apply, *self.first_answer_at.get_or_insert_with(Instant::now));
-        self.answers[reply.runtime].push(Delivery::RequestOutcome(reply.answer_channel, outcome));
+        self.answers[reply.runtime].push(Delivery::RequestOutcome(reply.answer_channel, outcome, reply.permit));
     }
 
     pub fn add_read_index(&mut self, reply: ReplySender<u64>, index: Result<u64, Error>) {
-        self.answers[reply.runtime].push(Delivery::ReadIndex(reply.answer_channel, index));
+        self.answers[reply.runtime].push(Delivery::ReadIndex(reply.answer_channel, index, reply.permit));
     }
 
     pub fn send(&mut self) {
@@ -151,18 +153,24 @@ impl AnswerReceiver {
 
 fn send_to_callers(answers: Vec<Delivery>) {
     for answer in answers {
-        // Sending fails only if the caller no longer waits for the answer.
         match answer {
-            Delivery::RequestOutcome(answer_channel, outcome) => _ = answer_channel.send(outcome),
-            Delivery::ReadIndex(answer_channel, index) => _ = answer_channel.send(index),
+            Delivery::RequestOutcome(channel, outcome, permit) => send_to_caller(channel, outcome, permit),
+            Delivery::ReadIndex(channel, index, permit) => send_to_caller(channel, index, permit),
         }
     }
 }
 
+fn send_to_caller<T>(channel: oneshot::Sender<T>, answer: T, permit: Permit) {
+    // Released first, so that the next request of this caller finds the slot free.
+    drop(permit);
+    // Sending fails only if the caller no longer waits for the answer.
+    let _ = channel.send(answer);
+}
+
 impl<T> ReplySender<T> {
-    pub fn new(runtime: usize) -> (Self, oneshot::Receiver<Result<T, Error>>) {
+    pub fn new(runtime: usize, permit: Permit) -> (Self, oneshot::Receiver<Result<T, Error>>) {
         let (answer_channel, receiver) = oneshot::channel();
-        (Self { runtime, answer_channel, stages: None, owner: None, has_changed_keys: None }, receiver)
+        (Self { runtime, answer_channel, permit, stages: None, owner: None, has_changed_keys: None }, receiver)
     }
 
     /// Records when the request has finished `stage`.
@@ -174,6 +182,32 @@ impl<T> ReplySender<T> {
 
     /// Sends the answer immediately and not as part of a batch. Only tests use this function.
     pub fn answer(self, outcome: Result<T, Error>) {
-        let _ = self.answer_channel.send(outcome);
+        send_to_caller(self.answer_channel, outcome, self.permit);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::actor::{Gate, gate};
+
+    #[test]
+    fn permits_are_released_in_the_runtime_of_the_caller() {
+        let (gate, (queues, mut receivers)) = (Gate::new("test", 3, 3), AnswerQueues::new(3));
+        let [(waiting, mut answer), (disconnected, _), (stopped, _)] =
+            [0, 1, 2].map(|runtime| ReplySender::new(runtime, gate.try_enter(1).unwrap()));
+        drop(receivers.pop());
+        let (rule, mut batch) = (gate::forbid_locks(), queues.new_batch());
+        for reply in [waiting, disconnected, stopped] {
+            batch.add(reply, Err(Error::Timeout));
+        }
+        batch.send();
+        drop(rule);
+        assert_eq!(gate.slot_usage().0, 2, "the sender releases only the permit for the runtime that has stopped");
+        receivers[0].deliver_now();
+        assert!(matches!(answer.try_recv(), Ok(Err(Error::Timeout))));
+        assert_eq!(gate.slot_usage().0, 1);
+        receivers[1].deliver_now();
+        assert_eq!(gate.slot_usage().0, 0);
     }
 }

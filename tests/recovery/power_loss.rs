@@ -151,14 +151,14 @@ impl Member {
         let logged = LoggedRequest { header, request: put.into(), mark: None };
         let data = logged.encode(Version::own()).into();
         let permit = gate.try_enter(1).expect("the receiver exists");
-        let (reply, _) = ReplySender::new(0);
+        let (reply, _) = ReplySender::new(0, permit);
         let deadline = Instant::now() + Duration::from_secs(600);
         self.raft.propose(Proposal {
             data,
             is_conf_change: false,
             id: world.last_request_id,
             required_leader_term: None,
-            ticket: Ticket { request: Some(Box::new(logged)), reply, deadline, permit },
+            ticket: Ticket { request: Some(Box::new(logged)), reply, deadline },
         });
         self.pending_puts.push_back((key, value));
         self.poll();

@@ -359,9 +359,9 @@ impl World {
                     }
                     // After a pause of the process, another member may be leader. So the leadership must be confirmed.
                     let Some(permit) = gate.try_enter(1) else { return retry() };
-                    let (reply, answer) = ReplySender::new(0);
+                    let (reply, answer) = ReplySender::new(0, permit);
                     let deadline = instant + Duration::from_micros(REQUEST_TIMEOUT);
-                    let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline, permit }));
+                    let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline }));
                     assert!(sent.is_ok(), "raft is running");
                     self.count_branch("leadership confirmed after a pause");
                     Ok(RenewalProgress::Continue(RenewalStep::ConfirmLeadership {
@@ -452,8 +452,8 @@ impl World {
         let logged = LoggedRequest { header, request: request.into(), mark: None };
         let data = Bytes::from(logged.encode(Version::own()));
         let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
-        let (reply, answer) = ReplySender::new(0);
-        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline, permit };
+        let (reply, answer) = ReplySender::new(0, permit);
+        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term, ticket };
         (process.raft_tx.send_unlimited(Input::Propose(proposal)).is_ok().then_some(answer), id)
     }
@@ -470,8 +470,8 @@ impl World {
         let id = process.next_request_id();
         let data = Bytes::from(change.encode(id).encode_to_vec());
         let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
-        let (reply, answer) = ReplySender::new(0);
-        let ticket = Ticket { request: None, reply, deadline, permit };
+        let (reply, answer) = ReplySender::new(0, permit);
+        let ticket = Ticket { request: None, reply, deadline };
         let proposal = Proposal { data, is_conf_change: true, id, required_leader_term, ticket };
         (process.raft_tx.send_unlimited(Input::Propose(proposal)).is_ok().then_some(answer), id)
     }
@@ -517,10 +517,10 @@ impl World {
                 if process.status.can_skip_read_round(view.applied_term, view.applied_index) {
                     return self.answer_read(m, op, &req);
                 }
-                let (reply, answer) = ReplySender::new(0);
                 let Some(permit) = process.read_gate.try_enter(1) else { return self.respond(op, Answer::Broken) };
+                let (reply, answer) = ReplySender::new(0, permit);
                 let deadline = instant + Duration::from_micros(REQUEST_TIMEOUT);
-                let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline, permit }));
+                let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline }));
                 assert!(sent.is_ok(), "raft is running");
                 process.index_waiters.push((answer, op));
             }
