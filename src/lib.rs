@@ -43,6 +43,8 @@ pub mod config;
 #[allow(clippy::disallowed_methods, reason = "a command line tool runs no actors, so it may use clocks and block")]
 pub mod ctl;
 #[cfg(feature = "server")]
+pub mod disk;
+#[cfg(feature = "server")]
 pub mod http;
 #[cfg(feature = "server")]
 pub mod lease;

@@ -103,7 +103,6 @@ fn cores_depend_only_on_their_arguments() {
     // measure times or read a file for a core.
     let excluded_files = [
         "watch/shell.rs",
-        "wal/disk.rs",
         "apply/actor.rs",
         "lease/actor.rs",
         "bbolt/reader.rs",

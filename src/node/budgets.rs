@@ -7,8 +7,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant, SystemTime},
@@ -21,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Caller, Error, Replica};
 use crate::{
     config::{OwnerBudget, PrefixBudget, Tuning},
+    disk::{RealDisk, replace_file},
     mvcc::{self, prefix_sizes::prefix_summary, txn},
     pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op},
 };
@@ -149,20 +149,10 @@ fn unix_micros() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |time| time.as_micros() as u64)
 }
 
-/// Replaces a file, so that it has either the old or the new content after a power loss.
-fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-}
-
 /// Creates the file of a restored member. `json` contains [`Budgets`].
 pub fn create_file(member_dir: &Path, json: &[u8]) -> io::Result<()> {
     let saved = Saved { budgets: serde_json::from_slice(json)?, ..Saved::default() };
-    replace_file(&member_dir.join(FILE_NAME), &serde_json::to_vec_pretty(&saved)?)
+    replace_file(&RealDisk, &member_dir.join(FILE_NAME), &serde_json::to_vec_pretty(&saved)?)
 }
 
 impl BudgetStore {
@@ -229,7 +219,8 @@ impl Replica {
         if new != *saved {
             new.budgets.check()?;
             let content = serde_json::to_vec_pretty(&new).map_err(|e| e.to_string())?;
-            replace_file(path, &content).map_err(|e| format!("cannot save the budgets in {}: {e}", path.display()))?;
+            replace_file(&RealDisk, path, &content)
+                .map_err(|e| format!("cannot save the budgets in {}: {e}", path.display()))?;
             self.budgets.current.store(new.budgets.clone().into());
             let is_unchanged = |prefix: &String| new.budgets.prefixes.get(prefix) == saved.budgets.prefixes.get(prefix);
             self.budgets.refusals().retain(|prefix, _| is_unchanged(prefix));

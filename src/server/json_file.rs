@@ -1,13 +1,11 @@
 //! Small JSON files in the data directory. Each change is atomic and durable.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
 use anyhow::Context;
 use serde::{Serialize, de::DeserializeOwned};
+
+use crate::disk::{RealDisk, replace_file, sync_parent};
 
 /// Returns `None` if the file does not exist.
 pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
@@ -21,14 +19,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
 
 /// Replaces the file. This also makes earlier renames in its directory durable.
 pub fn write(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
-    let write = || {
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(content)?)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        sync_parent(path)
-    };
+    let write = || replace_file(&RealDisk, path, &serde_json::to_vec(content)?);
     write().with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -36,12 +27,8 @@ pub fn write(path: &Path, content: &impl Serialize) -> anyhow::Result<()> {
 pub fn delete(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        deleted => {
-            deleted.and_then(|()| sync_parent(path)).with_context(|| format!("cannot delete {}", path.display()))
-        }
+        deleted => deleted
+            .and_then(|()| sync_parent(&RealDisk, path))
+            .with_context(|| format!("cannot delete {}", path.display())),
     }
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.with_file_name("."))?.sync_all()
 }

@@ -22,6 +22,7 @@ use super::engine_files::{self, read_error};
 use super::journal::{self, CheckedJournals, JournalRepair, JournalSyncer, SyncPointFile, access_error, damaged_error};
 use super::merge::{MergeControl, PacedMergeFactory};
 use super::{Bucket, Error, REMEDY, RowVisitor, Snapshot, Storage, WriteBatch};
+use crate::disk::{RealDisk, Replacement};
 use ::fjall::config::{BlockSizePolicy, CompressionPolicy, FilterPolicy};
 use ::fjall::{
     AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Readable,
@@ -471,13 +472,9 @@ impl Storage for FjallStorage {
     fn save_index(&self, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
         let index_file = self.index_file.lock().unwrap_or_else(PoisonError::into_inner);
         let new = index_file.with_extension("new");
-        let saved =
-            File::create(&new).and_then(|mut file| write(&mut file)).and_then(|()| fs::rename(&new, &*index_file));
-        if saved.is_err() {
-            // If the disk is full, the incomplete file would take the space that the next start needs.
-            let _ = fs::remove_file(&new);
-        }
-        saved
+        let mut replacement = Replacement::begin(&RealDisk, &index_file, &new)?;
+        write(&mut replacement)?;
+        replacement.finish_without_sync()
     }
 
     fn take_saved_index(&self) -> Option<Box<dyn Read>> {

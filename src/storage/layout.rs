@@ -17,10 +17,11 @@
 //! is not synced itself. So after a power loss it may be old or incomplete, but is never ahead of the store.
 
 use super::{Error, FjallStorage, Options, REMEDY, fjall::INDEX_FILE};
+use crate::disk::{RealDisk, replace_file};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -217,15 +218,7 @@ impl StoreDir {
     pub fn switch_to(&self, name: &str) -> Result<(), Error> {
         assert!(is_valid_store_name(name), "invalid name of a store: {name:?}");
         let path = self.root.join(CURRENT_FILE);
-        let new = self.root.join(format!("{CURRENT_FILE}{INCOMPLETE_SUFFIX}"));
-        let write = || {
-            let mut file = File::create(&new)?;
-            writeln!(file, "{name}")?;
-            file.sync_all()?;
-            std::fs::rename(&new, &path)
-        };
-        write().map_err(|e| access_error(&path, e))?;
-        sync_dir(&self.root)
+        replace_file(&RealDisk, &path, format!("{name}\n").as_bytes()).map_err(|e| access_error(&path, e))
     }
 
     /// Deletes all stores except the current one and those in `keep`. Incomplete stores are deleted, too.

@@ -1,14 +1,7 @@
 //! Creates self-signed certificates for `--auto-tls` and `--peer-auto-tls`. Such certificates encrypt the traffic, but
 //! do not prove the identity of the server.
 
-use std::{
-    fmt,
-    fs::{self, DirBuilder, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
-    time::Duration,
-};
+use std::{fmt, fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path, time::Duration};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -17,6 +10,7 @@ use rcgen::{
 use rustls::pki_types::UnixTime;
 
 use super::{Error, Settings, der::Certificate, files::DescribedPath};
+use crate::disk::{RealDisk, replace_file};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -40,7 +34,9 @@ pub fn self_signed(dir: &Path, hosts: &[&str], years: u64) -> Result<Settings, E
     if !is_usable(&cert_file, &key_file) {
         DirBuilder::new().recursive(true).mode(0o700).create(&absolute_dir).map_err(|e| failed(&e))?;
         let (certificate, key) = generate_certificate(hosts, years).map_err(|e| failed(&e))?;
-        write(&key_file, &key, 0o600).and_then(|()| write(&cert_file, &certificate, 0o644)).map_err(|e| failed(&e))?;
+        for (file, text) in [(&key_file, key), (&cert_file, certificate)] {
+            replace_file(&RealDisk, Path::new(file), text.as_bytes()).map_err(|e| failed(&e))?;
+        }
         tracing::warn!(file = cert_file, years, "created a self-signed TLS certificate");
     }
     Ok(Settings {
@@ -76,12 +72,4 @@ fn generate_certificate(hosts: &[&str], years: u64) -> Result<(String, String), 
     certificate.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     Ok((certificate.self_signed(&key)?.pem(), key.serialize_pem()))
-}
-
-/// Writes to a temporary file and renames it, so that `file` is never incomplete.
-fn write(file: &str, text: &str, mode: u32) -> io::Result<()> {
-    let unfinished = format!("{file}.tmp");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(mode).open(&unfinished)?.write_all(text.as_bytes())?;
-    fs::rename(unfinished, file)
 }

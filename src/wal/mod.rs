@@ -18,11 +18,9 @@
 //! if valid records follow it, [`Wal::open`] reports damage, because truncating the log there would silently drop
 //! synced records.
 
-pub mod disk;
 mod record;
 mod recovery;
 mod segment;
-pub mod sim;
 pub mod writer;
 
 use std::{
@@ -37,7 +35,6 @@ use bytes::Bytes;
 use prost::Message;
 
 use self::{
-    disk::{Disk, File, OpenMode, RealDisk},
     record::Encoder,
     segment::{Segment, SegmentName},
 };
@@ -46,6 +43,7 @@ pub use self::{
     writer::{Control, WalNotice, Writer},
 };
 use crate::{
+    disk::{Disk, File, OpenMode, RealDisk},
     pb::{etcdserverpb::Metadata, raftpb, walpb},
     sim::Bug,
 };

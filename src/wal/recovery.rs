@@ -10,11 +10,13 @@ use prost::Message;
 
 use super::{
     Error, Options, Result,
-    disk::{Disk, File, OpenMode},
     record::{Record, kind},
     segment::{ReadOutcome, Reader, Segment, SegmentName, lock},
 };
-use crate::pb::{etcdserverpb::Metadata, raftpb, walpb};
+use crate::{
+    disk::{Disk, File, OpenMode},
+    pb::{etcdserverpb::Metadata, raftpb, walpb},
+};
 
 /// The content of a log when it was opened.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,10 +3,8 @@
 
 use std::{fmt, io, path::Path};
 
-use super::{
-    disk::File,
-    record::{FrameSize, LENGTH_BYTES, Record},
-};
+use super::record::{FrameSize, LENGTH_BYTES, Record};
+use crate::disk::File;
 
 /// Size of a disk sector. A sector is written completely or not at all.
 const SECTOR_BYTES: u64 = 512;

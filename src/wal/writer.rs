@@ -247,7 +247,8 @@ mod tests {
     use super::*;
     use crate::{
         actor::{Inbox, shell},
-        wal::{Options, sim::SimDisk, tests as log_tests},
+        disk::sim::SimDisk,
+        wal::{Options, tests as log_tests},
     };
 
     /// Creates a message to the log writer that appends entries with these indexes.

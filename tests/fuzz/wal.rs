@@ -4,12 +4,13 @@
 use std::{path::Path, sync::Arc};
 
 use actd::{
+    disk::{Disk, sim::SimDisk},
     pb::{
         etcdserverpb::Metadata,
         raftpb::{ConfState, Entry, HardState},
         walpb::{Record, Snapshot},
     },
-    wal::{Error, Options, Wal, disk::Disk, sim::SimDisk},
+    wal::{Error, Options, Wal},
 };
 use prost::Message;
 

@@ -20,16 +20,13 @@ use actd::{
     actor::Gate,
     apply::{self, ReplySender, Response, Ticket},
     cluster::{Version, bootstrap::InitialCluster},
+    disk::{Disk, RealDisk, sim::SyncTrackingDisk},
     mvcc::{range, replay},
     pb::etcdserverpb::{Metadata, PutRequest, RangeRequest, RequestHeader},
     raft::{self, Append, CommittedEntry, Output, Proposal},
     request::LoggedRequest,
     storage::{Storage, mem::MemStorage},
-    wal::{
-        Options, Wal,
-        disk::{Disk, RealDisk},
-        sim::SyncTrackingDisk,
-    },
+    wal::{Options, Wal},
 };
 
 use rand::{RngExt, SeedableRng, rngs::StdRng};

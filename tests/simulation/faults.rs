@@ -5,11 +5,11 @@ use std::path::Path;
 use actd::{
     apply,
     cluster::{Change, Members},
-    raft,
-    wal::{
-        disk::{Disk, OpenMode},
+    disk::{
+        Disk, OpenMode,
         sim::{Fault as DiskFault, SimDisk},
     },
+    raft,
 };
 use rand::RngExt;
 use tokio::sync::oneshot;

@@ -19,6 +19,7 @@ use actd::{
     apply::{self, AnswerQueues, AnswerReceiver, ApplyActor, ApplySender, CommittedEntries, Outcome, ViewCell},
     auth::Auth,
     cluster::Members,
+    disk::sim::SimDisk,
     lease::{
         Expirer,
         actor::{Control as LeaseControl, LeaseActor, LeaseRequest, Proposer, RenewalAnswer, Timer},
@@ -41,7 +42,7 @@ use actd::{
     },
     storage::{self, Bucket, CurrentStore, MemStorage, Snapshot, Storage, WriteBatch},
     telemetry::Metrics,
-    wal::{self, Wal, sim::SimDisk},
+    wal::{self, Wal},
     watch::{self, Hub, HubConfig, HubInbox, StoreHistory, StreamId},
 };
 use bytes::Bytes;

@@ -14,10 +14,10 @@ use std::{
 use actd::{
     apply::{self, Error, Outcome},
     cluster::{Change, Member as ClusterMember, Members},
+    disk::sim::Fault as DiskFault,
     mvcc::hash::HashKv,
     pb::raftpb::{self, MessageType},
     raft::{self, Input},
-    wal::sim::Fault as DiskFault,
     watch::StreamId,
 };
 use bytes::Bytes;

@@ -21,6 +21,7 @@ use super::{
     BATCH_END, BATCH_START, BATCH_TRAILER, CheckedJournals, Error, ItemHead, NewestRows, SyncPointFile, SyncRecord,
     access_error, engine_files, journal_ids, path, read_array,
 };
+use crate::disk::{RealDisk, Replacement};
 
 /// Name of a new journal until it is complete.
 const NEW_JOURNAL: &str = "trimmed.tmp";
@@ -58,12 +59,14 @@ pub fn trim_all(
     // A killed process may not have synced the directories with the newest tables.
     engine_files::sync_directories(rows_dir).map_err(|e| access_error(rows_dir, e))?;
     for (id, path, trimmed) in journals.into_iter().filter(|(.., trimmed)| trimmed.removed_bytes > 0) {
-        if let Err(e) = write_replacement(&new_path, &path, &trimmed.content) {
-            // A full disk must not prevent the start.
-            tracing::info!("cannot write {}: {e}; the start takes longer", new_path.display());
-            let _ = fs::remove_file(&new_path);
-            break;
-        }
+        let replacement = match write_replacement(&new_path, &path, &trimmed.content) {
+            Ok(replacement) => replacement,
+            Err(e) => {
+                // A full disk must not prevent the start.
+                tracing::info!("cannot write {}: {e}; the start takes longer", new_path.display());
+                break;
+            }
+        };
         if recorded.synced.journal == id {
             // Both the old and the new journal are at least this long, so the record is correct before and after the rename.
             recorded.synced.length = recorded.synced.length.min(trimmed.content.len() as u64);
@@ -72,8 +75,7 @@ pub fn trim_all(
             sync_point_file.write(*recorded)?;
         }
         let old = File::open(&path);
-        let replaced = fs::rename(&new_path, &path).and_then(|()| File::open(rows_dir)?.sync_all());
-        replaced.map_err(|e| access_error(&path, e))?;
+        replacement.finish().map_err(|e| access_error(&path, e))?;
         // Closing the old journal frees its disk space, which takes up to 50 ms. So another thread does it, if possible.
         let _ = thread::Builder::new().spawn(move || drop(old));
     }
@@ -82,14 +84,16 @@ pub fn trim_all(
 
 /// Writes and syncs the file `new`. It gets the owner and the mode of `old`, because root may run a tool on the store of
 /// another user.
-fn write_replacement(new: &Path, old: &Path, content: &[u8]) -> io::Result<()> {
-    let (mut file, old) = (File::create(new)?, fs::metadata(old)?);
+fn write_replacement<'a>(new: &'a Path, old: &'a Path, content: &[u8]) -> io::Result<Replacement<'a>> {
+    let mut replacement = Replacement::begin(&RealDisk, old, new)?;
+    let (file, old) = (File::open(new)?, fs::metadata(old)?);
     if file.metadata()?.uid() != old.uid() {
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
     }
     file.set_permissions(old.permissions())?;
-    file.write_all(content)?;
-    file.sync_all()
+    replacement.write_all(content)?;
+    // This sync includes the owner and the mode, and reports a full disk while the caller can still go on.
+    file.sync_all().map(|()| replacement)
 }
 
 struct TrimmedJournal {

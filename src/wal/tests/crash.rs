@@ -4,7 +4,7 @@
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::wal::sim::Fault;
+use crate::disk::sim::Fault;
 
 #[derive(Clone, Debug)]
 enum WrittenRecord {

@@ -1,7 +1,7 @@
 //! Tests with full disks and disk errors.
 
 use super::*;
-use crate::wal::sim::Fault;
+use crate::disk::sim::Fault;
 
 fn new_log(disk: &SimDisk) -> Wal {
     Wal::create(small_segments(disk), &metadata(), &[entry(1, 1, b"first")], Some(&state(1, 7, 1))).unwrap()

@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use super::*;
-use crate::wal::sim::SyncTrackingDisk;
+use crate::disk::sim::SyncTrackingDisk;
 
 struct TestDir {
     _dir: tempfile::TempDir,

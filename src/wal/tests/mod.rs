@@ -10,7 +10,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::{sim::SimDisk, *};
+use super::*;
+use crate::disk::sim::SimDisk;
 
 pub(super) fn entry(term: u64, index: u64, data: &[u8]) -> raftpb::Entry {
     raftpb::Entry {

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use super::disk::{Disk, File, OpenMode};
+use super::{Disk, File, OpenMode};
 use crate::sim::count_branch;
 
 const SECTOR_BYTES: usize = 512;

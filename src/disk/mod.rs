@@ -1,7 +1,11 @@
-//! The file system operations that the log needs, as the traits [`Disk`] and [`File`].
+//! The file system behind the traits [`Disk`] and [`File`], for the log and for files that are replaced atomically
+//! ([`replace_file`], [`Replacement`]).
 //!
-//! [`RealDisk`] uses the real file system. [`sim::SimDisk`](super::sim::SimDisk) keeps its files in memory and can
+//! [`RealDisk`] uses the real file system. [`sim::SimDisk`] keeps its files in memory and can
 //! simulate the loss of unsynced data. Writes and syncs return their duration, so that the log itself needs no clock.
+
+mod replace;
+pub mod sim;
 
 use std::{
     fs, io,
@@ -10,16 +14,18 @@ use std::{
     time::Duration,
 };
 
+pub use replace::{Replacement, replace_file, sync_parent};
+
 /// Mode of [`Disk::open`]. The file is always readable and writable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// The file must exist.
     Existing,
-    /// The file is created, or truncated if it exists.
+    /// The file is created with mode 0600, or truncated if it exists.
     Create,
 }
 
-/// The operations of a file system that the log needs.
+/// The operations of a file system.
 pub trait Disk: Send + Sync {
     /// Returns the names in the directory, in any order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
