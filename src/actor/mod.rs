@@ -6,8 +6,7 @@
 //!   ([`fair_queue`]),
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
 //!   changes their settings at runtime,
-//! * the same statistics for async tasks that do not run as actix actors ([`lane`]), and statistics of threads
-//!   ([`threads`]),
+//! * statistics of threads ([`threads`]),
 //! * the shell and its thread ([`shell`], [`placement`]), and a shell for simulations ([`stepped`]),
 //! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
 //! * a [`watchdog`] that logs actors that hang.
@@ -15,11 +14,11 @@
 //! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
 //! ignores the capacity of a mailbox. The inbox sends at most one wake-up at a time, so the mailbox cannot grow.
 
+mod channel;
 pub mod control;
 pub mod fair_queue;
 pub mod gate;
 pub mod inbox;
-pub mod lane;
 pub mod owner;
 pub mod placement;
 pub mod registry;

@@ -42,6 +42,8 @@ pub struct ActorInfo {
     /// Whether a panic ends the process. If false, the actor is restarted after a panic.
     pub is_vital: bool,
     pub inbox_limit: InboxLimit,
+    /// Whether the inbox uses the standard library's channel, which takes no lock, instead of flume.
+    pub has_lock_free_inbox: bool,
     /// The smallest capacity that an operator can set.
     pub capacity_min: usize,
     /// The reason why the actor cannot be paused. `None` if it can.
@@ -54,6 +56,7 @@ const DEFAULT_INFO: ActorInfo = ActorInfo {
     thread: Thread::Shared,
     is_vital: true,
     inbox_limit: InboxLimit::Capacity,
+    has_lock_free_inbox: false,
     capacity_min: 1,
     reason_against_pause: None,
 };
@@ -72,9 +75,16 @@ pub const ACTORS: &[ActorInfo] = &[
         task: "replicates log entries to the other members and decides which are committed",
         thread: Thread::Raft,
         inbox_limit: InboxLimit::Gates,
+        has_lock_free_inbox: true,
         ..DEFAULT_INFO
     },
-    ActorInfo { kind: "wal", task: "writes log entries to disk and syncs them", thread: Thread::Wal, ..DEFAULT_INFO },
+    ActorInfo {
+        kind: "wal",
+        task: "writes log entries to disk and syncs them",
+        thread: Thread::Wal,
+        has_lock_free_inbox: true,
+        ..DEFAULT_INFO
+    },
     ActorInfo {
         kind: "peer",
         task: "sends log entries and messages to one other member",
@@ -88,6 +98,7 @@ pub const ACTORS: &[ActorInfo] = &[
         kind: "apply",
         task: "executes committed requests on the key space",
         thread: Thread::Apply,
+        has_lock_free_inbox: true,
         ..DEFAULT_INFO
     },
     ActorInfo {

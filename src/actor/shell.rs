@@ -229,7 +229,7 @@ impl<A: Actor> Shell<A> {
     }
 
     pub fn add_result(&mut self, message: A::Message, now: Instant) {
-        self.results.push_back(Queued { message, queued_at: now });
+        self.results.push_back(Queued { message, queued_at: Some(now) });
     }
 
     pub fn turn(&mut self, now: Instant, unix_time: Duration) -> (AfterTurn, Vec<Request<A>>) {
@@ -242,7 +242,7 @@ impl<A: Actor> Shell<A> {
 
         let mut flow = Flow::Continue;
         while flow == Flow::Continue
-            && let Ok(control) = self.inbox.control.try_recv()
+            && let Some(control) = self.inbox.try_recv_control()
         {
             flow = self.core.on_control(control, &mut turn);
         }
@@ -262,7 +262,7 @@ impl<A: Actor> Shell<A> {
                     break;
                 };
                 let kind = message.kind();
-                batch.begin_message(&stats, kind, queued_at);
+                batch.begin_message(&stats, kind, queued_at.unwrap_or(now));
                 self.core.on_message(message, &mut turn);
             }
         }

@@ -166,12 +166,53 @@ fn queued_messages_are_dropped_with_the_inbox() {
     impl Message for Question {
         const KINDS: &'static [&'static str] = &["question"];
     }
-    let (sender, inbox) = Inbox::<Question, Question>::new("ended", 1, 1);
-    let (reply, answer) = std::sync::mpsc::sync_channel(1);
-    sender.try_send(Question(reply.clone())).unwrap_or_else(|_| panic!("the lane is empty"));
-    sender.control(Question(reply));
-    drop(inbox);
-    assert_eq!(answer.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected), "the caller gets an error at once");
+    // The inbox of raft has the channel without a lock.
+    for name in ["ended", "raft"] {
+        let (sender, inbox) = Inbox::<Question, Question>::new(name, 1, 1);
+        let (reply, answer) = std::sync::mpsc::sync_channel(1);
+        sender.try_send(Question(reply.clone())).unwrap_or_else(|_| panic!("the lane is empty"));
+        sender.control(Question(reply.clone()));
+        drop(inbox);
+        assert!(!sender.control(Question(reply)));
+        assert_eq!(
+            answer.try_recv(),
+            Err(std::sync::mpsc::TryRecvError::Disconnected),
+            "the caller gets an error at once"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_task_is_woken_by_both_lanes() {
+    let (sender, mut inbox) = Inbox::<Work, ()>::new("task", 1, 1);
+    let sending = std::thread::spawn(move || {
+        (0..1_000).for_each(|n| sender.send_unlimited(Work(n)).unwrap());
+        assert!(sender.control(()));
+    });
+    let received = async {
+        let (mut count, mut has_control) = (0, false);
+        while count < 1_000 || !has_control {
+            if let Some(work) = inbox.recv().await {
+                assert_eq!(work, Work(count));
+                count += 1;
+            }
+            has_control |= inbox.try_recv_control().is_some();
+        }
+    };
+    tokio::time::timeout(TIMEOUT, received).await.expect("the task is woken");
+    sending.join().unwrap();
+}
+
+#[test]
+fn a_paused_task_is_woken_but_gets_no_data() {
+    use futures_util::FutureExt;
+    let (sender, mut inbox) = Inbox::<Work, ()>::new("task", 1, 1);
+    sender.stats.set_state(ActorState::Paused);
+    sender.try_send(Work(1)).unwrap();
+    assert_eq!(inbox.recv().now_or_never(), Some(None));
+    assert_eq!(inbox.recv().now_or_never(), None);
+    sender.stats.set_state(ActorState::Running);
+    assert_eq!(inbox.recv().now_or_never(), Some(Some(Work(1))));
 }
 
 #[test]

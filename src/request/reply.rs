@@ -15,10 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{Error, LoggedRequest, Request, Response};
 use crate::{
-    actor::{
-        Owner, Permit, Stats,
-        lane::{LaneReceiver, LaneSender, lane},
-    },
+    actor::{Inbox, Message, Owner, Permit, Sender, Stats, gate::drop_undeliverable},
     telemetry::stages::{Stage, Stages},
 };
 
@@ -63,15 +60,22 @@ enum Delivery {
     ReadIndex(oneshot::Sender<Result<u64, Error>>, Result<u64, Error>, Permit),
 }
 
+/// The answers of one batch for one runtime.
+struct Answers(Vec<Delivery>);
+
+impl Message for Answers {
+    const KINDS: &'static [&'static str] = &["answers"];
+}
+
 /// Queues that bring answers to the RPC runtimes. There is one queue for each runtime.
 #[derive(Clone)]
-pub struct AnswerQueues(Vec<LaneSender<Vec<Delivery>>>);
+pub struct AnswerQueues(Arc<[Sender<Answers, ()>]>);
 
 /// The receiving end of the queue that brings answers to one RPC runtime.
 pub struct AnswerReceiver {
     /// Statistics of the runtime. Each batch of answers counts as one message.
     pub stats: Arc<Stats>,
-    batches: LaneReceiver<Vec<Delivery>>,
+    inbox: Inbox<Answers, ()>,
 }
 
 impl AnswerQueues {
@@ -84,12 +88,11 @@ impl AnswerQueues {
                 0 => "main",
                 _ => Box::leak(format!("rpc-{}", runtime - 1).into_boxed_str()),
             };
-            let stats = Arc::new(Stats::new(name, &["answers"], usize::MAX, usize::MAX));
-            let (sender, batches) = lane(&stats, 0);
-            (sender, AnswerReceiver { stats, batches })
+            let (sender, inbox) = Inbox::<Answers, ()>::new(name, usize::MAX, usize::MAX);
+            (sender, AnswerReceiver { stats: inbox.stats.clone(), inbox })
         };
-        let (senders, receivers) = (0..runtimes).map(new_queue).unzip();
-        (Self(senders), receivers)
+        let (senders, receivers): (Vec<_>, _) = (0..runtimes).map(new_queue).unzip();
+        (Self(senders.into()), receivers)
     }
 
     pub fn new_batch(&self) -> AnswerBatch {
@@ -127,31 +130,32 @@ impl AnswerBatch {
         for (queue, answers) in self.answer_queues.0.iter().zip(&mut self.answers) {
             if !answers.is_empty() {
                 // Sending fails only if the runtime has stopped. Then no caller waits for these answers.
-                queue.send_unlimited(std::mem::take(answers));
+                queue.send_unlimited(Answers(std::mem::take(answers))).unwrap_or_else(drop_undeliverable);
             }
         }
     }
 }
 
 impl AnswerReceiver {
-    /// Passes answers to their callers until all senders are dropped. Must run as a task of the runtime.
-    pub async fn deliver(self) {
-        while let Some(answers) = self.batches.recv().await {
+    /// Passes answers to their callers. Must run as a task of the runtime, and ends with it.
+    pub async fn deliver(mut self) {
+        loop {
+            let Some(answers) = self.inbox.recv().await else { continue };
             let began = Instant::now();
             send_to_callers(answers);
-            self.batches.record_handled(1, began.elapsed());
+            self.inbox.record_handled(0, 1, began.elapsed());
         }
     }
 
     /// Passes all answers that are already in the queue to their callers. Does not wait for more answers.
     pub fn deliver_now(&self) {
-        while let Some(answers) = self.batches.try_recv() {
+        while let Some(answers) = self.inbox.try_recv() {
             send_to_callers(answers);
         }
     }
 }
 
-fn send_to_callers(answers: Vec<Delivery>) {
+fn send_to_callers(Answers(answers): Answers) {
     for answer in answers {
         match answer {
             Delivery::RequestOutcome(channel, outcome, permit) => send_to_caller(channel, outcome, permit),

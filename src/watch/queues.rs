@@ -1,10 +1,10 @@
-//! The two queues to a watch hub:
+//! The inbox of a watch hub:
 //!
-//! * The applier sends published views. The applier never waits: if the queue is full, it drops the message. The hub
+//! * In the data lane, the applier sends published views. It never waits: if the lane is full, it drops the message. The hub
 //!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
 //!   sends no messages to it. If nobody watches the changed keys, the applier queues the message without waking the hub.
-//! * RPC handlers send the requests of clients. They run in the same thread as the hub. This queue contains at most one
-//!   client request per stream.
+//! * In the control lane, RPC handlers send the requests of clients. They run in the same thread as the hub. This lane
+//!   contains at most one client request per stream.
 
 use std::sync::{
     Arc,
@@ -18,10 +18,7 @@ use tonic::Status;
 
 use super::PublishedView;
 use crate::{
-    actor::{
-        Stats,
-        lane::{LaneReceiver, LaneSender, lane},
-    },
+    actor::{Inbox, Message, Sender, Stats, inbox::Refused},
     apply,
     mvcc::{KeyRange, KeySet},
     pb::etcdserverpb::{WatchRequest, WatchResponse},
@@ -36,11 +33,17 @@ pub const QUEUED_VIEWS_MAX: usize = 256;
 const UNWATCHED_CHANGES_MAX: usize = 16;
 const UNWATCHED_BYTES_MAX: usize = 64 << 10;
 
-#[derive(Clone, Debug)]
+impl Message for PublishedView {
+    const KINDS: &'static [&'static str] = &["changes"];
+}
+
+pub(super) type HubSender = Sender<PublishedView, HubRequest>;
+
+#[derive(Clone)]
 pub struct PublishedViewSender {
     active: Arc<AtomicBool>,
     watched_keys: Arc<ArcSwapOption<KeySet>>,
-    published: LaneSender<PublishedView>,
+    published: HubSender,
     /// Number of messages that the applier has dropped because the queue was full.
     pub dropped_messages: Arc<AtomicU64>,
 }
@@ -63,7 +66,7 @@ impl apply::Hub for PublishedViewSender {
             watched_keys.as_ref().is_some_and(|keys| !changes.iter().any(|change| keys.contains(&change.key)))
         };
         let published = match may_wait && is_unwatched() {
-            true => match self.published.try_queue_for_later(published) {
+            true => match self.published.try_send_uncounted(published) {
                 // Check again, because the hub may have a new watcher by now. The hub first clears `watched_keys` and then
                 // reads its queue. So either the hub finds this message, or this check makes the caller wake it.
                 Ok(()) => return !is_unwatched(),
@@ -71,18 +74,21 @@ impl apply::Hub for PublishedViewSender {
             },
             false => published,
         };
-        if let Err(rejected) = self.published.try_queue(published) {
+        if let Err(Refused(rejected, _)) = self.published.try_send_later(published) {
             // The hub checks this counter when its queue is empty, and then reads the newest view.
             self.dropped_messages.fetch_add(1, Ordering::SeqCst);
             // The hub may have emptied its queue before the counter changed. In that case the queue has free space now.
             // Send the message again, so that the hub checks the counter once more.
-            let _ = self.published.try_queue(rejected);
+            let _ = self.published.try_send_later(rejected);
         }
         true
     }
 
     fn wake(&self) {
-        self.published.wake();
+        // The answers of the same batch may have woken the runtime already, and the hub has then taken its messages.
+        if self.published.queued_count() > 0 {
+            self.published.wake();
+        }
     }
 }
 
@@ -116,8 +122,6 @@ pub(super) enum HubRequest {
     Close {
         stream: super::StreamId,
     },
-    /// Wakes the hub after an operator has changed its settings.
-    Wake,
 }
 
 /// A response with its encoded size.
@@ -128,9 +132,9 @@ pub(super) struct QueuedResponse {
 }
 
 /// Sends messages of RPC handlers to the hub.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct HubClient {
-    pub(super) requests: flume::Sender<HubRequest>,
+    pub(super) sender: HubSender,
     /// Each time the connection of a stream has taken responses of this total size, the stream reports them to the hub.
     pub(super) report_threshold_bytes: usize,
     lag: Arc<Lag>,
@@ -149,8 +153,8 @@ impl HubClient {
 
     /// Returns a function that wakes the hub. The registry of actors calls it after a change of the hub's settings.
     pub fn wake_callback(&self) -> impl Fn() + Send + Sync + 'static {
-        let requests = self.requests.clone();
-        move || _ = requests.send(HubRequest::Wake)
+        let sender = self.sender.clone();
+        move || sender.wake()
     }
 }
 
@@ -162,7 +166,6 @@ pub(super) struct Lag {
 }
 
 /// Receives the messages for a hub.
-#[derive(Debug)]
 pub struct HubInbox {
     pub stats: Arc<Stats>,
     pub(super) lag: Arc<Lag>,
@@ -170,17 +173,16 @@ pub struct HubInbox {
     /// Only changes of these keys wake the hub. `None` if all changes do.
     pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
     pub(super) dropped_messages: Arc<AtomicU64>,
-    pub(super) published: LaneReceiver<PublishedView>,
-    pub(super) requests: flume::Receiver<HubRequest>,
+    pub(super) lanes: Inbox<PublishedView, HubRequest>,
 }
 
 impl HubInbox {
     pub fn has_published_views(&self) -> bool {
-        !self.published.is_empty()
+        self.lanes.queued_count() > 0
     }
 
     pub fn try_recv_published(&self) -> Option<PublishedView> {
-        self.published.try_recv()
+        self.lanes.try_recv()
     }
 
     /// Number of messages that the applier has dropped because the queue was full.
@@ -205,21 +207,19 @@ pub fn create_hub_queues(
     let active = Arc::new(AtomicBool::new(false));
     let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
-    let stats = Arc::new(Stats::new(name, &["changes"], queued_views_max, usize::MAX));
-    let (published_tx, published) = lane(&stats, 0);
-    let (requests_tx, requests) = flume::unbounded();
+    let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
     let lag = Arc::<Lag>::default();
     (
         PublishedViewSender {
             active: active.clone(),
             watched_keys: watched_keys.clone(),
-            published: published_tx,
+            published: sender.clone(),
             dropped_messages: dropped_messages.clone(),
         },
         // A stream reports to the hub each time its connection has taken a quarter of the budget, because a report for
         // each response would cost too many messages. Until the hub receives the report, it counts these responses as
         // queued.
-        HubClient { requests: requests_tx, report_threshold_bytes: stream_budget_bytes / 4, lag: lag.clone() },
-        HubInbox { stats, lag, active, watched_keys, dropped_messages, published, requests },
+        HubClient { sender, report_threshold_bytes: stream_budget_bytes / 4, lag: lag.clone() },
+        HubInbox { stats: lanes.stats.clone(), lag, active, watched_keys, dropped_messages, lanes },
     )
 }

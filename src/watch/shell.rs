@@ -1,5 +1,8 @@
 //! Runs a watch hub: passes messages to it and forwards its responses to the streams. Each RPC runtime has one hub,
 //! which runs as an async task of this runtime.
+//!
+//! The hub has the same inbox as other actors, but not their shell. It must yield to requests in the middle of a message,
+//! which can have thousands of revisions. And it shares its task with the answers, so that a write wakes the runtime once.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -82,8 +85,8 @@ struct Stream {
     may_read: MayRead,
 }
 
-/// Runs a hub until the applier or all RPC handlers have dropped their senders to it. Must run on the thread of the
-/// runtime whose streams it serves. Calls `report_stats` after each step.
+/// Runs a hub. Must run on the thread of the runtime whose streams it serves, and ends with this runtime.
+/// Calls `report_stats` after each step.
 pub async fn run(
     config: HubConfig,
     seed: u64,
@@ -109,36 +112,25 @@ pub async fn run(
         lag_updated_ms: 0,
         work: 0,
     };
-    let (published, requests) = (shell.inbox.published.clone(), shell.inbox.requests.clone());
-    let inbox_stats = shell.inbox.stats.clone();
     loop {
         if shell.streams.is_empty() {
             shell.history.release_view();
         }
         let next_tick = shell.hub.next_tick().map(|ms| shell.start + Duration::from_millis(ms));
-        // Maximum number of messages from the applier in one batch. 0 while an operator has paused the hub. The
-        // watchers then receive no events and fall behind.
-        let batch_max = inbox_stats.controls.next_batch_max();
+        // While an operator has paused the hub, its watchers receive no events and fall behind.
+        let is_paused = shell.batch_max() == 0;
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
         tokio::select! {
-            message = published.recv(), if batch_max > 0 => {
-                let Some(message) = message else { return };
-                let events_sent = shell.hub.stats().events_sent;
-                shell.on_batch(message, batch_max).await;
-                if shell.hub.stats().events_sent == events_sent {
-                    shell.wake_only_for_watched_keys();
+            message = shell.inbox.lanes.recv() => {
+                if let Some(message) = message {
+                    let events_sent = shell.hub.stats().events_sent;
+                    shell.on_batch(message).await;
+                    if shell.hub.stats().events_sent == events_sent {
+                        shell.wake_only_for_watched_keys();
+                    }
                 }
-            }
-            request = requests.recv_async() => {
-                let Ok(request) = request else { return };
-                shell.read_unwatched_changes().await;
-                let queued = requests.len();
-                shell.on_request(request);
-                for request in requests.try_iter().take(queued) {
-                    shell.on_request(request);
-                    shell.yield_if_busy().await;
-                }
+                shell.read_requests().await;
             }
             () = sleep_until(next_tick), if next_tick.is_some() => {
                 shell.read_unwatched_changes().await;
@@ -147,7 +139,7 @@ pub async fn run(
                 shell.hub.on_tick(now, &mut shell.out);
                 shell.forward();
             }
-            () = std::future::ready(()), if batch_max > 0 && shell.hub.can_catch_up() => shell.catch_up(),
+            () = std::future::ready(()), if !is_paused && shell.hub.can_catch_up() => shell.catch_up(),
             () = std::future::ready(()), if !shell.unsent_streams.is_empty() => shell.continue_forwarding(),
         }
         report_stats(&shell.hub.stats());
@@ -211,19 +203,36 @@ impl Shell {
         (!is_allowed).then(|| PERMISSION_DENIED.to_owned())
     }
 
-    /// Handles a message from the applier, and those that are queued behind it: at most `batch_max` in total.
-    async fn on_batch(&mut self, first: PublishedView, batch_max: usize) {
-        let (began, queued) = (Instant::now(), self.inbox.published.len().min(batch_max - 1));
+    /// Maximum number of messages from the applier in one batch. 0 while the hub is paused.
+    fn batch_max(&self) -> usize {
+        self.inbox.stats.controls.next_batch_max()
+    }
+
+    /// Handles the requests that are queued now. Later ones wake the hub again.
+    async fn read_requests(&mut self) {
+        let requests: Vec<_> = std::iter::from_fn(|| self.inbox.lanes.try_recv_control()).collect();
+        if !requests.is_empty() {
+            self.read_unwatched_changes().await;
+        }
+        for request in requests {
+            self.on_request(request);
+            self.yield_if_busy().await;
+        }
+    }
+
+    /// Handles a message from the applier, and those that are queued behind it: at most [`Self::batch_max`] in total.
+    async fn on_batch(&mut self, first: PublishedView) {
+        let (began, queued) = (Instant::now(), self.inbox.lanes.queued_count().min(self.batch_max().saturating_sub(1)));
         self.on_published(first).await;
         let mut handled = 1;
         while handled <= queued
-            && let Some(message) = self.inbox.published.try_recv()
+            && let Some(message) = self.inbox.try_recv_published()
         {
             self.on_published(message).await;
             handled += 1;
         }
-        self.inbox.published.record_handled(handled, began.elapsed());
-        if self.inbox.published.is_empty() {
+        self.inbox.lanes.record_handled(0, handled, began.elapsed());
+        if !self.inbox.has_published_views() {
             self.skip_dropped_messages();
         }
         self.release_cached_changes();
@@ -250,12 +259,11 @@ impl Shell {
 
     /// Handles the messages that were queued without a wake-up, so that the hub reports the newest revision.
     async fn read_unwatched_changes(&mut self) {
-        let batch_max = self.inbox.stats.controls.next_batch_max();
         if self.has_watched_keys
-            && batch_max > 0
-            && let Some(message) = self.inbox.published.try_recv()
+            && self.batch_max() > 0
+            && let Some(message) = self.inbox.try_recv_published()
         {
-            self.on_batch(message, batch_max).await;
+            self.on_batch(message).await;
         }
     }
 
@@ -331,7 +339,6 @@ impl Shell {
                 }
             }
             HubRequest::Close { stream } => self.close_stream(stream),
-            HubRequest::Wake => {}
         }
     }
 
@@ -451,7 +458,8 @@ impl HubClient {
     pub async fn open(&self, may_read: MayRead) -> Option<(Requests, Responses)> {
         let (responses, queue) = mpsc::unbounded();
         let (stream_id_tx, stream_id) = oneshot::channel();
-        self.requests.send(HubRequest::Open { may_read, responses: responses.clone(), stream_id_tx }).ok()?;
+        // If the hub has stopped, the request is dropped, which closes the channel for the answer.
+        self.sender.control(HubRequest::Open { may_read, responses: responses.clone(), stream_id_tx });
         let stream = stream_id.await.ok()?;
         let (disconnect_tx, disconnect) = oneshot::channel();
         let requests = Requests { stream, hub: self.clone(), responses, disconnect };
@@ -476,7 +484,7 @@ impl Requests {
     pub async fn send(&self, request: WatchRequest, permission_error: Option<String>) -> Option<(usize, usize)> {
         let (continue_tx, wait) = oneshot::channel();
         let request = HubRequest::Request { stream: self.stream, request, permission_error, continue_tx };
-        self.hub.requests.send(request).ok()?;
+        self.hub.sender.control(request);
         wait.await.ok()
     }
 
@@ -500,7 +508,7 @@ impl tokio_stream::Stream for Responses {
                 self.unreported_bytes += queued.bytes;
                 if self.unreported_bytes >= self.hub.report_threshold_bytes {
                     let bytes = std::mem::take(&mut self.unreported_bytes);
-                    let _ = self.hub.requests.send(HubRequest::Dequeued { stream: self.stream, bytes });
+                    self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
                 }
                 Poll::Ready(Some(Ok(queued.response)))
             }
@@ -513,7 +521,7 @@ impl tokio_stream::Stream for Responses {
 
 impl Drop for Responses {
     fn drop(&mut self) {
-        let _ = self.hub.requests.send(HubRequest::Close { stream: self.stream });
+        self.hub.sender.control(HubRequest::Close { stream: self.stream });
     }
 }
 
@@ -523,17 +531,16 @@ mod tests {
 
     use super::*;
     use crate::{
-        actor::{
-            Stats,
-            lane::{LATER_MESSAGES_MAX, LaneReceiver},
-        },
+        actor::inbox::UNCOUNTED_MESSAGES_MAX,
         apply::{Core, Hub as _, Settings, View},
         cluster::Version,
+        config::ActorState,
         pb::etcdserverpb::WatchCreateRequest,
         storage::MemStorage,
         watch::{
             PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
             model::{Model, create_watch_request, events, progress_request},
+            queues::HubSender,
         },
     };
 
@@ -554,7 +561,6 @@ mod tests {
         let storage = Arc::new(MemStorage::default());
         let cell = open_view_cell(&storage);
         let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let queue = inbox.published.clone();
         let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, |_| {});
         let test = async {
             let _stream = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
@@ -563,7 +569,7 @@ mod tests {
                 sender.publish(PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 });
             }
             let mut turns = 0;
-            while !queue.is_empty() {
+            while client.sender.queued_count() > 0 {
                 tokio::task::yield_now().await;
                 turns += 1;
             }
@@ -615,8 +621,7 @@ mod tests {
         model: Model,
         cell: ViewCell,
         sender: PublishedViewSender,
-        queue: LaneReceiver<PublishedView>,
-        stats: Arc<Stats>,
+        queue: HubSender,
         requests: Requests,
         responses: Responses,
     }
@@ -626,12 +631,12 @@ mod tests {
             let storage = Arc::new(MemStorage::default());
             let cell = open_view_cell(&storage);
             let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-            let (queue, stats) = (inbox.published.clone(), inbox.stats.clone());
+            let queue = client.sender.clone();
             let tasks = tokio::task::LocalSet::new();
             tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, |_| {}));
             let test = async {
                 let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
-                let mut hub = Self { model: Model::new(), cell, sender, queue, stats, requests, responses };
+                let mut hub = Self { model: Model::new(), cell, sender, queue, requests, responses };
                 hub.watch("a").await;
                 hub.put("other").await;
                 test(&mut hub).await;
@@ -682,20 +687,38 @@ mod tests {
     async fn only_watched_keys_wake_the_hub() {
         SleepingHub::test(HubConfig::default(), async |hub| {
             hub.put("b").await;
-            assert_eq!((hub.queue.len(), hub.stats.depth()), (1, 0), "the message is queued, but is no waiting work");
+            assert_eq!(
+                (hub.queue.queued_count(), hub.queue.stats.depth()),
+                (1, 0),
+                "the message is queued, but is no waiting work"
+            );
             hub.put("a").await;
             assert_eq!(events(&hub.next().await)[0].kv.key, "a");
-            for _ in 0..LATER_MESSAGES_MAX {
+            for _ in 0..UNCOUNTED_MESSAGES_MAX {
                 hub.put("b").await;
             }
-            assert_eq!(hub.queue.len(), LATER_MESSAGES_MAX);
+            assert_eq!(hub.queue.queued_count(), UNCOUNTED_MESSAGES_MAX);
             hub.put("b").await;
-            assert!(hub.queue.is_empty(), "many messages wake the hub");
+            assert_eq!(hub.queue.queued_count(), 0, "many messages wake the hub");
 
             hub.put("b").await;
             hub.watch("b").await;
             hub.put("b").await;
             assert_eq!(events(&hub.next().await)[0].kv.mod_revision, hub.model.view.revision);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn paused_hub_serves_requests_and_sends_events_later() {
+        SleepingHub::test(HubConfig::default(), async |hub| {
+            hub.queue.stats.set_state(ActorState::Paused);
+            hub.put("a").await;
+            hub.watch("b").await;
+            assert_eq!(hub.queue.queued_count(), 1);
+            hub.queue.stats.set_state(ActorState::Running);
+            hub.queue.wake();
+            assert_eq!(events(&hub.next().await)[0].kv.key, "a");
         })
         .await;
     }
@@ -770,9 +793,9 @@ mod tests {
             let (responses, _queue) = mpsc::unbounded();
             let (stream_id_tx, stream_id) = oneshot::channel();
             let may_read = Box::new(|_: &View, _: crate::mvcc::KeyRange<'_>| true);
-            client.requests.send(HubRequest::Open { may_read, responses, stream_id_tx }).unwrap();
+            assert!(client.sender.control(HubRequest::Open { may_read, responses, stream_id_tx }));
             let stream = stream_id.await.unwrap();
-            client.requests.send(HubRequest::Close { stream }).unwrap();
+            assert!(client.sender.control(HubRequest::Close { stream }));
             expect_release_of_old_view("after the last stream").await;
         };
         tokio::select! {
