@@ -79,6 +79,8 @@ pub mod tls;
 #[cfg(feature = "server")]
 pub mod v2;
 #[cfg(feature = "server")]
+pub mod verifier;
+#[cfg(feature = "server")]
 pub mod wal;
 #[cfg(feature = "server")]
 pub mod watch;

@@ -4,7 +4,6 @@
 mod auto_join;
 mod backup;
 mod compactor;
-mod corruption;
 mod data;
 mod default_host;
 mod descriptors;
@@ -66,6 +65,7 @@ use crate::{
     raft,
     snapshot::Snapshotter,
     storage::{Storage, fjall},
+    verifier,
     wal::{self, writer::WalSender},
     web::{clients::Clients, memory::client_memory_max},
 };
@@ -212,9 +212,10 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         () = identity.watch(&node) => bail!(End::Restart),
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
-        corruption::check_at_start(&node).await?;
+        verifier::check_at_start(&node).await?;
     }
     tasks::start_after_joining(&node, config);
+    verifier::start(&mut actor_threads, config, &node);
     let checker = TimelineChecker::new(node.replica.clone());
     let backup = match backup {
         Some(backup) => Some(backup.start(&mut actor_threads, config, &node, checker)?),

@@ -68,7 +68,7 @@ fn no_locks_where_the_design_forbids_them() {
 }
 
 /// The modules whose logic runs in the simulation.
-const CORES: [&str; 9] = [
+const CORES: [&str; 10] = [
     "src/mvcc",
     "src/apply",
     "src/auth",
@@ -78,6 +78,7 @@ const CORES: [&str; 9] = [
     "src/cluster",
     "src/wal",
     "src/snapshot",
+    "src/verifier",
 ];
 
 /// Words that show the use of clocks, random numbers, files, sockets or threads. A core gets the time and random
@@ -109,6 +110,7 @@ fn cores_depend_only_on_their_arguments() {
         "snapshot/actor.rs",
         "snapshot/checkpoints.rs",
         "snapshot/transfer.rs",
+        "verifier/environment.rs",
         "auth/signature.rs", // some signatures contain random numbers
     ];
     let found = find_words(&CORES, &FORBIDDEN_IN_CORES, &excluded_files);

@@ -27,6 +27,20 @@ impl View {
     pub fn store_bytes(&self) -> u64 {
         self.kv.sizes.total + self.v2.bytes()
     }
+
+    /// Returns the view of a new store, for tests of the actors that read views.
+    #[cfg(test)]
+    pub fn empty() -> Self {
+        let settings = super::Settings {
+            member_id: 1,
+            release: crate::cluster::Version::new(3, 7, 1),
+            min_lease_ttl: 2,
+            max_learners: 1,
+            persist_lease_checkpoints: false,
+            quota_bytes: None,
+        };
+        super::Core::open(Arc::new(crate::storage::MemStorage::new()), settings).expect("an empty store opens").view()
+    }
 }
 
 /// Contains the newest published view. Readers take no lock.

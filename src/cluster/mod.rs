@@ -9,14 +9,13 @@
 //! * [`learners`] decides how many learners may be added while `--max-learners` differs between members.
 //! * [`reconfig`] contains the rules of `--strict-reconfig-check`.
 //! * [`repair`] decides when a standby replaces a voter.
-//! * [`upgrade`] computes the cluster version. [`consistency`] finds members with corrupt data.
+//! * [`upgrade`] computes the cluster version.
 //! * [`ids`] computes member, cluster and request ids.
 //!
 //! Code that proposes changes, configures raft or communicates with other members is in other modules.
 
 pub mod bootstrap;
 pub mod conf_change;
-pub mod consistency;
 pub mod discovery;
 pub mod first_start;
 pub mod identity;

@@ -113,7 +113,7 @@ impl Status {
         self.leader_since.load().as_deref().copied()
     }
 
-    pub(super) fn update(&self, state: &CurrentState, now: Instant) {
+    pub(crate) fn update(&self, state: &CurrentState, now: Instant) {
         let changed = self.leader.load(Relaxed) != state.leader
             || self.term.load(Relaxed) != state.term
             || self.is_leader.load(Relaxed) != state.is_leader

@@ -9,7 +9,7 @@ use std::{
 use actix_rt::ArbiterHandle;
 use anyhow::anyhow;
 
-use super::{auto_join, corruption, history, lease_expiry, saved_index, standby, ticks, v2, versions};
+use super::{auto_join, history, lease_expiry, saved_index, standby, ticks, v2, versions};
 use crate::{
     actor::{
         shell::exit_on_panic,
@@ -81,17 +81,6 @@ pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
     }
     if config.downgrade_check_time > GoDuration::ZERO {
         spawn_task(versions::end_downgrades(node.clone(), config.downgrade_check_time.to_std()));
-    }
-    let checks_compactions = config.feature_gates.enabled("CompactHashCheck");
-    if config.corrupt_check_time > GoDuration::ZERO {
-        spawn_task(corruption::check_members(node.clone(), config.corrupt_check_time.to_std()));
-    }
-    if checks_compactions {
-        spawn_task(corruption::check_compactions(node.clone(), config.compact_hash_check_time.to_std()));
-    }
-    // If one of etcd's checks is enabled, operators expect it to raise the CORRUPT alarm, and not that a member ends.
-    if config.corrupt_check_time == GoDuration::ZERO && !checks_compactions {
-        spawn_task(corruption::check_own_data(node.clone()));
     }
 }
 

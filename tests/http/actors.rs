@@ -69,7 +69,7 @@ fn actors_and_gates_are_shown() {
     assert_eq!((&all["members"][0]["role"], &all["members"][0]["connected"]), (&json!("leader"), &json!(true)));
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
-    for name in ["raft", "wal", "apply", "snapshotter", "lease_expirer", "rpc-0", "watch_hub-0"] {
+    for name in ["raft", "wal", "apply", "snapshotter", "lease_expirer", "verifier", "rpc-0", "watch_hub-0"] {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");

@@ -1,11 +1,11 @@
-//! The regular comparison of each member's data with that of the other voters, as in `server/corruption.rs`.
+//! The regular comparison of each member's data with that of the other voters, as in `verifier/core.rs`.
 
 use actd::{
-    cluster::consistency::{Finding, MemberHash, OwnDataCheck},
     mvcc::{
         KeyRange,
         hash::{HashKv, compute_hash_kv, hash_kv},
     },
+    verifier::consistency::{Finding, MemberHash, OwnDataCheck},
 };
 
 use super::world::World;
