@@ -181,7 +181,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     node.replica.authors.open(&config.member_path().join("authors"));
     node.replica.budgets.open(&config.member_path().join(crate::node::budgets::FILE_NAME));
     node.replica.configure_budgets(&config.tuning).map_err(|e| anyhow::anyhow!(e))?;
-    tasks::start(&node, config, &history, &raft_thread);
+    tasks::start(&node, &history);
     tasks::defragment_at_start(&node, config);
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered

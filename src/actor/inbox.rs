@@ -14,11 +14,7 @@ use std::sync::{
     Arc, OnceLock,
     atomic::{AtomicBool, Ordering},
 };
-use std::{
-    future::poll_fn,
-    task::Poll,
-    time::{Duration, Instant},
-};
+use std::{future::poll_fn, task::Poll, time::Instant};
 
 use futures_util::task::AtomicWaker;
 
@@ -257,18 +253,5 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
     /// Starts a turn of the actor, for example after a pause has ended.
     pub fn wake(&self) {
         self.waker.schedule();
-    }
-
-    /// Returns a function that starts a turn of the actor after a delay. The returned function must be called on an
-    /// actor's thread, which then runs the timer.
-    pub fn delayed_waker(&self) -> Box<dyn Fn(Duration) + Send> {
-        let waker = self.waker.clone();
-        Box::new(move |delay| {
-            let waker = waker.clone();
-            tokio::spawn(async move {
-                tokio::time::sleep(delay).await;
-                waker.schedule();
-            });
-        })
     }
 }

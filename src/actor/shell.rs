@@ -4,14 +4,16 @@ use std::{
     any::type_name,
     collections::VecDeque,
     panic::{self, AssertUnwindSafe},
+    pin::Pin,
     rc::Rc,
     sync::atomic::Ordering,
+    task,
     time::{Duration, Instant},
 };
 
 use actix::{ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, fut::wrap_future};
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use tokio::{sync::Semaphore, task::JoinHandle};
+use tokio::{sync::Semaphore, task::JoinHandle, time::Sleep};
 
 use super::{
     Environment, Inbox, Message, NoEffect, Turn,
@@ -47,6 +49,12 @@ pub trait Actor: Sized + Unpin + 'static {
     fn has_work(&self) -> bool {
         false
     }
+
+    /// Requests a turn at this time, even if the actor is paused. Read after each turn. [`Self::on_turn_end`] must handle
+    /// all times that have passed. Unlike [`Turn::after`], this needs no message and no allocation, so it suits the hot path.
+    fn next_wake(&self) -> Option<Instant> {
+        None
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +88,8 @@ pub(super) fn spawn_shell<A: Actor>(
     let start = move |_: &mut Context<Running<A>>| {
         let _guard = PanicGuard(inbox.stats.name);
         let (core, make_after_panic) = make();
-        Running { shell: Shell::new(inbox, core, environment), make_after_panic, restarts: 0, waits: Vec::new() }
+        let shell = Shell::new(inbox, core, environment);
+        Running { shell, make_after_panic, restarts: 0, waits: Vec::new(), wake_timer: None }
     };
     let addr = <Running<A> as actix::Actor>::start_in_arbiter(arbiter, start);
     // Messages that were queued before this point could not wake the actor, so wake it now.
@@ -97,6 +106,8 @@ struct Running<A: Actor> {
     restarts: u64,
     /// The timer or notice for each kind of message. Empty until the core makes its first request.
     waits: Vec<Option<SpawnHandle>>,
+    /// The timer for [`Actor::next_wake`].
+    wake_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<A: Actor> actix::Actor for Running<A> {
@@ -122,7 +133,9 @@ impl<A: Actor> Running<A> {
         let scheduled = &self.shell.inbox.waker.clone().scheduled;
         scheduled.store(false, Ordering::Release);
         // `AssertUnwindSafe` is correct here: after a panic, the inconsistent core is never used again.
-        let turn = panic::catch_unwind(AssertUnwindSafe(|| self.shell.turn(Instant::now(), timers::unix_time())));
+        let turn = panic::catch_unwind(AssertUnwindSafe(|| {
+            self.shell.turn(Instant::now(), timers::unix_time(), timers::clock_start())
+        }));
         let Ok((after, requests)) = turn else { return self.on_panic(ctx) };
         match after {
             AfterTurn::Stop => return ctx.stop(),
@@ -130,10 +143,25 @@ impl<A: Actor> Running<A> {
             AfterTurn::Again | AfterTurn::Wait => {}
         }
         requests.into_iter().for_each(|request| self.begin(request, ctx));
+        self.set_wake_timer();
         if scheduled.load(Ordering::Acquire) {
             // actix would start the next turn at once. So a busy actor must yield, or nothing else would run on its
             // thread.
             ctx.wait(wrap_future(tokio::task::yield_now()));
+        }
+    }
+
+    fn set_wake_timer(&mut self) {
+        let Some(at) = self.shell.core.next_wake().map(tokio::time::Instant::from_std) else { return };
+        if self.wake_timer.as_ref().is_some_and(|timer| timer.deadline() == at) {
+            return;
+        }
+        let timer = self.wake_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
+        timer.as_mut().reset(at);
+        // The timer wakes the actor like a sender does. It is polled only once, so tokio must not postpone this poll.
+        let waker = task::Waker::from(self.shell.inbox.waker.clone());
+        if tokio::task::coop::unconstrained(timer).poll_unpin(&mut task::Context::from_waker(&waker)).is_ready() {
+            waker.wake();
         }
     }
 
@@ -232,9 +260,9 @@ impl<A: Actor> Shell<A> {
         self.results.push_back(Queued { message, queued_at: Some(now) });
     }
 
-    pub fn turn(&mut self, now: Instant, unix_time: Duration) -> (AfterTurn, Vec<Request<A>>) {
+    pub fn turn(&mut self, now: Instant, unix_time: Duration, clock_start: Instant) -> (AfterTurn, Vec<Request<A>>) {
         let stats = self.inbox.stats.clone();
-        let mut turn = Turn { unix_time, ..Turn::new(now) };
+        let mut turn = Turn { unix_time, clock_start, ..Turn::new(now) };
         stats.record_turn_start(now);
         if !std::mem::replace(&mut self.has_started, true) {
             self.core.on_start(&mut turn);

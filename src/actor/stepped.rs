@@ -59,7 +59,8 @@ impl<A: Actor> SteppedActor<A> {
 
     /// Returns the time of the next timer or timeout.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.pending.iter().filter_map(|pending| Some(pending.deadline.as_ref()?.0)).min()
+        let deadlines = self.pending.iter().filter_map(|pending| Some(pending.deadline.as_ref()?.0));
+        deadlines.chain(self.shell.core.next_wake()).min()
     }
 
     pub fn turn(&mut self, now: Instant) -> Flow {
@@ -67,7 +68,7 @@ impl<A: Actor> SteppedActor<A> {
         waker.scheduled.store(false, Ordering::Release);
         let uptime = now - *self.start.get_or_insert(now);
         self.deliver_results(now);
-        let (after, requests) = self.shell.turn(now, self.unix_time_at_start + uptime);
+        let (after, requests) = self.shell.turn(now, self.unix_time_at_start + uptime, now - uptime);
         // New futures are first polled in the next turn.
         let mut is_due = after == AfterTurn::Again;
         for request in requests {

@@ -17,6 +17,10 @@ pub async fn next_tick(period: Duration) {
     tokio::time::sleep_until((start + next_multiple(start.elapsed(), period)).into()).await;
 }
 
+pub(super) fn clock_start() -> Instant {
+    *START
+}
+
 /// Returns the time since 1970.
 #[allow(clippy::disallowed_methods)] // the applier does not use it for the results of requests
 pub fn unix_time() -> Duration {

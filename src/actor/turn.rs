@@ -21,7 +21,7 @@ use std::{
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use tokio::sync::Semaphore;
 
-use super::Actor;
+use super::{Actor, timers::next_multiple};
 
 /// The current turn of an actor. The core receives it with each call.
 pub struct Turn<A: Actor> {
@@ -29,6 +29,8 @@ pub struct Turn<A: Actor> {
     pub now: Instant,
     /// The same moment as the time since 1970. Unlike `now`, it can jump.
     pub unix_time: Duration,
+    /// The start of the clock that all actors share for their ticks.
+    pub clock_start: Instant,
     /// What the core has asked for in this turn. Unit tests of a core read this.
     pub requests: Vec<Request<A>>,
 }
@@ -53,7 +55,12 @@ pub enum Event {
 
 impl<A: Actor> Turn<A> {
     pub fn new(now: Instant) -> Self {
-        Self { now, unix_time: Duration::ZERO, requests: Vec::new() }
+        Self { now, unix_time: Duration::ZERO, clock_start: now, requests: Vec::new() }
+    }
+
+    /// Returns the time for which [`Self::at_next_tick`] would wait, for [`Actor::next_wake`].
+    pub fn next_tick(&self, period: Duration) -> Instant {
+        self.clock_start + next_multiple(self.now.saturating_duration_since(self.clock_start), period)
     }
 
     /// Asks for `message` after `delay`. An actor has one timer or notice for each kind of message, so this replaces the

@@ -221,7 +221,7 @@ impl Routes {
     /// Returns a future that completes when a stream must end: at its deadline or, if the client requires a leader,
     /// after a long time without a leader (W-48).
     fn new_interrupt(&self, deadline: Option<Instant>, needs_leader: bool) -> Option<Interrupt> {
-        let no_leader = needs_leader.then(|| self.handler.node.no_leader.clone().notified_owned());
+        let no_leader = needs_leader.then(|| self.handler.node.replica.raft_status.no_leader.clone().notified_owned());
         if deadline.is_none() && no_leader.is_none() {
             return None;
         }

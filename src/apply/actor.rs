@@ -77,8 +77,6 @@ pub struct CleanUpSettings {
     pub keys: usize,
     /// Minimum pause between two clean-up steps.
     pub pause: Duration,
-    /// Wakes the applier after the given time.
-    pub wake_after: Box<dyn Fn(Duration) + Send>,
 }
 
 /// A watch hub, which receives new views and changes. No function blocks.
@@ -363,7 +361,6 @@ impl ApplyActor {
         let pause = self.wiring.clean_up.pause.max(if is_busy { BUSY_CLEAN_UP_PAUSE } else { Duration::ZERO });
         if self.core.is_cleaning() && !pause.is_zero() {
             self.clean_up_paused_until = Some(now + pause);
-            (self.wiring.clean_up.wake_after)(pause);
         }
     }
 
@@ -465,6 +462,10 @@ impl Actor for ApplyActor {
 
     fn has_work(&self) -> bool {
         self.core.is_cleaning() && self.clean_up_paused_until.is_none()
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.clean_up_paused_until
     }
 }
 

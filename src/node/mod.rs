@@ -48,7 +48,7 @@ use std::{
     time::Instant,
 };
 
-use tokio::sync::{Notify, SetOnce};
+use tokio::sync::SetOnce;
 
 pub use caller::Caller;
 pub use error::{Error, Invalid};
@@ -101,9 +101,6 @@ pub struct Node {
     pub registry: Registry,
     /// `None` if calls are not traced.
     pub tracing: Option<Tracing>,
-    /// Notified when there has been no leader for several election timeouts, and again after each further election
-    /// timeout without a leader. Streams that require a leader then end.
-    pub no_leader: Arc<Notify>,
     /// Set when this member has been removed from its cluster, so that it stops.
     pub removed: Arc<SetOnce<()>>,
     /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
@@ -152,7 +149,6 @@ impl Node {
             snapshotter,
             registry,
             tracing,
-            no_leader: Arc::default(),
             has_joined: SetOnce::new(),
             removed,
         }

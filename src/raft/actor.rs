@@ -10,11 +10,11 @@ use std::{
 };
 
 use super::{
-    Append, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
-    write_times::WriteTimes,
+    Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
+    clock::Clock, write_times::WriteTimes,
 };
 use crate::{
-    actor::{Actor, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow},
+    actor::{Actor, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow, timers::QUIET_INTERVAL},
     apply,
     pb::raftpb,
     request::AnswerQueues,
@@ -33,8 +33,9 @@ pub struct Wiring {
     pub status: Arc<Status>,
     /// Written by the applier: the newest index whose effects are visible to readers.
     pub applied: Arc<AtomicU64>,
-    /// Wakes raft after the given time. Raft calls this function on its own thread.
-    pub wake_after: Box<dyn Fn(Duration) + Send>,
+    pub clock: ClockSettings,
+    /// Returns the number of other members that are connected to this one.
+    pub count_connected: Box<dyn Fn() -> usize + Send>,
 }
 
 /// A leader sends a new commit index to its followers together with the next entries. If there are no new entries for
@@ -61,12 +62,16 @@ pub struct RaftActor {
     /// The time at which this leader sends its commit index to the followers, unless it has sent the index with new
     /// entries by then.
     send_commit_at: Option<Instant>,
+    /// The time until which this leader collects proposals at most.
+    collect_until: Option<Instant>,
+    clock: Clock,
 }
 
 impl RaftActor {
     pub fn new(core: Core, wiring: Wiring) -> Self {
         Self {
             core,
+            clock: Clock::new(wiring.clock),
             wiring,
             output: Output::default(),
             write_times: WriteTimes::default(),
@@ -74,6 +79,7 @@ impl RaftActor {
             was_candidate: false,
             stopped_tx: None,
             send_commit_at: None,
+            collect_until: None,
         }
     }
 
@@ -162,6 +168,19 @@ impl RaftActor {
 }
 
 impl RaftActor {
+    /// Returns whether a regular tick was due.
+    fn tick_if_due(&mut self, now: Instant) -> bool {
+        let is_due = self.clock.take_tick(now);
+        if is_due {
+            self.wiring.status.record_tick(now);
+            self.core.tick(now);
+        }
+        for _ in 0..self.clock.take_advance(now, self.core.has_leader(), &self.wiring.count_connected) {
+            self.core.tick(now);
+        }
+        is_due
+    }
+
     /// Begins to remove the entries up to `synced` from the log, unless other members may need them.
     fn truncate_log(&mut self, synced: u64) {
         if let Some(record) = self.core.on_store_synced(synced) {
@@ -188,11 +207,6 @@ impl Actor for RaftActor {
 
     fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
         match message {
-            Control::Tick => {
-                self.wiring.status.is_tick_queued.store(false, Ordering::Release);
-                self.wiring.status.record_tick(turn.now);
-                self.core.tick(turn.now);
-            }
             Control::Step(message, _) => self.step(*message),
             Control::Persisted(number) => {
                 self.write_times.on_persisted(number, turn.now);
@@ -206,11 +220,6 @@ impl Actor for RaftActor {
             }
             Control::Unreachable(id) => self.core.on_unreachable(id),
             Control::SnapshotSent { to, delivered } => self.core.on_snapshot_sent(to, delivered),
-            Control::AdvanceTicks(ticks) => {
-                for _ in 0..ticks {
-                    self.core.tick(turn.now);
-                }
-            }
             Control::StoreSynced(synced) => self.truncate_log(synced),
             Control::StoreIdle(synced) if self.core.should_truncate_log_while_idle() => self.truncate_log(synced),
             Control::StoreIdle(_) => {}
@@ -231,6 +240,7 @@ impl Actor for RaftActor {
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
         let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
         let applied = self.wiring.applied.load(Ordering::Relaxed);
         if self.send_commit_at.is_some_and(|at| turn.now >= at) {
@@ -240,14 +250,14 @@ impl Actor for RaftActor {
                 self.core.send_commit();
             }
         }
+        self.collect_until.take_if(|until| turn.now >= *until);
         if let Some(delay) = self.core.collect_proposals(turn.now) {
             sim::count_branch("a leader collects proposals");
-            (self.wiring.wake_after)(delay);
+            self.collect_until = Some(turn.now + delay);
         }
         self.core.poll(applied, room, &mut self.output);
         if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
             self.send_commit_at = Some(turn.now + COMMIT_DELAY);
-            (self.wiring.wake_after)(COMMIT_DELAY);
         }
         // Update the status before any message or answer is sent. Otherwise a client could learn of a new leader or
         // term from another member, and then get an older status from this member (H-41).
@@ -257,6 +267,17 @@ impl Actor for RaftActor {
         self.carry_out_effects(turn.now);
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
+        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.
+        if has_ticked && state.is_leader && state.is_only_member && !self.wiring.status.has_pending_requests() {
+            self.clock.be_quiet_until(turn.next_tick(QUIET_INTERVAL));
+        }
+        if self.clock.update(&state, turn.now) {
+            self.wiring.status.no_leader.notify_waiters();
+        }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        [self.clock.next_wake(), self.send_commit_at, self.collect_until].into_iter().flatten().min()
     }
 
     /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the inboxes

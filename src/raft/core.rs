@@ -620,7 +620,7 @@ impl Core {
     }
 
     /// Whether there is a reachable leader that accepts proposals.
-    fn has_leader(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         let raft = &self.node.raft;
         let is_transferring = self.is_leader() && raft.lead_transferee.is_some();
         raft.leader_id != raft::INVALID_ID && self.unreachable_leader != Some(raft.leader_id) && !is_transferring

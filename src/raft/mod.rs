@@ -27,12 +27,14 @@
 //! | `lost_entries` | notices that this member or the leader has lost entries |
 //! | `logger` | passes raft-rs's log messages to `tracing` |
 //! | `convert` | converts messages between raft-rs's and etcd's types, and checks them |
+//! | `clock` | decides when raft ticks |
 //! | `status` | raft's current state, readable from all threads |
 //!
 //! **Inbox.** The inbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
 //! members. Each of them holds a permit of a gate, so the lane cannot overflow. The control lane is read first. It
-//! carries ticks, messages without log entries, connection failures, and reports of the log writer, the applier and the
-//! snapshotter. A request whose deadline has passed is rejected at the next tick.
+//! carries messages without log entries, connection failures, and reports of the log writer, the applier and the
+//! snapshotter. Ticks are no messages: raft ticks at the end of a turn, so ticks go on while it is busy or paused. A request
+//! whose deadline has passed is rejected at the next tick.
 //!
 //! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their inbox has room
 //! again.
@@ -54,6 +56,7 @@
 //! 4. No two read rounds use the same context. The context is the id by which raft-rs reports the result of a round.
 
 mod actor;
+mod clock;
 #[cfg(test)]
 mod cluster_tests;
 mod convert;
@@ -79,6 +82,7 @@ mod writes;
 use bytes::Bytes;
 
 pub use actor::{RaftActor, Wiring, start};
+pub use clock::ClockSettings;
 pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};
 pub use core::{Core, InboxRoom, Options, Output, Recovered};
 pub use reads::ReadRequest;
@@ -155,8 +159,6 @@ pub enum Control {
     /// A raft message without log entries, from another member. It uses the control lane, because heartbeats must not
     /// wait behind log entries.
     Step(Box<raftpb::Message>, Permit),
-    /// One tick of the raft clock. At most one is queued.
-    Tick,
     /// All log writes up to this number are durable. Each log write has the number of the batch (`Ready`) with which
     /// raft-rs requested it.
     Persisted(u64),
@@ -173,8 +175,6 @@ pub enum Control {
     Unreachable(u64),
     /// The transfer of a snapshot to the member `to` has ended.
     SnapshotSent { to: u64, delivered: bool },
-    /// Advances the raft clock by this many ticks, so that a new member starts its first election earlier.
-    AdvanceTicks(usize),
     /// The store has synced the effects of all entries up to this index, so these entries may be removed from the log.
     StoreSynced(u64),
     /// The store has synced the effects of all entries up to this index, and currently no entries are applied.

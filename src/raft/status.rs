@@ -54,8 +54,9 @@ pub struct Status {
     leader_since: ArcSwapOption<Instant>,
     /// Time of the last raft tick.
     last_tick: ArcSwapOption<Instant>,
-    /// Whether a tick is queued in raft's inbox.
-    pub is_tick_queued: AtomicBool,
+    /// Notified when there has been no leader for several election timeouts, and again after each further election
+    /// timeout without a leader. Streams that require a leader then end.
+    pub no_leader: Arc<Notify>,
     /// Notified after every change of term, leader or role, and when the first other member joins or the last one leaves.
     changed: Notify,
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{
-    Append, Control, Core, InboxRoom, Input, Options, Output, Proposal, RaftActor, RaftSender, Status, Wiring,
-    core::Recovered,
+    Append, ClockSettings, Control, Core, InboxRoom, Input, Options, Output, Proposal, RaftActor, RaftSender, Status,
+    Wiring, core::Recovered,
 };
 use crate::{
     actor::{Gate, Inbox, stepped::SteppedActor},
@@ -407,7 +407,12 @@ fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
         answer_queues: AnswerQueues::new(1).0,
         status: Arc::new(Status::new(Duration::from_millis(100))),
         applied: Arc::new(AtomicU64::new(1)),
-        wake_after: Box::new(|_| ()),
+        clock: ClockSettings {
+            heartbeat: Duration::from_millis(100),
+            election_timeout: Duration::from_secs(1),
+            first_election_advance: 0,
+        },
+        count_connected: Box::new(|| 0),
     };
     let raft = SteppedActor::new(inbox, RaftActor::new(restarted_core(Vec::new()), wiring));
     SingleMember { raft, raft_tx, wal, apply }
@@ -418,9 +423,9 @@ fn raft_continues_when_full_inboxes_have_room_again() {
     const ENTRIES: u64 = 50;
     let SingleMember { mut raft, raft_tx, wal, apply } = single_member(3, 300);
     let (gate, now) = (Gate::new("test", 1_000, 1 << 20), Instant::now());
-    // The test sends only one tick. So later turns of the raft actor must be caused by other messages or by free space
+    // The time stands still, so raft ticks only once. Later turns of the raft actor must be caused by other messages or by free space
     // in an inbox.
-    raft_tx.control(Control::Tick);
+    raft_tx.wake();
     let (mut proposed, mut applied) = (0, Vec::new());
     while applied.last() != Some(&(ENTRIES + 2)) {
         if proposed < ENTRIES {
@@ -454,6 +459,21 @@ fn raft_continues_when_full_inboxes_have_room_again() {
         applied.extend(committed.iter().flat_map(|committed| &committed.entries).map(|entry| entry.index));
     }
     assert_eq!(applied, (2..=ENTRIES + 2).collect::<Vec<_>>());
+}
+
+#[test]
+fn raft_ticks_while_it_is_paused() {
+    let SingleMember { mut raft, raft_tx, wal: _wal, apply: _apply } = single_member(100, 1 << 20);
+    raft_tx.stats.set_state(crate::config::ActorState::Paused);
+    let mut now = Instant::now();
+    let mut ticks = Vec::new();
+    for _ in 0..4 {
+        raft.turn(now);
+        ticks.push(now);
+        now = raft.next_deadline().unwrap();
+    }
+    assert!(raft.core().core().is_leader());
+    assert_eq!(ticks[3] - ticks[2], Duration::from_secs(1), "an idle single member ticks rarely");
 }
 
 #[test]

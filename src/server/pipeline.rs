@@ -12,7 +12,7 @@ use crate::{
     apply::{self, AnswerQueues, ApplySender},
     config::Config,
     pb::raftpb::MessageType,
-    peer::Transport,
+    peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
     snapshot::{self, SnapshotterInbox, transfer},
     storage::fjall,
@@ -67,6 +67,7 @@ impl Pipeline {
             transport.add_unlisted_peer(member.id, &member.peer_urls);
         }
         let (outgoing, status) = (transport.clone(), shared.raft_status.clone());
+        let (connections, view) = (transport.clone(), shared.view.clone());
         let raft_wiring = raft::Wiring {
             wal: wal.clone(),
             apply: apply.clone(),
@@ -78,7 +79,10 @@ impl Pipeline {
             answer_queues,
             status: shared.raft_status.clone(),
             applied: shared.applied.clone(),
-            wake_after: shared.raft.delayed_waker(),
+            clock: wiring::raft_clock(config),
+            count_connected: Box::new(move || {
+                view.load().members.iter().filter(|member| connections.connected_since(member.id).is_some()).count()
+            }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
         let snapshotter = (shared.snapshotter.clone(), snapshotter_inbox);

@@ -2,17 +2,15 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use actix_rt::ArbiterHandle;
 use anyhow::anyhow;
 
 use super::{auto_join, history, lease_expiry, saved_index, standby, ticks, v2, versions};
 use crate::{
     actor::{
-        shell::exit_on_panic,
         spawn_task,
         timers::{QUIET_INTERVAL, next_tick},
         watchdog,
@@ -22,12 +20,10 @@ use crate::{
     config::{Config, GoDuration},
     mvcc::growth,
     node::{Error, Node, load, raise_space_alarms},
-    raft, request,
+    request,
     telemetry::problems::{Problem, Severity},
 };
 
-/// If there is no leader for this number of election timeouts, the server ends streams that require a leader (W-48).
-const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 /// Time limit for one attempt to publish this member's name and URLs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which expired tokens are removed from memory.
@@ -43,13 +39,10 @@ const BUDGETS_INTERVAL: Duration = Duration::from_secs(2);
 const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
 
 /// Starts the tasks that must run even before the member has joined its cluster.
-pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFile>, raft_thread: &ArbiterHandle) {
+pub fn start(node: &Arc<Node>, history: &Arc<history::HistoryFile>) {
     spawn_task(watchdog::watch(node.registry.clone()));
-    let heartbeat = Duration::from_millis(config.heartbeat_interval_ms);
-    raft_thread.spawn(exit_on_panic("raft ticks", tick_raft(node.clone(), heartbeat)));
     spawn_task(lease_expiry::follow_leadership(node.clone()));
     spawn_task(raise_space_alarms(node.replica.clone()));
-    spawn_task(end_leaderless_streams(node.clone()));
     spawn_task(remove_expired_tokens(node.clone()));
     spawn_task(history::record(node.clone(), history.clone()));
     spawn_task(sample_load(node.clone()));
@@ -63,9 +56,6 @@ pub fn start(node: &Arc<Node>, config: &Config, history: &Arc<history::HistoryFi
             metrics.run_upkeep();
         }
     });
-    if config.initial_election_tick_advance {
-        spawn_task(shorten_first_election(node.clone(), config.election_ticks() as usize));
-    }
 }
 
 /// Starts the tasks of a member that has joined its cluster.
@@ -100,25 +90,6 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
     }
 }
 
-async fn tick_raft(node: Arc<Node>, heartbeat: Duration) {
-    let (mut ticks, status) = (ticks(heartbeat), &node.replica.raft_status);
-    loop {
-        // The first tick comes at once, so that a cluster of one member has a leader without delay.
-        ticks.tick().await;
-        // If the previous tick still waits in raft's inbox, skip this one.
-        if !status.is_tick_queued.swap(true, Ordering::AcqRel) {
-            node.replica.raft.control(raft::Control::Tick);
-        }
-        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.
-        if status.term_if_only_member().is_some() && !status.has_pending_requests() {
-            tokio::select! {
-                () = next_tick(QUIET_INTERVAL) => {}
-                _ = status.until(|now| !now.is_leader || !now.is_only_member) => {}
-            }
-        }
-    }
-}
-
 /// Measures the load: ten times a second while the member is busy, otherwise once. Searches for problems once a second.
 async fn sample_load(node: Arc<Node>) {
     let mut samples_since_search = 0;
@@ -128,33 +99,6 @@ async fn sample_load(node: Arc<Node>) {
         let is_quiet = !is_busy && !node.problems.is_space_short();
         samples_since_search = if is_quiet { 0 } else { (samples_since_search + 1) % load::SAMPLES_PER_SECOND };
         next_tick(if is_quiet { QUIET_INTERVAL } else { load::SAMPLE_INTERVAL }).await;
-    }
-}
-
-async fn end_leaderless_streams(node: Arc<Node>) {
-    let (status, timeout) = (&node.replica.raft_status, node.replica.settings.election_timeout);
-    loop {
-        status.until(|now| now.leader == 0).await;
-        let mut wait = LEADERLESS_TIMEOUTS_MAX * timeout;
-        while tokio::time::timeout(wait, status.until(|now| now.leader != 0)).await.is_err() {
-            node.no_leader.notify_waiters();
-            wait = timeout;
-        }
-    }
-}
-
-/// Shortens the first election timeout if this member is connected to at least two others and there is no leader, so
-/// that a new cluster elects a leader sooner. Gives up after five seconds.
-async fn shorten_first_election(node: Arc<Node>, election_ticks: usize) {
-    let mut ticks = ticks(Duration::from_millis(50));
-    for _ in 0..100 {
-        ticks.tick().await;
-        let view = node.replica.view.load_full();
-        let connected = view.members.iter().filter(|member| node.replica.connected_since(member.id).is_some()).count();
-        if connected >= 2 && node.replica.raft_status.read().leader == 0 {
-            node.replica.raft.control(raft::Control::AdvanceTicks(election_ticks.saturating_sub(2)));
-            return;
-        }
     }
 }
 

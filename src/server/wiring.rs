@@ -187,6 +187,17 @@ pub fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Res
     raft::Core::new(options, recovered).map_err(|e| anyhow!(e))
 }
 
+pub fn raft_clock(config: &Config) -> raft::ClockSettings {
+    raft::ClockSettings {
+        heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        first_election_advance: match config.initial_election_tick_advance {
+            true => config.election_ticks().saturating_sub(2),
+            false => 0,
+        },
+    }
+}
+
 pub fn log_writer(config: &Config, log: Wal, shared: &SharedState) -> wal::Writer {
     let (metrics, log_bytes) = (shared.metrics.clone(), shared.log_bytes.clone());
     let sync_times = metrics.wal_sync_times.with(&[]);
@@ -296,11 +307,7 @@ pub fn applier_wiring(
         install,
         start_hash_job: apply::hash_job_starter(apply, shared.applied.clone()),
         slow_apply_threshold: config.warning_apply_duration.to_std(),
-        clean_up: apply::CleanUpSettings {
-            keys: config.compaction_batch(),
-            pause: config.compaction_pause(),
-            wake_after: apply.delayed_waker(),
-        },
+        clean_up: apply::CleanUpSettings { keys: config.compaction_batch(), pause: config.compaction_pause() },
         on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
         on_members_changed: Box::new(move |members| {
             admission.set_members(members);

@@ -346,8 +346,6 @@ impl Member {
         let (outgoing_tx, outgoing_messages) = mpsc::channel();
         let (hash_jobs_tx, hash_jobs) = mpsc::channel();
         let (lease_proposals_tx, lease_proposals) = mpsc::channel();
-        let (raft_wakes_tx, raft_wakes) = mpsc::channel();
-        let (apply_wakes_tx, apply_wakes) = mpsc::channel();
         let (port, _, hub_inbox) = watch::create_hub_queues("watch_hub", config.stream_budget, config.hub_queue);
         let raft_wiring = raft::Wiring {
             wal: wal_tx,
@@ -356,7 +354,13 @@ impl Member {
             answer_queues: answer_queues.clone(),
             status: status.clone(),
             applied: applied.clone(),
-            wake_after: Box::new(move |pause| _ = raft_wakes_tx.send(pause.as_micros() as u64)),
+            clock: raft::ClockSettings {
+                // Each member's clock runs at its own speed.
+                heartbeat: Duration::from_micros(TICK * self.tick_percent / 100),
+                election_timeout: Duration::from_micros(ELECTION_TIMEOUT),
+                first_election_advance: 0,
+            },
+            count_connected: Box::new(|| 0),
         };
         let applier_wiring = apply::Wiring {
             change_tokens: Box::new(|_| {}),
@@ -383,7 +387,6 @@ impl Member {
             clean_up: apply::CleanUpSettings {
                 keys: config.compaction_batch,
                 pause: Duration::from_micros(config.compaction_pause),
-                wake_after: Box::new(move |pause| _ = apply_wakes_tx.send(pause.as_micros() as u64)),
             },
             on_first_request: Box::new(|_| ()),
             on_members_changed: Box::new({
@@ -422,7 +425,7 @@ impl Member {
             applied_records: applied_records.clone(),
             pending_defragmentations: Vec::new(),
         };
-        raft_tx.control(raft::Control::Tick);
+        raft_tx.wake();
         self.epoch += 1;
         Ok(Box::new(Process {
             id: self.id,
@@ -438,8 +441,6 @@ impl Member {
             outgoing_messages,
             hash_jobs,
             lease_proposals,
-            raft_wakes,
-            apply_wakes,
             applied_records,
             status,
             view: view.clone(),
@@ -663,6 +664,10 @@ impl Actor for RecordingApplier {
     fn has_work(&self) -> bool {
         self.actor.has_work()
     }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.actor.next_wake()
+    }
 }
 
 /// Returns a hash of the keys, leases and members, which must be equal on all members at the same log index. Users are
@@ -685,11 +690,20 @@ pub fn state_hash(view: &apply::View, rows: &dyn Storage) -> u64 {
 pub struct ScheduledActor<A: Actor> {
     pub stepped: SteppedActor<A>,
     pub is_scheduled: bool,
+    /// The timers of the actor for which a turn is scheduled.
+    scheduled_timers: Vec<Instant>,
 }
 
 impl<A: Actor> ScheduledActor<A> {
     fn new(stepped: SteppedActor<A>) -> Self {
-        Self { stepped, is_scheduled: false }
+        Self { stepped, is_scheduled: false, scheduled_timers: Vec::new() }
+    }
+
+    /// Returns the time until the next timer in µs, if the caller must schedule a turn for it.
+    pub fn wants_turn_after(&mut self, now: Instant) -> Option<u64> {
+        let at = self.stepped.next_deadline().filter(|at| !self.scheduled_timers.contains(at))?;
+        self.scheduled_timers.push(at);
+        Some(at.saturating_duration_since(now).as_nanos().div_ceil(1000) as u64)
     }
 
     /// Returns whether the caller must schedule a turn of this actor. Afterwards, the turn counts as scheduled.
@@ -702,6 +716,7 @@ impl<A: Actor> ScheduledActor<A> {
 
     pub fn turn(&mut self, now: Instant) -> Flow {
         self.is_scheduled = false;
+        self.scheduled_timers.retain(|at| *at > now);
         self.stepped.turn(now)
     }
 }
@@ -792,10 +807,6 @@ pub struct Process {
     pub outgoing_messages: mpsc::Receiver<Vec<raftpb::Message>>,
     pub hash_jobs: mpsc::Receiver<CompactionHashJob>,
     pub lease_proposals: mpsc::Receiver<LeaseProposal>,
-    /// Delays after which raft wants to send its commit index, in µs.
-    pub raft_wakes: mpsc::Receiver<u64>,
-    /// Delays after which the applier wants to continue a compaction, in µs.
-    pub apply_wakes: mpsc::Receiver<u64>,
     /// The entries and states that the applier has recorded since the last check.
     pub applied_records: Rc<RefCell<Vec<AppliedRecord>>>,
     pub status: Arc<raft::Status>,

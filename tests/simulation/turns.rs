@@ -20,11 +20,6 @@ const STORE_FAILURE_TEXTS: [&str; 2] = ["injected failure", "an earlier write fa
 
 impl World {
     pub fn tick(&mut self, m: usize, epoch: u64) {
-        let process = self.process(m);
-        // Like on a server, there is at most one pending tick.
-        if !process.status.is_tick_queued.swap(true, Ordering::AcqRel) {
-            process.raft_tx.control(raft::Control::Tick);
-        }
         self.run_standby_tasks(m);
         // Each member's clock runs at its own speed.
         let tick_percent = self.members[m].tick_percent;
@@ -43,8 +38,6 @@ impl World {
         let messages: Vec<_> = process.outgoing_messages.try_iter().flatten().collect();
         let lease_proposals: Vec<_> = process.lease_proposals.try_iter().collect();
         let hash_jobs: Vec<_> = process.hash_jobs.try_iter().collect();
-        let raft_delays: Vec<u64> = process.raft_wakes.try_iter().collect();
-        let apply_delays: Vec<u64> = process.apply_wakes.try_iter().collect();
         let (has_published_views, is_removed) =
             (process.hub_inbox.has_published_views(), process.is_removed.load(Ordering::Relaxed));
         for message in messages {
@@ -54,12 +47,6 @@ impl World {
             self.propose_for_lease(m, proposal);
         }
         let epoch = self.members[m].epoch;
-        for delay in raft_delays {
-            self.schedule_after(delay, Event::RaftTurn(m, epoch));
-        }
-        for delay in apply_delays {
-            self.schedule_after(delay, Event::ApplyTurn(m, epoch));
-        }
         for job in hash_jobs {
             let hash = job.run(|| ()).expect("no injected error");
             let id = self.members[m].id;
@@ -85,7 +72,13 @@ impl World {
 
     /// Schedules the turns of actors that have pending work.
     fn schedule_actor_turns(&mut self, m: usize) {
-        let epoch = self.members[m].epoch;
+        let (epoch, instant) = (self.members[m].epoch, self.instant());
+        if let Some(delay) = self.process(m).raft.wants_turn_after(instant) {
+            self.schedule_after(delay, Event::RaftTurn(m, epoch));
+        }
+        if let Some(delay) = self.process(m).apply.wants_turn_after(instant) {
+            self.schedule_after(delay, Event::ApplyTurn(m, epoch));
+        }
         if self.process(m).raft.wants_turn() {
             let delay = self.random_number(self.plan.config.turn_delay);
             self.schedule_after(delay, Event::RaftTurn(m, epoch));

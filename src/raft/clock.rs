@@ -1,0 +1,147 @@
+//! Decides when raft ticks, and when the cluster has been without a leader for too long.
+
+use std::time::{Duration, Instant};
+
+use super::CurrentState;
+
+/// If there is no leader for this number of election timeouts, the server ends streams that require a leader (W-48).
+const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
+/// The first election is shortened only within this time after the start.
+const FIRST_ELECTION_TIME: Duration = Duration::from_secs(5);
+/// Until then, the connections to other members are counted at this interval.
+const CONNECTIONS_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug)]
+pub struct ClockSettings {
+    /// The time between two ticks.
+    pub heartbeat: Duration,
+    pub election_timeout: Duration,
+    /// The number of additional ticks when two other members are connected and no leader is known yet. A new cluster then
+    /// elects its leader sooner.
+    pub first_election_advance: u64,
+}
+
+pub struct Clock {
+    settings: ClockSettings,
+    /// `None` before the first tick, which comes at once, so that a cluster of one member has a leader without delay.
+    tick_at: Option<Instant>,
+    /// Whether the next tick is further away than a heartbeat.
+    is_quiet: bool,
+    /// When the connections are counted next, and when this ends. `None` after the first election.
+    first_election: Option<(Instant, Instant)>,
+    /// When the lack of a leader is reported. `None` while there is a leader.
+    report_no_leader_at: Option<Instant>,
+}
+
+impl Clock {
+    pub fn new(settings: ClockSettings) -> Self {
+        Self { settings, tick_at: None, is_quiet: false, first_election: None, report_no_leader_at: None }
+    }
+
+    /// Returns whether raft must tick now. Missed ticks are not repeated.
+    pub fn take_tick(&mut self, now: Instant) -> bool {
+        if self.tick_at.is_none() && self.settings.first_election_advance > 0 {
+            self.first_election = Some((now, now + FIRST_ELECTION_TIME));
+        }
+        let (tick_at, heartbeat) = (self.tick_at.unwrap_or(now), self.settings.heartbeat);
+        if now >= tick_at {
+            // Count from the planned time, because timers are always a little late.
+            (self.tick_at, self.is_quiet) = (Some((tick_at + heartbeat).max(now + heartbeat / 2)), false);
+        }
+        now >= tick_at
+    }
+
+    /// Returns the number of additional ticks that shorten the first election.
+    pub fn take_advance(&mut self, now: Instant, has_leader: bool, count_connected: impl FnOnce() -> usize) -> u64 {
+        self.first_election.take_if(|(_, end)| has_leader || now >= *end);
+        let Some((_, end)) = self.first_election.take_if(|(count_at, _)| now >= *count_at) else { return 0 };
+        if count_connected() >= 2 {
+            return self.settings.first_election_advance;
+        }
+        self.first_election = Some((now + CONNECTIONS_INTERVAL, end));
+        0
+    }
+
+    /// Delays the next tick until `at`, unless this member stops being the only one and the leader before that.
+    pub fn be_quiet_until(&mut self, at: Instant) {
+        (self.tick_at, self.is_quiet) = (self.tick_at.max(Some(at)), true);
+    }
+
+    /// Must be called at the end of each turn. Returns true after several election timeouts without a leader, and again after
+    /// each further one.
+    pub fn update(&mut self, state: &CurrentState, now: Instant) -> bool {
+        if self.is_quiet && !(state.is_leader && state.is_only_member) {
+            (self.tick_at, self.is_quiet) = (Some(now), false);
+        }
+        if state.leader != 0 {
+            self.report_no_leader_at = None;
+            return false;
+        }
+        let timeout = self.settings.election_timeout;
+        let is_due = now >= *self.report_no_leader_at.get_or_insert(now + LEADERLESS_TIMEOUTS_MAX * timeout);
+        if is_due {
+            self.report_no_leader_at = Some(now + timeout);
+        }
+        is_due
+    }
+
+    pub fn next_wake(&self) -> Option<Instant> {
+        let count_at = self.first_election.map(|(count_at, _)| count_at);
+        [self.tick_at, count_at, self.report_no_leader_at].into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Status;
+
+    /// Returns a clock, and a function that turns milliseconds into instants.
+    fn new_clock() -> (Clock, impl Fn(u64) -> Instant) {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let settings = ClockSettings { heartbeat: ms(100), election_timeout: ms(1000), first_election_advance: 8 };
+        (Clock::new(settings), move |millis| start + ms(millis))
+    }
+
+    #[test]
+    fn ticks_do_not_drift_and_missed_ones_are_dropped() {
+        let (mut clock, at) = new_clock();
+        let ticks = [0, 99, 102, 200, 1000, 1001].map(|ms| clock.take_tick(at(ms)));
+        assert_eq!(ticks, [true, false, true, true, true, false]);
+    }
+
+    #[test]
+    fn a_second_member_ends_the_quiet_time() {
+        let (mut clock, at) = new_clock();
+        let alone = CurrentState { leader: 1, is_leader: true, is_only_member: true, ..Status::default().read() };
+        clock.take_tick(at(0));
+        clock.take_advance(at(0), true, || 0);
+        clock.be_quiet_until(at(1000));
+        clock.update(&alone, at(300));
+        assert_eq!(clock.next_wake(), Some(at(1000)));
+        clock.update(&CurrentState { is_only_member: false, ..alone }, at(400));
+        assert_eq!(clock.next_wake(), Some(at(400)));
+    }
+
+    #[test]
+    fn only_the_first_election_is_shortened() {
+        // Each step has a time, whether there is a leader, and the number of connections.
+        let advances = |steps: [(u64, bool, usize); 3]| {
+            let (mut clock, at) = new_clock();
+            clock.take_tick(at(0));
+            steps.map(|(ms, has_leader, connected)| clock.take_advance(at(ms), has_leader, || connected))
+        };
+        assert_eq!(advances([(0, false, 1), (50, false, 2), (100, false, 2)]), [0, 8, 0]);
+        assert_eq!(advances([(0, false, 1), (10, true, 2), (100, false, 2)]), [0; 3]);
+        assert_eq!(advances([(0, false, 1), (4950, false, 1), (5000, false, 2)]), [0; 3]);
+    }
+
+    #[test]
+    fn the_lack_of_a_leader_is_reported_after_three_timeouts() {
+        // Reference: semantics.md W-48
+        let (mut clock, at) = new_clock();
+        let mut reports = |leader, ms| clock.update(&CurrentState { leader, ..Status::default().read() }, at(ms));
+        assert_eq!([0, 2999, 3000, 3999, 4000].map(|ms| reports(0, ms)), [false, false, true, false, true]);
+        assert_eq!([reports(1, 4500), reports(0, 5000), reports(0, 7999)], [false; 3]);
+    }
+}
