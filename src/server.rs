@@ -169,13 +169,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     for url in &config.listen_peer_urls {
         tracing::info!(address = %url, "serving peers");
     }
-    let (view, proposer) = (shared.view.clone(), lease_expiry::Proposer::new(node.clone()));
-    let load_leases = move || view.load().leases.clone();
-    let (expirer, clock_start) = (wiring::expirer(config), node.leases.clock_start);
-    let leases = node.leases.clone();
-    let backlog = move || leases.backlog_of_renewals();
-    let (lease_inbox, identity) = ((shared.leases, lease_inbox), shared.identity);
-    lease::actor::start(&mut actor_threads, lease_inbox, expirer, proposer, load_leases, backlog, clock_start);
+    let identity = shared.identity;
+    lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
     let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
     node.replica.authors.open(&config.member_path().join("authors"));

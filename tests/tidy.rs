@@ -105,7 +105,6 @@ fn cores_depend_only_on_their_arguments() {
     let excluded_files = [
         "watch/shell.rs",
         "apply/actor.rs",
-        "lease/actor.rs",
         "bbolt/reader.rs",
         "snapshot/actor.rs",
         "snapshot/checkpoints.rs",
@@ -129,7 +128,7 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
         "lease/checkpoints.rs",   // only lookups
         "watch/watcher_index.rs", // watchers of a key: only lookups
         "watch/shell.rs",         // a shell, not a core
-        "lease/actor.rs",         // a shell, not a core
+        "lease/actor.rs",         // waiting renewals: all get the same answer
     ];
     let found = find_words(&CORES, &["HashMap", "HashSet"], &checked_files);
     assert!(found.is_empty(), "hash maps whose order may affect results: {found:#?}");

@@ -1,41 +1,37 @@
 //! The lease actor renews leases without a log entry, and proposes to revoke expired leases.
 //!
-//! The actor owns the [`Expirer`]. The inbox of the actor has two lanes. The control lane receives notices from the
-//! applier, changes of leadership, and ticks of a timer. The data lane receives requests from API handlers, which retry
-//! if the lane is full. After a renewal, the handler must check that the current view still contains the lease, because
-//! the lease may have been revoked during the renewal.
+//! The actor owns the [`Expirer`]. The control lane of its inbox receives notices from the applier. The data lane receives
+//! requests from API handlers, which retry if the lane is full. After a renewal, the handler must check that the current
+//! view still contains the lease, because the lease may have been revoked during the renewal.
+//!
+//! The actor expires leases while this member leads and has applied all entries of earlier terms (L-25). It checks the
+//! deadlines after each turn, and wakes regularly for this and to notice stalls.
 
-use std::collections::VecDeque;
-use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, oneshot};
+use futures_util::future::LocalBoxFuture;
+use tokio::sync::oneshot;
 
-use super::{Expirer, LeaseNotice, LeaseSet, Renewal};
+use super::{Backlog, Expirer, LeaseNotice, LeaseSet, REVOKING_MAX, Renewal, stalls::Stalls};
 use crate::{
-    actor::{
-        Actor, Inbox, Message, NoEffect, Sender, Turn,
-        placement::ActorThreads,
-        shell::Flow,
-        spawn_task,
-        timers::{QUIET_INTERVAL, next_tick},
-    },
+    actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
     pb::etcdserverpb::LeaseCheckpoint,
     sim::{self, Bug, HashMap},
     telemetry::logs::LogRateLimiter,
 };
 
 #[derive(Debug)]
-pub enum LeaseRequest {
+pub enum LeaseMessage {
     /// Renews a lease. If the lease has already expired, the answer is sent after the lease was revoked.
     Renew { id: i64, answer: oneshot::Sender<RenewalAnswer> },
     /// Returns the remaining time in milliseconds, or `None` if this actor has no deadline for the lease.
     Remaining { id: i64, answer: oneshot::Sender<Option<i64>> },
     /// Returns the ids of all leases, ordered by remaining time. The list is empty if this member is not the leader.
     List { answer: oneshot::Sender<Vec<i64>> },
+    /// The result of [`Host::leading_term`] has changed.
+    LeadershipChanged,
+    /// A [`Revoke`] has ended. The actor learns its results as notices.
+    RevokeEnded,
 }
 
 /// The answer to a request to renew a lease.
@@ -55,14 +51,16 @@ pub enum RenewalAnswer {
     NotLeader,
 }
 
-impl Message for LeaseRequest {
-    const KINDS: &'static [&'static str] = &["renew", "remaining", "list"];
+impl Message for LeaseMessage {
+    const KINDS: &'static [&'static str] = &["renew", "remaining", "list", "leadership_changed", "revoke_ended"];
 
     fn kind(&self) -> usize {
         match self {
-            LeaseRequest::Renew { .. } => 0,
-            LeaseRequest::Remaining { .. } => 1,
-            LeaseRequest::List { .. } => 2,
+            LeaseMessage::Renew { .. } => 0,
+            LeaseMessage::Remaining { .. } => 1,
+            LeaseMessage::List { .. } => 2,
+            LeaseMessage::LeadershipChanged => 3,
+            LeaseMessage::RevokeEnded => 4,
         }
     }
 }
@@ -70,183 +68,25 @@ impl Message for LeaseRequest {
 pub enum Control {
     /// Leases that the applier has granted or revoked.
     Notices(Vec<LeaseNotice>),
-    /// This member has become the leader, and has applied all entries of earlier terms.
-    BecameLeader {
-        term: u64,
-    },
-    Demoted,
-    /// Sent by a timer to wake the actor. After each batch of messages, the actor checks whether deadlines have passed.
-    Tick,
     Stop,
 }
 
-pub type LeaseSender = Sender<LeaseRequest, Control>;
-pub type LeaseInbox = Inbox<LeaseRequest, Control>;
+pub type LeaseSender = Sender<LeaseMessage, Control>;
+pub type LeaseInbox = Inbox<LeaseMessage, Control>;
 
 /// Maximum number of requests in the inbox. API handlers retry if the inbox is full.
 const REQUESTS_MAX: usize = 10_000;
-/// If the process stood still for at least this time, leases are extended by it. Shorter pauses are normal.
-const STALL_MS_MIN: u64 = 500;
-/// How long a call about a lease waits for the leader to apply committed entries.
-pub const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time by which one stall extends leases.
-const STALL_MS_MAX: u64 = 60_000;
-/// How often the timer checks whether the actor needs a tick.
-const TICK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// While the next tick is further away than this, a short stall costs no lease. The timer then checks only once a second.
-const NEAR_TICK_MS: u64 = 3_000;
+/// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// While the next deadline is further away than this, a short stall costs no lease. The actor then wakes only once a second.
+const NEAR_DEADLINE_MS: u64 = 3_000;
+/// Proposals have a shorter timeout of their own, unless the election timeout is very long.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates the inbox of the lease actor. The inbox must exist before the actor: the `Node` sends requests to this
 /// inbox, and the actor needs the `Node` for its proposals.
 pub fn inbox() -> (LeaseSender, LeaseInbox) {
     Inbox::new("lease_expirer", REQUESTS_MAX, usize::MAX)
-}
-
-/// Starts the lease actor, and a timer that sends ticks to the actor. The function `leases` returns the leases of the
-/// current view. The function `backlog` returns `None` unless renewals depend on committed entries that are not applied
-/// yet. All deadlines are in milliseconds since `start`.
-pub fn start<P: Proposer + Send>(
-    actor_threads: &mut ActorThreads,
-    (sender, inbox): (LeaseSender, LeaseInbox),
-    expirer: Expirer,
-    proposer: P,
-    leases: impl Fn() -> LeaseSet + Send + 'static,
-    backlog: impl Fn() -> Option<Backlog> + Send + 'static,
-    start: Instant,
-) {
-    let timer = Arc::new(Timer::default());
-    let actor_timer = timer.clone();
-    actor_threads.start(inbox, (), move || LeaseActor::new(expirer, proposer, Box::new(leases), actor_timer, start));
-    spawn_task(async move {
-        loop {
-            let now = start.elapsed().as_millis() as u64;
-            let backlog = backlog();
-            if timer.on_check(now, backlog) || timer.next_tick_at() <= now {
-                sender.control(Control::Tick);
-            }
-            if backlog.is_some() || timer.next_tick_at() < now + NEAR_TICK_MS {
-                tokio::time::sleep(TICK_CHECK_INTERVAL).await;
-            } else {
-                timer.expect_pause(QUIET_INTERVAL);
-                tokio::select! {
-                    () = next_tick(QUIET_INTERVAL) => {}
-                    () = timer.tick_is_near.notified() => {}
-                }
-            }
-        }
-    });
-}
-
-/// The committed entries that the applier has not applied yet: those after `applied`, up to `commit`.
-#[derive(Clone, Copy, Debug)]
-pub struct Backlog {
-    pub applied: u64,
-    pub commit: u64,
-}
-
-/// The timer that sends ticks to the actor. It also notices stalls, in which renewals are not answered: when the whole
-/// process stands still, for example because its machine was suspended, and when renewals time out because the applier is
-/// late. A slow applier alone is no stall. All times are in milliseconds since the start.
-pub struct Timer {
-    /// When the actor needs the next tick. `u64::MAX` means never.
-    next_tick_at: AtomicU64,
-    /// Notified when `next_tick_at` becomes earlier, and is less than [`NEAR_TICK_MS`] away.
-    tick_is_near: Notify,
-    stalls: Mutex<Stalls>,
-}
-
-#[derive(Default)]
-struct Stalls {
-    /// The time up to which stalls are counted. 0 if the timer does not run.
-    checked_at: u64,
-    /// The length of a stall that the actor does not know yet.
-    unreported_ms: u64,
-    /// The counted part of the current stall.
-    counted_ms: u64,
-    /// How long the timer sleeps after its last check, if that is longer than usual.
-    expected_pause_ms: u64,
-    /// The times at which the timer has first seen commit indexes that are not applied yet, and these indexes.
-    commits: VecDeque<(u64, u64)>,
-}
-
-impl Stalls {
-    /// Counts the time since the last check as a stall.
-    fn count_until(&mut self, now: u64) {
-        let counted = now.saturating_sub(self.checked_at).min(STALL_MS_MAX - self.counted_ms);
-        self.counted_ms += counted;
-        self.unreported_ms += counted;
-        self.checked_at = now;
-    }
-
-    /// Returns whether a renewal that has waited for the applier would time out now.
-    fn is_applier_late(&mut self, now: u64, backlog: Option<Backlog>) -> bool {
-        let Some(Backlog { applied, commit }) = backlog else {
-            self.commits.clear();
-            return false;
-        };
-        self.commits.retain(|(_, index)| *index > applied);
-        if self.commits.back().is_none_or(|(_, index)| *index < commit) {
-            self.commits.push_back((now, commit));
-        }
-        let is_overdue = |(seen_at, _): &(u64, u64)| now - seen_at > APPLY_TIMEOUT.as_millis() as u64;
-        // The newest overdue index is applied last, so the older ones are not needed.
-        while self.commits.get(1).is_some_and(is_overdue) {
-            self.commits.pop_front();
-        }
-        self.commits.front().is_some_and(is_overdue)
-    }
-}
-
-impl Default for Timer {
-    fn default() -> Self {
-        Self { next_tick_at: u64::MAX.into(), tick_is_near: Notify::new(), stalls: Mutex::default() }
-    }
-}
-
-impl Timer {
-    /// When the actor needs the next tick, in milliseconds. `u64::MAX` means never.
-    pub fn next_tick_at(&self) -> u64 {
-        self.next_tick_at.load(Relaxed)
-    }
-
-    fn set_next_tick(&self, at: u64, now: u64) {
-        if at < self.next_tick_at.swap(at, Relaxed) && at < now + NEAR_TICK_MS {
-            self.tick_is_near.notify_one();
-        }
-    }
-
-    fn expect_pause(&self, pause: Duration) {
-        self.stalls.lock().unwrap_or_else(PoisonError::into_inner).expected_pause_ms = pause.as_millis() as u64;
-    }
-
-    /// Adds the time since the timer ran last, if that is too long. After a stall, either the timer or the actor notices
-    /// it first.
-    fn update(&self, now: u64) -> MutexGuard<'_, Stalls> {
-        let mut stalls = self.stalls.lock().unwrap_or_else(PoisonError::into_inner);
-        let pause = now.saturating_sub(stalls.checked_at);
-        if stalls.checked_at > 0 && pause >= stalls.expected_pause_ms + STALL_MS_MIN {
-            stalls.count_until(now);
-        }
-        stalls
-    }
-
-    /// Returns whether the actor must learn of a stall. It must do so at once, or it would also extend leases that were
-    /// renewed after the stall.
-    fn on_check(&self, now: u64, backlog: Option<Backlog>) -> bool {
-        let mut stalls = self.update(now);
-        stalls.expected_pause_ms = 0;
-        if stalls.is_applier_late(now, backlog) {
-            stalls.count_until(now);
-        } else {
-            (stalls.checked_at, stalls.counted_ms) = (now.max(1), 0);
-        }
-        stalls.unreported_ms > 0
-    }
-
-    /// Returns how long this member has stood still, or 0 if there was no stall since the last call.
-    fn take_stall(&self, now: u64) -> u64 {
-        std::mem::take(&mut self.update(now).unreported_ms)
-    }
 }
 
 /// Returns the milliseconds from `start` to `now`. The result is rounded up. Otherwise a new lease could expire a
@@ -255,49 +95,79 @@ pub fn elapsed_ms_rounded_up(start: Instant, now: Instant) -> u64 {
     now.saturating_duration_since(start).as_micros().div_ceil(1000) as u64
 }
 
-/// Proposes log entries for the lease actor.
-pub trait Proposer: Unpin + 'static {
-    /// Proposes to revoke leases. Does nothing if this member is no longer the leader of `term`.
-    fn revoke(&mut self, ids: Vec<i64>, term: u64);
+/// The effect that proposes to revoke leases. It does nothing if this member is no longer the leader of `term`.
+pub struct Revoke {
+    pub ids: Vec<i64>,
+    pub term: u64,
+}
+
+/// The member on which the lease actor runs. No function blocks.
+pub trait Host: Unpin + 'static {
+    /// Returns the leases of the current view.
+    fn leases(&self) -> LeaseSet;
+    /// Returns `None` unless renewals depend on committed entries that are not applied yet.
+    fn backlog(&self) -> Option<Backlog>;
+    /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
+    fn leading_term(&self) -> Option<u64>;
+    /// Waits until [`Self::leading_term`] differs from `known`.
+    fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()>;
     /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
-    /// `term`.
+    /// `term`. This is no effect, because a renewal after this call clears the checkpoint, and must come later in the log.
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
 }
 
-pub struct LeaseActor<P> {
+pub struct LeaseActor<H> {
     expirer: Expirer,
-    /// The term in which this member has become the leader.
-    term: u64,
-    proposer: P,
-    /// Returns the leases of the current view.
-    leases: Box<dyn Fn() -> LeaseSet>,
+    /// The last result of [`Host::leading_term`].
+    term: Option<u64>,
+    host: H,
     /// The expirer gets all times in milliseconds since this moment.
     start: Instant,
     /// Clients that tried to renew an expired lease, by lease id. They get an answer when the lease is revoked.
     pending_renewals: HashMap<i64, Vec<oneshot::Sender<RenewalAnswer>>>,
-    timer: Arc<Timer>,
+    stalls: Stalls,
+    /// The time of the next check for stalls.
+    check_at: Instant,
     stall_log_limiter: LogRateLimiter,
 }
 
-impl<P: Proposer> LeaseActor<P> {
-    /// Creates the actor. After each turn, the actor tells `timer` when it needs the next tick.
-    pub fn new(
-        expirer: Expirer,
-        proposer: P,
-        leases: Box<dyn Fn() -> LeaseSet>,
-        timer: Arc<Timer>,
-        start: Instant,
-    ) -> Self {
-        let (pending_renewals, stall_log_limiter) = (HashMap::default(), LogRateLimiter::default());
-        Self { expirer, term: 0, proposer, leases, start, pending_renewals, timer, stall_log_limiter }
+impl<H: Host> LeaseActor<H> {
+    /// All deadlines are in milliseconds since `start`.
+    pub fn new(expirer: Expirer, host: H, start: Instant) -> Self {
+        Self {
+            expirer,
+            term: None,
+            host,
+            start,
+            pending_renewals: HashMap::default(),
+            stalls: Stalls::default(),
+            check_at: start,
+            stall_log_limiter: LogRateLimiter::default(),
+        }
+    }
+
+    fn follow_leadership(&mut self, turn: &mut Turn<Self>) {
+        let term = self.host.leading_term();
+        if std::mem::replace(&mut self.term, term) != term {
+            self.expirer.on_demoted();
+            for answer in self.pending_renewals.drain().flat_map(|(_, answers)| answers) {
+                let _ = answer.send(RenewalAnswer::NotLeader);
+            }
+            if term.is_some() {
+                // IMPORTANT: read the leases here and not earlier. If a lease is granted at the same time, either this
+                // set contains it, or the actor receives the notice about it after this message.
+                self.expirer.on_became_leader(self.elapsed_ms_rounded_up(turn.now), &self.host.leases());
+            }
+        }
+        turn.when(self.host.leadership_change(term), LeaseMessage::LeadershipChanged);
     }
 
     /// Extends all leases after a stall. Must run before each message, so that no lease expires before that.
     fn extend_after_stall(&mut self, now: Instant) {
         let now = self.elapsed_ms(now);
-        let stalled_ms = self.timer.take_stall(now);
+        let stalled_ms = self.stalls.take(now);
         if stalled_ms > 0 && !self.expirer.is_empty() {
             if let Some(suppressed) = self.stall_log_limiter.admit() {
                 tracing::warn!(
@@ -320,7 +190,7 @@ impl<P: Proposer> LeaseActor<P> {
 
     fn on_revoked(&mut self, id: i64, now: u64) {
         if let Some(late) = self.expirer.remaining_ms(id, now).filter(|left| *left < 0) {
-            self.proposer.record_revocation_delay(Duration::from_millis(late.unsigned_abs()));
+            self.host.record_revocation_delay(Duration::from_millis(late.unsigned_abs()));
         }
         self.expirer.on_revoked(id);
         for answer in self.pending_renewals.remove(&id).unwrap_or_default() {
@@ -338,37 +208,44 @@ impl<P: Proposer> LeaseActor<P> {
         });
     }
 
-    fn propose_revocations_and_checkpoints(&mut self, now: Instant) {
-        let now = self.elapsed_ms(now);
-        let expired = self.expirer.tick(now);
-        if !expired.is_empty() {
-            self.proposer.revoke(expired, self.term);
+    fn propose_revocations_and_checkpoints(&mut self, turn: &mut Turn<Self>) {
+        let Some(term) = self.term else { return };
+        let now = self.elapsed_ms(turn.now);
+        let ids = self.expirer.tick(now);
+        if !ids.is_empty() {
+            turn.run(Revoke { ids, term }, REVOKE_TIMEOUT, LeaseMessage::RevokeEnded);
         }
         loop {
             let checkpoints = self.expirer.next_checkpoints(now);
             if checkpoints.is_empty() {
                 break;
             }
-            self.proposer.checkpoint(checkpoints, self.term);
+            self.host.checkpoint(checkpoints, term);
         }
-        self.timer.set_next_tick(self.expirer.next_tick_at().unwrap_or(u64::MAX), now);
     }
 }
 
-impl<P: Proposer> Actor for LeaseActor<P> {
-    type Message = LeaseRequest;
+impl<H: Host> Actor for LeaseActor<H> {
+    type Message = LeaseMessage;
     type Control = Control;
-    type Effect = NoEffect;
+    type Effect = Revoke;
 
-    fn on_message(&mut self, request: LeaseRequest, turn: &mut Turn<Self>) {
+    /// The expirer limits the revocations in flight, and each effect may have only one.
+    const EFFECTS_MAX: usize = REVOKING_MAX;
+
+    fn on_start(&mut self, turn: &mut Turn<Self>) {
+        self.follow_leadership(turn);
+    }
+
+    fn on_message(&mut self, request: LeaseMessage, turn: &mut Turn<Self>) {
         self.extend_after_stall(turn.now);
         match request {
-            LeaseRequest::Renew { id, answer } => {
+            LeaseMessage::Renew { id, answer } => {
                 let renewed = match self.expirer.on_renew(id, self.elapsed_ms_rounded_up(turn.now)) {
                     Renewal::Renewed { ttl, clear_checkpoint } => {
                         // If the view still contains a checkpoint, clear it again, because an earlier request to clear
                         // it may have failed.
-                        let leases = (self.leases)();
+                        let leases = self.host.leases();
                         let has_checkpoint = leases.remaining_at_checkpoint(id).is_some_and(|remaining| remaining > 0);
                         let clear_checkpoint =
                             (clear_checkpoint || has_checkpoint) && !sim::has(Bug::RenewalKeepsCheckpoint);
@@ -386,14 +263,16 @@ impl<P: Proposer> Actor for LeaseActor<P> {
                 };
                 let _ = answer.send(renewed);
             }
-            LeaseRequest::Remaining { id, answer } => {
+            LeaseMessage::Remaining { id, answer } => {
                 // Adds 1 ms to the current time, so that the remaining time is always less than the full TTL, as in
                 // etcd.
                 let _ = answer.send(self.expirer.remaining_ms(id, self.elapsed_ms_rounded_up(turn.now) + 1));
             }
-            LeaseRequest::List { answer } => {
+            LeaseMessage::List { answer } => {
                 let _ = answer.send(self.expirer.ids_by_remaining_time());
             }
+            LeaseMessage::LeadershipChanged => self.follow_leadership(turn),
+            LeaseMessage::RevokeEnded => {}
         }
     }
 
@@ -409,160 +288,181 @@ impl<P: Proposer> Actor for LeaseActor<P> {
                     }
                 }
             }
-            Control::BecameLeader { term } => {
-                self.term = term;
-                // IMPORTANT: read the leases here and not earlier. If a lease is granted at the same time, either this
-                // set contains it, or the actor receives the notice about it after this message.
-                self.expirer.on_became_leader(self.elapsed_ms_rounded_up(turn.now), &(self.leases)());
-            }
-            Control::Demoted => {
-                self.expirer.on_demoted();
-                for (_, answers) in self.pending_renewals.drain() {
-                    for answer in answers {
-                        let _ = answer.send(RenewalAnswer::NotLeader);
-                    }
-                }
-            }
-            Control::Tick => self.remove_renewals_of_disconnected_clients(),
             Control::Stop => return Flow::Stop,
         }
         Flow::Continue
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
-        self.propose_revocations_and_checkpoints(turn.now);
+        let (now, is_check_due) = (self.elapsed_ms(turn.now), turn.now >= self.check_at);
+        let backlog = if is_check_due { self.host.backlog() } else { None };
+        if is_check_due {
+            self.stalls.check(now, backlog);
+            self.remove_renewals_of_disconnected_clients();
+        }
+        self.extend_after_stall(turn.now);
+        self.propose_revocations_and_checkpoints(turn);
+        let is_deadline_near = self.expirer.next_tick_at().is_some_and(|at| at < now + NEAR_DEADLINE_MS);
+        if !is_check_due {
+            if is_deadline_near && self.stalls.expected_pause_ms > 0 {
+                self.check_at = turn.now;
+            }
+        } else if is_deadline_near || backlog.is_some() {
+            self.check_at = turn.now + CHECK_INTERVAL;
+        } else {
+            self.stalls.expected_pause_ms = QUIET_INTERVAL.as_millis() as u64;
+            self.check_at = turn.next_tick(QUIET_INTERVAL);
+        }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        Some(self.check_at)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{cell::RefCell, rc::Rc, time::Duration};
+    use futures_util::FutureExt;
 
     use super::*;
-    use crate::{lease::Leases, storage::WriteBatch};
+    use crate::{actor::turn::Request, lease::Leases, storage::WriteBatch};
 
-    /// A proposer that ignores all proposals, as if no revocation succeeded.
-    struct IgnoringProposer;
+    struct TestHost {
+        leases: Leases,
+        term: Option<u64>,
+    }
 
-    impl Proposer for IgnoringProposer {
-        fn revoke(&mut self, _: Vec<i64>, _: u64) {}
+    impl Host for TestHost {
+        fn leases(&self) -> LeaseSet {
+            self.leases.current_set().clone()
+        }
+        fn backlog(&self) -> Option<Backlog> {
+            None
+        }
+        fn leading_term(&self) -> Option<u64> {
+            self.term
+        }
+        fn leadership_change(&self, _: Option<u64>) -> LocalBoxFuture<'static, ()> {
+            std::future::pending().boxed_local()
+        }
         fn checkpoint(&mut self, _: Vec<LeaseCheckpoint>, _: u64) {}
+    }
+
+    type TestActor = LeaseActor<TestHost>;
+
+    /// Returns the actor of a follower whose view has the lease 7.
+    fn actor_with_lease(ttl: i64) -> TestActor {
+        let mut leases = Leases::new(1);
+        leases.grant(7, ttl, &mut WriteBatch::default()).expect("the lease is granted");
+        LeaseActor::new(Expirer::new(100, 7_000, None), TestHost { leases, term: None }, Instant::now())
+    }
+
+    /// Runs a turn at the time `ms` since the start.
+    fn run_turn(actor: &mut TestActor, ms: u64, message: Option<LeaseMessage>) -> Vec<Request<TestActor>> {
+        let mut turn = Turn::new(actor.start + Duration::from_millis(ms));
+        if let Some(message) = message {
+            actor.on_message(message, &mut turn);
+        }
+        actor.on_turn_end(&mut turn);
+        turn.requests
+    }
+
+    fn set_term(actor: &mut TestActor, ms: u64, term: Option<u64>) {
+        actor.host.term = term;
+        run_turn(actor, ms, Some(LeaseMessage::LeadershipChanged));
+    }
+
+    fn renew(actor: &mut TestActor, ms: u64) -> oneshot::Receiver<RenewalAnswer> {
+        let (answer, renewed) = oneshot::channel();
+        run_turn(actor, ms, Some(LeaseMessage::Renew { id: 7, answer }));
+        renewed
+    }
+
+    /// Wakes the actor whenever it asks for this, until it revokes the lease. Returns the times of these turns.
+    fn wake_until_revocation(actor: &mut TestActor) -> Vec<u64> {
+        let mut times = Vec::new();
+        loop {
+            let ms = actor.elapsed_ms(actor.check_at);
+            times.push(ms);
+            if let [Request::Effect { effect: Revoke { ids, term }, .. }] = &run_turn(actor, ms, None)[..] {
+                assert_eq!((&ids[..], *term), (&[7][..], 2));
+                return times;
+            }
+        }
+    }
+
+    #[test]
+    fn the_actor_wakes_often_only_near_a_deadline() {
+        let mut actor = actor_with_lease(5);
+        set_term(&mut actor, 0, Some(2));
+        let times = wake_until_revocation(&mut actor);
+        assert_eq!((&times[..4], times.last()), (&[1_000, 2_000, 3_000, 3_050][..], Some(&5_100)));
+        let mut renewed = renew(&mut actor, 5_100);
+        set_term(&mut actor, 5_100, None);
+        assert_eq!(renewed.try_recv(), Ok(RenewalAnswer::NotLeader));
     }
 
     #[test]
     fn renewals_of_disconnected_clients_are_removed_while_revocations_fail() {
-        let actor_start = Instant::now();
-        let mut leases = Leases::new(1);
-        leases.grant(7, 1, &mut WriteBatch::default()).expect("the lease is granted");
-        let view = Box::new(move || leases.current_set().clone());
-        let mut actor =
-            LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), actor_start);
-        let turn = |elapsed_ms| Turn::new(actor_start + Duration::from_millis(elapsed_ms));
-        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn(0));
-        actor.on_turn_end(&mut turn(60_000));
-        let renew = |actor: &mut LeaseActor<IgnoringProposer>| {
-            let (answer, renewed) = oneshot::channel();
-            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut turn(60_000));
-            renewed
-        };
-        let mut connected = renew(&mut actor);
+        let mut actor = actor_with_lease(1);
+        set_term(&mut actor, 0, Some(2));
+        wake_until_revocation(&mut actor);
+        let mut connected = renew(&mut actor, 1_100);
         for _ in 0..1_000 {
-            drop(renew(&mut actor));
+            drop(renew(&mut actor, 1_100));
         }
-        actor.on_control(Control::Tick, &mut turn(67_000));
+        run_turn(&mut actor, 2_100, None);
         assert_eq!(actor.pending_renewals[&7].len(), 1);
-        actor.on_control(Control::Notices(vec![LeaseNotice::Revoked { id: 7 }]), &mut turn(67_000));
+        actor.on_control(Control::Notices(vec![LeaseNotice::Revoked { id: 7 }]), &mut Turn::new(actor.check_at));
         assert_eq!(connected.try_recv(), Ok(RenewalAnswer::Revoked));
-        drop(renew(&mut actor));
-        actor.on_control(Control::Tick, &mut turn(67_000));
+        drop(renew(&mut actor, 3_100));
         assert!(actor.pending_renewals.is_empty());
     }
 
     #[test]
     fn a_client_keeps_its_lease_if_the_process_stood_still() {
-        let (start, timer) = (Instant::now(), Arc::new(Timer::default()));
-        let mut leases = Leases::new(1);
-        leases.grant(7, 5, &mut WriteBatch::default()).expect("the lease is granted");
-        let view = Box::new(move || leases.current_set().clone());
-        let expirer = Expirer::new(100, 7_000, None);
-        let mut actor = LeaseActor::new(expirer, IgnoringProposer, view, timer.clone(), start);
-        let turn = |ms| Turn::new(start + Duration::from_millis(ms));
-        timer.on_check(1, None);
-        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn(1));
-        let mut remaining = |ms, timer_runs_first| {
-            if timer_runs_first {
-                assert_eq!(timer.on_check(ms, None), ![101, 20_201].contains(&ms), "the actor needs a tick");
-            }
-            actor.on_control(Control::Tick, &mut turn(ms));
-            actor.on_turn_end(&mut turn(ms));
-            timer.on_check(ms, None);
+        let mut actor = actor_with_lease(5);
+        set_term(&mut actor, 1, Some(2));
+        let mut remaining = |ms, message| {
+            run_turn(&mut actor, ms, message);
             actor.expirer.remaining_ms(7, ms)
         };
-        assert_eq!(remaining(101, true), Some(5_000));
-        assert_eq!(remaining(10_101, true), Some(5_000));
-        assert_eq!(remaining(20_101, false), Some(5_000), "the actor noticed the stall before the timer");
-        assert_eq!(remaining(20_201, true), Some(4_900), "a stall counts once");
-        assert_eq!(remaining(3_620_201, true), Some(4_900 + 60_000 - 3_600_000), "only a minute counts");
-    }
-
-    #[test]
-    fn a_late_applier_counts_while_renewals_time_out_for_up_to_a_minute() {
-        let (timer, mut now) = (Timer::default(), 0);
-        // An entry is committed each millisecond. `applied` returns the applied index at a given time.
-        let mut extension = |ms: u64, applied: fn(u64) -> u64| {
-            for _ in 0..ms / 50 {
-                now += 50;
-                timer.on_check(now, (applied(now) < now).then(|| Backlog { applied: applied(now), commit: now }));
-            }
-            timer.take_stall(now)
-        };
-        assert_eq!(extension(1_000, |now| now), 0);
-        assert_eq!(extension(9_000, |now| now / 900 * 900), 0, "slow syncs, but renewals are answered");
-        assert_eq!(extension(10_000, |_| 10_000), 8_950, "the applier stands still");
-        assert_eq!(extension(10_000, |now| now - 3_000), 10_000, "it works, but is always late");
-        assert_eq!([extension(100_000, |_| 27_000), extension(50, |now| now)], [41_050, 0]);
-        assert_eq!(extension(3_000, |_| 130_050), 1_950);
+        assert_eq!(remaining(101, None), Some(5_000));
+        assert_eq!(remaining(10_101, None), Some(5_000));
+        assert_eq!(remaining(20_101, Some(LeaseMessage::RevokeEnded)), Some(5_000), "a message came before the timer");
+        assert_eq!(remaining(20_201, None), Some(4_900), "a stall counts once");
+        assert_eq!(remaining(3_620_201, None), Some(4_900 + 60_000 - 3_600_000), "only a minute counts");
     }
 
     #[test]
     fn each_renewal_asks_to_clear_the_checkpoint_until_it_is_gone() {
         // Reference: semantics.md L-31 in `tests/data/reference/semantics.md`
-        let leases = Rc::new(RefCell::new(Leases::new(1)));
-        let leases_of_view = leases.clone();
-        let view = Box::new(move || leases_of_view.borrow().current_set().clone());
-        let start = Instant::now();
-        let batch = &mut WriteBatch::default();
-        let checkpoint = |remaining| leases.borrow_mut().checkpoint(7, remaining, false, &mut WriteBatch::default());
-        leases.borrow_mut().grant(7, 60, batch).expect("the lease is granted");
-        checkpoint(20).expect("the lease is granted");
-        let mut actor = LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), start);
-        actor.on_control(Control::BecameLeader { term: 2 }, &mut Turn::new(start));
-        let mut renewal_clears_checkpoint = || {
-            let (answer, mut renewed) = oneshot::channel();
-            actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut Turn::new(start));
-            matches!(renewed.try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: true }))
+        let mut actor = actor_with_lease(60);
+        let checkpoint = |actor: &mut TestActor, remaining| {
+            actor
+                .host
+                .leases
+                .checkpoint(7, remaining, false, &mut WriteBatch::default())
+                .expect("the lease is granted");
         };
-        assert!(renewal_clears_checkpoint());
-        assert!(renewal_clears_checkpoint(), "the first request may have failed");
-        checkpoint(0).expect("the lease is granted");
-        assert!(!renewal_clears_checkpoint());
+        let renewal_clears_checkpoint = |actor: &mut TestActor| {
+            renew(actor, 0).try_recv() == Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: true })
+        };
+        checkpoint(&mut actor, 20);
+        set_term(&mut actor, 0, Some(2));
+        assert!(renewal_clears_checkpoint(&mut actor));
+        assert!(renewal_clears_checkpoint(&mut actor), "the first request may have failed");
+        checkpoint(&mut actor, 0);
+        assert!(!renewal_clears_checkpoint(&mut actor));
     }
 
     #[test]
     fn new_leader_sets_a_deadline_for_a_lease_that_was_just_granted() {
         // Reference: semantics.md H-38. The notice about the lease arrives before the actor knows that this member is
         // the leader.
-        let leases = Rc::new(RefCell::new(Leases::new(1)));
-        let leases_of_view = leases.clone();
-        let view = Box::new(move || leases_of_view.borrow().current_set().clone());
-        let start = Instant::now();
-        let mut actor = LeaseActor::new(Expirer::new(100, 7_000, None), IgnoringProposer, view, Arc::default(), start);
-        leases.borrow_mut().grant(7, 60, &mut WriteBatch::default()).expect("the lease is granted");
-        let mut turn = Turn::new(start + Duration::from_secs(1));
-        actor.on_control(Control::Notices(vec![LeaseNotice::Granted { id: 7, ttl: 60 }]), &mut turn);
-        actor.on_control(Control::BecameLeader { term: 2 }, &mut turn);
-        let (answer, mut renewed) = oneshot::channel();
-        actor.on_message(LeaseRequest::Renew { id: 7, answer }, &mut turn);
-        assert_eq!(renewed.try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: false }));
+        let mut actor = actor_with_lease(60);
+        actor.on_control(Control::Notices(vec![LeaseNotice::Granted { id: 7, ttl: 60 }]), &mut Turn::new(actor.start));
+        set_term(&mut actor, 0, Some(2));
+        assert_eq!(renew(&mut actor, 0).try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: false }));
     }
 }

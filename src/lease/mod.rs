@@ -6,14 +6,15 @@
 //!   when their remaining time is replicated. It does not change leases itself: the server proposes the revocation, and
 //!   the applier notifies the expirer.
 //!
-//! `node` and `server` propose requests, check the leadership and forward requests to the leader. Only the lease actor
-//! reads a clock. All other code here gets the time as a parameter.
+//! `node` and `server` propose requests, check the leadership and forward requests to the leader. No code here reads
+//! a clock.
 
 pub mod actor;
 mod checkpoints;
 mod deadline;
 mod expirer;
 mod set;
+mod stalls;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ pub use checkpoints::CHECKPOINT_INTERVAL_MS;
 pub use deadline::Deadline;
 pub use expirer::{Expirer, REVOKING_MAX, Renewal};
 pub use set::LeaseSet;
+pub use stalls::{APPLY_TIMEOUT, Backlog};
 pub use state::{Error, Leases};
 
 /// Tells the expirer that a lease was granted or revoked. The applier sends these notices in the order of the log.

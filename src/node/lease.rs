@@ -15,7 +15,10 @@ use tokio::sync::oneshot;
 
 use super::{Caller, Error, Replica};
 use crate::{
-    lease::actor::{APPLY_TIMEOUT, Backlog, LeaseRequest, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
+    lease::{
+        APPLY_TIMEOUT, Backlog,
+        actor::{LeaseMessage, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
+    },
     mvcc::txn::LEASE_GRANT_COST,
     pb::etcdserverpb::{
         LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest,
@@ -111,7 +114,7 @@ impl Leases {
     pub async fn lease_leases(&self, caller: &Caller, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
         let user = self.replica.user(caller).await?;
         let (answer, ids_by_expiry) = oneshot::channel();
-        let ids_by_expiry = match self.actor.try_send(LeaseRequest::List { answer }) {
+        let ids_by_expiry = match self.actor.try_send(LeaseMessage::List { answer }) {
             Ok(()) => ids_by_expiry.await.unwrap_or_default(),
             Err(_) => Vec::new(),
         };
@@ -175,7 +178,7 @@ impl Leases {
             Some(ttl) => Some(RenewalAnswer::Ttl { ttl, clear_checkpoint: false }),
             None => {
                 let (answer, renewed) = oneshot::channel();
-                match self.actor.try_send(LeaseRequest::Renew { id, answer }) {
+                match self.actor.try_send(LeaseMessage::Renew { id, answer }) {
                     Ok(()) => match tokio::time::timeout(revocation_wait, renewed).await {
                         Ok(renewed) => renewed.ok(),
                         Err(_) => return Ok(RenewalOutcome::Expired),
@@ -312,7 +315,7 @@ impl Leases {
                 return Err(request::Error::LeaderChanged.into());
             }
             let (answer, remaining) = oneshot::channel();
-            let remaining = match self.actor.try_send(LeaseRequest::Remaining { id, answer }) {
+            let remaining = match self.actor.try_send(LeaseMessage::Remaining { id, answer }) {
                 Ok(()) => remaining.await.ok().flatten(),
                 Err(_) => None,
             };

@@ -2,6 +2,7 @@
 //! The transport also changes some counters.
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Acquire, Ordering::Relaxed, Ordering::Release},
@@ -10,8 +11,10 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-
+use futures_util::future::select;
 use tokio::sync::Notify;
+
+use crate::apply::ViewCell;
 
 /// If raft got no tick for this many tick intervals, this process was paused. During the pause, the other members may
 /// have elected another leader (L-11).
@@ -83,6 +86,12 @@ pub struct CurrentState {
     /// The index of an entry that is committed here, but that a leader has replaced. This member then keeps its data, and
     /// takes no part in the cluster.
     pub lost_by_cluster: Option<u64>,
+}
+
+impl CurrentState {
+    fn leading_term(&self, view: &ViewCell) -> Option<u64> {
+        (self.is_leader && view.load().applied_term >= self.term).then_some(self.term)
+    }
 }
 
 impl Status {
@@ -170,6 +179,27 @@ impl Status {
     /// applied all writes whose success a removed member may have reported to a client.
     pub fn can_skip_read_round(&self, applied_term: u64, applied_index: u64) -> bool {
         self.term_if_only_member() == Some(applied_term) && applied_index >= self.only_member_since_index.load(Relaxed)
+    }
+
+    /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
+    pub fn leading_term(&self, view: &ViewCell) -> Option<u64> {
+        self.read().leading_term(view)
+    }
+
+    /// Waits until [`Self::leading_term`] differs from `known`.
+    pub async fn leadership_change(self: Arc<Self>, view: ViewCell, known: Option<u64>) {
+        loop {
+            let raft = self.read();
+            if raft.leading_term(&view) != known {
+                return;
+            }
+            let changed = self.until(|now| (now.is_leader, now.term) != (raft.is_leader, raft.term));
+            if raft.is_leader && known.is_none() {
+                select(pin!(changed), pin!(view.until(|view| view.applied_term >= raft.term))).await;
+            } else {
+                changed.await;
+            }
+        }
     }
 
     /// Waits until `condition` returns true for the current values, and returns these values.

@@ -1,52 +1,63 @@
-//! Connects the lease expirer with raft: proposes the requests of the expirer, and starts and stops it when leadership
-//! changes.
+//! Connects the lease expirer with this member: tells it about leases and leadership, and proposes its requests.
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::{
+    FutureExt,
+    future::{LocalBoxFuture, join_all},
+};
 
 use crate::{
-    actor::shell::exit_on_panic,
+    actor::{Environment, placement::ActorThreads},
     lease::{
-        LeaseNotice,
-        actor::{self, Control},
+        Backlog, Expirer, LeaseNotice, LeaseSet,
+        actor::{Control, Host, LeaseActor, LeaseInbox, LeaseMessage, Revoke},
     },
     node::{Error, Node},
     pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest},
     request,
 };
 
-pub struct Proposer {
-    node: Arc<Node>,
-    runtime: tokio::runtime::Handle,
+pub fn start(actor_threads: &mut ActorThreads, inbox: LeaseInbox, expirer: Expirer, node: &Arc<Node>) {
+    let (host, clock_start) = (NodeHost(node.clone()), node.leases.clock_start);
+    actor_threads.start(inbox, node.clone(), move || LeaseActor::new(expirer, host, clock_start));
 }
 
-impl Proposer {
-    /// Uses the current runtime for the tasks that wait for results of proposals.
-    pub fn new(node: Arc<Node>) -> Self {
-        Self { node, runtime: tokio::runtime::Handle::current() }
+struct NodeHost(Arc<Node>);
+
+impl Host for NodeHost {
+    fn leases(&self) -> LeaseSet {
+        self.0.replica.view.load().leases.clone()
     }
-}
 
-impl actor::Proposer for Proposer {
-    fn revoke(&mut self, ids: Vec<i64>, term: u64) {
-        let node = self.node.clone();
-        // One task for all leases, because each new task can cost a system call that wakes the runtime.
-        self.runtime.spawn(exit_on_panic("lease revocations", async move {
-            join_all(ids.into_iter().map(|id| revoke(&node, id, term))).await;
-        }));
+    fn backlog(&self) -> Option<Backlog> {
+        self.0.leases.backlog_of_renewals()
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        self.0.replica.raft_status.leading_term(&self.0.replica.view)
+    }
+
+    fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {
+        self.0.replica.raft_status.clone().leadership_change(self.0.replica.view.clone(), known).boxed_local()
     }
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
-        // Propose at once and not in a task. A renewal after this call clears the checkpoint, so the checkpoint must
-        // come first in the log. If the proposal is refused, the leases are checkpointed at the next interval.
-        if let Err(e) = self.node.replica.propose_without_waiting(term, LeaseCheckpointRequest { checkpoints }) {
+        // If the proposal is refused, the leases are checkpointed at the next interval.
+        if let Err(e) = self.0.replica.propose_without_waiting(term, LeaseCheckpointRequest { checkpoints }) {
             tracing::debug!("cannot propose lease checkpoints: {e}");
         }
     }
 
     fn record_revocation_delay(&mut self, delay: Duration) {
-        self.node.replica.metrics.lease_expiry_delays.with(&[]).record(delay);
+        self.0.replica.metrics.lease_expiry_delays.with(&[]).record(delay);
+    }
+}
+
+impl Environment<LeaseActor<NodeHost>> for Arc<Node> {
+    async fn run(&self, Revoke { ids, term }: Revoke) -> LeaseMessage {
+        join_all(ids.into_iter().map(|id| revoke(self, id, term))).await;
+        LeaseMessage::RevokeEnded
     }
 }
 
@@ -63,25 +74,12 @@ async fn revoke(node: &Node, id: i64, term: u64) {
     }
 }
 
-/// Starts lease expiry when this member leads and has applied all entries of earlier terms (L-25). Stops it when
-/// leadership ends.
-pub async fn follow_leadership(node: Arc<Node>) {
-    loop {
-        let raft = node.replica.raft_status.until(|now| now.is_leader).await;
-        node.replica.view.until(|view| view.applied_term >= raft.term).await;
-        node.leases.actor.control(Control::BecameLeader { term: raft.term });
-        node.replica.raft_status.until(|now| !now.is_leader || now.term != raft.term).await;
-        node.leases.actor.control(Control::Demoted);
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::{FutureExt, pin_mut};
+    use futures_util::pin_mut;
 
     use super::*;
     use crate::{
-        lease::actor::Proposer as _,
         node::{Caller, test_support::test_node},
         raft::Input,
         request::Request,
@@ -93,8 +91,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (node, inbox) = test_node(dir.path());
         let node = Arc::new(node);
-        let mut proposer = Proposer::new(node.clone());
-        proposer.checkpoint(vec![LeaseCheckpoint { id: 7, remaining_ttl: 20 }], 1);
+        NodeHost(node.clone()).checkpoint(vec![LeaseCheckpoint { id: 7, remaining_ttl: 20 }], 1);
         let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 0 }];
         let clear = node.replica.propose(&Caller::MEMBER, LeaseCheckpointRequest { checkpoints });
         pin_mut!(clear);

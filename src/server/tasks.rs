@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::anyhow;
 
-use super::{auto_join, history, lease_expiry, saved_index, standby, ticks, v2, versions};
+use super::{auto_join, history, saved_index, standby, ticks, v2, versions};
 use crate::{
     actor::{
         spawn_task,
@@ -41,7 +41,6 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_
 /// Starts the tasks that must run even before the member has joined its cluster.
 pub fn start(node: &Arc<Node>, history: &Arc<history::HistoryFile>) {
     spawn_task(watchdog::watch(node.registry.clone()));
-    spawn_task(lease_expiry::follow_leadership(node.clone()));
     spawn_task(raise_space_alarms(node.replica.clone()));
     spawn_task(remove_expired_tokens(node.clone()));
     spawn_task(history::record(node.clone(), history.clone()));

@@ -15,14 +15,14 @@ use std::{
 };
 
 use actd::{
-    actor::{Actor, Gate, Inbox, NoEffect, Sender, Turn, shell::Flow, stepped::SteppedActor},
+    actor::{Actor, Environment, Gate, Inbox, NoEffect, Sender, Turn, shell::Flow, stepped::SteppedActor},
     apply::{self, AnswerQueues, AnswerReceiver, ApplyActor, ApplySender, CommittedEntries, Outcome, ViewCell},
     auth::Auth,
     cluster::Members,
     disk::sim::SimDisk,
     lease::{
-        Expirer,
-        actor::{Control as LeaseControl, LeaseActor, LeaseRequest, Proposer, RenewalAnswer, Timer},
+        Backlog, Expirer, LeaseSet,
+        actor::{Control as LeaseControl, Host, LeaseActor, LeaseMessage, RenewalAnswer, Revoke},
     },
     mvcc::{
         hash::{CompactionHashJob, compute_hash_kv},
@@ -46,6 +46,7 @@ use actd::{
     watch::{self, Hub, HubConfig, HubInbox, StoreHistory, StreamId},
 };
 use bytes::Bytes;
+use futures_util::{FutureExt, future::LocalBoxFuture};
 use tokio::sync::oneshot;
 
 use super::{
@@ -406,15 +407,12 @@ impl Member {
             log_bytes: Arc::default(),
             metrics: shared_metrics(),
         });
-        let lease_timer = Arc::new(Timer::default());
-        let newest = view.clone();
         // Leaders write checkpoints of leases much more often than on a server, because the leases in the simulation
         // expire after seconds.
         let checkpoint_interval = config.lease_checkpoints.then_some(300 + seed % 8 * 500);
         let expirer = Expirer::new(ELECTION_TIMEOUT / MS, REQUEST_TIMEOUT / MS, checkpoint_interval);
-        let leases: Box<dyn Fn() -> _> = Box::new(move || newest.load().leases.clone());
-        let lease_actor =
-            LeaseActor::new(expirer, LeaseProposalSender(lease_proposals_tx), leases, lease_timer.clone(), instant);
+        let lease_host = LeaseHost { view: view.clone(), status: status.clone(), proposals: lease_proposals_tx };
+        let lease_actor = LeaseActor::new(expirer, lease_host.clone(), instant);
         let applied_records = Rc::new(RefCell::new(Vec::new()));
         let applier = RecordingApplier {
             actor: ApplyActor::new(core, applier_wiring),
@@ -426,12 +424,13 @@ impl Member {
             pending_defragmentations: Vec::new(),
         };
         raft_tx.wake();
+        lease_tx.wake();
         self.epoch += 1;
         Ok(Box::new(Process {
             id: self.id,
             raft: ScheduledActor::new(SteppedActor::new(raft_rx, RaftActor::new(raft, raft_wiring))),
             apply: ScheduledActor::new(SteppedActor::new(apply_rx, applier)),
-            leases: ScheduledActor::new(SteppedActor::new(lease_rx, lease_actor)),
+            leases: ScheduledActor::new(SteppedActor::with_effects(lease_rx, lease_actor, lease_host)),
             checkpoints,
             is_checkpoint_scheduled: false,
             raft_tx,
@@ -463,7 +462,6 @@ impl Member {
             led_since: 0,
             inherited_leases: BTreeMap::new(),
             started: instant,
-            lease_timer,
             revocations: Vec::new(),
             pauses_at_confirmation: 0,
             waiters: Vec::new(),
@@ -533,17 +531,41 @@ pub enum LeaseProposal {
     Checkpoint { checkpoints: Vec<LeaseCheckpoint>, term: u64 },
 }
 
-pub struct LeaseProposalSender(mpsc::Sender<LeaseProposal>);
+#[derive(Clone)]
+pub struct LeaseHost {
+    view: ViewCell,
+    status: Arc<raft::Status>,
+    proposals: mpsc::Sender<LeaseProposal>,
+}
 
-impl Proposer for LeaseProposalSender {
-    fn revoke(&mut self, ids: Vec<i64>, term: u64) {
-        for id in ids {
-            let _ = self.0.send(LeaseProposal::Revoke { id, term });
-        }
+impl Host for LeaseHost {
+    fn leases(&self) -> LeaseSet {
+        self.view.load().leases.clone()
+    }
+
+    fn backlog(&self) -> Option<Backlog> {
+        None
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        self.status.leading_term(&self.view)
+    }
+
+    fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {
+        self.status.clone().leadership_change(self.view.clone(), known).boxed_local()
     }
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
-        let _ = self.0.send(LeaseProposal::Checkpoint { checkpoints, term });
+        let _ = self.proposals.send(LeaseProposal::Checkpoint { checkpoints, term });
+    }
+}
+
+impl Environment<LeaseActor<Self>> for LeaseHost {
+    async fn run(&self, Revoke { ids, term }: Revoke) -> LeaseMessage {
+        for id in ids {
+            let _ = self.proposals.send(LeaseProposal::Revoke { id, term });
+        }
+        LeaseMessage::RevokeEnded
     }
 }
 
@@ -797,12 +819,12 @@ pub struct Process {
     pub id: u64,
     pub raft: ScheduledActor<RaftActor>,
     pub apply: ScheduledActor<RecordingApplier>,
-    pub leases: ScheduledActor<LeaseActor<LeaseProposalSender>>,
+    pub leases: ScheduledActor<LeaseActor<LeaseHost>>,
     pub checkpoints: Checkpoints,
     pub is_checkpoint_scheduled: bool,
     pub raft_tx: RaftSender,
     pub apply_tx: ApplySender,
-    pub lease_tx: Sender<LeaseRequest, LeaseControl>,
+    pub lease_tx: Sender<LeaseMessage, LeaseControl>,
     pub answer_receiver: AnswerReceiver,
     pub outgoing_messages: mpsc::Receiver<Vec<raftpb::Message>>,
     pub hash_jobs: mpsc::Receiver<CompactionHashJob>,
@@ -825,15 +847,14 @@ pub struct Process {
     pub read_gate: Gate,
     pub message_gate: Gate,
     pub request_counter: u64,
-    /// The term in which this member leads, and whether the lease expirer has been told that it leads.
+    /// The term in which this member leads, and whether it has applied all entries of earlier terms.
     pub leadership: Option<(u64, bool)>,
-    /// The time since which the lease expirer knows that this member leads.
+    /// The time since which this member leads and has applied these entries.
     pub led_since: u64,
     /// The leases that existed when this member became leader and were not renewed after that, with their expected
     /// ends.
     pub inherited_leases: BTreeMap<i64, u64>,
     pub started: Instant,
-    pub lease_timer: Arc<Timer>,
     /// The leases whose revocation the lease expirer has requested, with the pending results.
     pub revocations: Vec<(i64, oneshot::Receiver<Outcome>)>,
     /// How often the process had been paused when its leadership was last confirmed.

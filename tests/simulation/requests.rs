@@ -6,7 +6,7 @@ use actd::{
     apply::{Error, Outcome, ReplySender, Ticket},
     auth::{self, User},
     cluster::{Change, Members, Version},
-    lease::actor::{Control, LeaseRequest, RenewalAnswer, elapsed_ms_rounded_up},
+    lease::actor::{Control, LeaseMessage, RenewalAnswer, elapsed_ms_rounded_up},
     mvcc::range,
     node,
     pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, RangeRequest, RequestHeader},
@@ -50,28 +50,23 @@ enum RenewalProgress {
 }
 
 impl World {
-    /// Like `lease_expiry::follow_leadership`: tells the lease expirer when this member has become leader and has
-    /// applied all entries of earlier terms, and when it is no longer leader.
+    /// Notes when this member has become leader and has applied all entries of earlier terms, and when its leases must end.
     pub fn follow_leadership(&mut self, m: usize) {
         let (id, now) = (self.members[m].id, self.now);
         let process = self.process(m);
         let state = process.raft_state();
-        if let Some((term, expirer_knows)) = process.leadership
+        if let Some((term, _)) = process.leadership
             && (!state.is_leader || state.term != term)
         {
             process.leadership = None;
-            if expirer_knows {
-                process.lease_tx.control(Control::Demoted);
-            }
             self.add_to_timeline(|| format!("m{m} is no longer leader"));
         }
         if state.is_leader {
             let process = self.process(m);
             let applied_term = process.view.load().applied_term;
-            let (term, expirer_knows) = *process.leadership.get_or_insert((state.term, false));
-            if !expirer_knows && applied_term >= term {
+            let (term, has_applied) = *process.leadership.get_or_insert((state.term, false));
+            if !has_applied && applied_term >= term {
                 process.leadership = Some((term, true));
-                process.lease_tx.control(Control::BecameLeader { term });
                 // Reference: semantics.md L-25, L-31
                 let leases = process.view.load().leases.clone();
                 let ends = leases.iter().map(|(lease, ttl, remaining)| {
@@ -95,15 +90,8 @@ impl World {
         }
     }
 
-    /// Wakes the lease expirer when a lease may have ended, like the timer in `lease/actor.rs`. Also checks that no
-    /// lease lives too long.
+    /// Checks that no lease lives too long.
     pub fn lease_tick(&mut self, m: usize, epoch: u64) {
-        let instant = self.instant();
-        let process = self.process(m);
-        let elapsed = instant.saturating_duration_since(process.started).as_millis() as u64;
-        if process.lease_timer.next_tick_at() <= elapsed {
-            process.lease_tx.control(Control::Tick);
-        }
         self.check_overdue_leases(m);
         self.schedule_after(50 * MS, Event::LeaseTick(m, epoch));
     }
@@ -332,7 +320,7 @@ impl World {
                 let direct = process.view.load().leases.renew(lease, at);
                 if let Some(ttl) = direct {
                     let _ = answer.send(RenewalAnswer::Ttl { ttl, clear_checkpoint: false });
-                } else if process.lease_tx.try_send(LeaseRequest::Renew { id: lease, answer }).is_err() {
+                } else if process.lease_tx.try_send(LeaseMessage::Renew { id: lease, answer }).is_err() {
                     return retry();
                 }
                 // The time to live of the lease may start again now, even if the client does not get the response.

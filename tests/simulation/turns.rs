@@ -79,6 +79,9 @@ impl World {
         if let Some(delay) = self.process(m).apply.wants_turn_after(instant) {
             self.schedule_after(delay, Event::ApplyTurn(m, epoch));
         }
+        if let Some(delay) = self.process(m).leases.wants_turn_after(instant) {
+            self.schedule_after(delay, Event::LeaseTurn(m, epoch));
+        }
         if self.process(m).raft.wants_turn() {
             let delay = self.random_number(self.plan.config.turn_delay);
             self.schedule_after(delay, Event::RaftTurn(m, epoch));
