@@ -23,7 +23,6 @@ mod ports;
 pub mod ready;
 mod recovery;
 mod root_user;
-mod saved_index;
 mod security;
 mod srv;
 mod standby;
@@ -63,7 +62,7 @@ use crate::{
     node::{Node, limits::whole_answers_bytes},
     peer::{self, ListenerGuard, Transport, client::Client},
     raft,
-    snapshot::Snapshotter,
+    snapshot::{self, Snapshotter, saved_index},
     storage::{Storage, fjall},
     verifier,
     wal::{self, writer::WalSender},
@@ -149,19 +148,14 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
     actor::spawn_task(answer_receivers.remove(0).deliver());
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
-    let pipeline = Pipeline {
-        raft_inbox,
-        snapshotter_inbox,
-        answer_queues,
-        hubs,
-        store_options,
-        tls: security.peer_connector.clone(),
-    };
-    let StartedPipeline { wal, apply, transport, admission } =
+    let pipeline = Pipeline { raft_inbox, answer_queues, hubs, store_options, tls: security.peer_connector.clone() };
+    let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &shared, opened)?;
 
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client)?;
+    let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
+    snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
     // If the cluster has v2 keys, this task connects to new members once they have shown that they support such keys.
     actor::spawn_task(admission.admit(node.clone()));
     let raft_thread = actor_threads.thread_handle(Thread::Raft);

@@ -106,7 +106,7 @@ fn cores_depend_only_on_their_arguments() {
         "watch/shell.rs",
         "apply/actor.rs",
         "bbolt/reader.rs",
-        "snapshot/actor.rs",
+        "snapshot/environment.rs",
         "snapshot/checkpoints.rs",
         "snapshot/transfer.rs",
         "verifier/environment.rs",
@@ -175,7 +175,7 @@ fn background_tasks_end_the_process_if_they_panic() {
         "src/main.rs",
     ];
     // Threads for single jobs, in files that also have background tasks.
-    let jobs = ["name(kind.name().to_owned())", "\"backup-base\""];
+    let jobs = ["name(name.to_owned()).spawn(run)", "\"backup-base\""];
     let guards = ["exit_on_panic(", "exit_on_thread_panic(", "shell::spawn(", "Self::spawn(", "fn spawn("];
     let mut found = Vec::new();
     for (path, text) in read_sources("src") {

@@ -1,11 +1,7 @@
 //! Streams backups to clients. For each backup, a job of the snapshotter reads the store and sends it in parts. A
 //! client that stops reading is disconnected if other backups wait.
 
-use std::{
-    pin::Pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
@@ -17,9 +13,8 @@ use crate::{
     snapshot::{
         self,
         backup::{self, Part},
-        jobs::JobKind,
+        jobs::{Job, JobKind},
     },
-    telemetry::InProgress,
 };
 
 /// A backup without progress for this time is canceled if other backups wait.
@@ -35,25 +30,9 @@ pub type BackupStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
 pub fn start(node: &Arc<Node>) -> Response<BackupStream> {
     let snapshotter = node.snapshotter.clone();
     let others_wait = move || snapshotter.counts(JobKind::Backup).1 > 0;
-    let (mut client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));
-    let backup_node = node.clone();
+    let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));
     // A client that disconnects closes the channel. The job then ends at the next part and releases the old rows.
-    node.snapshotter.run(JobKind::Backup, move || {
-        let metrics = &backup_node.replica.metrics;
-        let _running = InProgress::start(&metrics.backups_running);
-        let began = Instant::now();
-        match backup::send(&*backup_node.replica.storage, &mut client) {
-            Ok(()) => {
-                metrics.backup_times.record(began.elapsed());
-                client.finish();
-            }
-            Err(snapshot::Error::Disconnected) => tracing::info!("a backup ended early: its client disconnected"),
-            Err(e) => {
-                tracing::warn!("a backup failed: {e}");
-                client.send_error(Status::internal(e.to_string()));
-            }
-        }
-    });
+    node.snapshotter.run(Job::Backup(Box::new(client)));
     Response::new(Box::pin(ReceiverStream::new(parts)))
 }
 
@@ -113,6 +92,15 @@ impl backup::Receiver for Client {
         // Like etcd, send no header (M-33).
         let response = SnapshotResponse { header: None, remaining_bytes, blob, version };
         self.runtime.clone().block_on(self.send(response))
+    }
+}
+
+impl backup::Client for Client {
+    fn end(&mut self, result: Result<(), snapshot::Error>) {
+        match result {
+            Ok(()) => self.finish(),
+            Err(e) => self.send_error(Status::internal(e.to_string())),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     pb::raftpb::MessageType,
     peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
-    snapshot::{self, SnapshotterInbox, transfer},
+    snapshot::{checkpoints, transfer},
     storage::fjall,
     tls::Connector,
     wal::{self, writer::WalSender},
@@ -24,7 +24,6 @@ use crate::{
 /// What the actors need in addition to the configuration, the shared state and the opened data.
 pub struct Pipeline {
     pub raft_inbox: RaftInbox,
-    pub snapshotter_inbox: SnapshotterInbox,
     pub answer_queues: AnswerQueues,
     /// The applier reports changes to these watch hubs.
     pub hubs: Vec<watch::PublishedViewSender>,
@@ -39,6 +38,8 @@ pub struct StartedPipeline {
     pub apply: ApplySender,
     pub transport: Arc<Transport>,
     pub admission: Arc<MemberAdmission>,
+    /// For the snapshotter, which starts later.
+    pub checkpoints: checkpoints::Wiring,
 }
 
 impl Pipeline {
@@ -49,7 +50,7 @@ impl Pipeline {
         shared: &SharedState,
         opened: OpenedData,
     ) -> anyhow::Result<StartedPipeline> {
-        let Self { raft_inbox, snapshotter_inbox, answer_queues, hubs, store_options, tls } = self;
+        let Self { raft_inbox, answer_queues, hubs, store_options, tls } = self;
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, initial_members, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
         let transport = wiring::transport(config, actor_threads, shared, &stores, tls);
@@ -85,9 +86,7 @@ impl Pipeline {
             }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let snapshotter = (shared.snapshotter.clone(), snapshotter_inbox);
         let checkpoints = wiring::checkpoints(config, shared, stores);
-        snapshot::actor::start(actor_threads, snapshotter, checkpoints, shared.applied.clone());
-        Ok(StartedPipeline { wal, apply, transport, admission })
+        Ok(StartedPipeline { wal, apply, transport, admission, checkpoints })
     }
 }

@@ -46,8 +46,8 @@ use crate::{
     peer::{self, MemberReport, Transport, client::Client},
     raft::{self, RaftInbox, RaftSender, Recovered},
     request::AnswerReceiver,
-    snapshot::{Snapshotter, StoreTransfers, checkpoints},
-    storage::{CurrentStore, Defragmenter, StoreDir},
+    snapshot::{Snapshotter, StoreTransfers, actor::StoreForIndex, checkpoints},
+    storage::{CurrentStore, Defragmenter, Storage, StoreDir},
     telemetry::{
         Metrics, Tracing,
         audit::{self, AuditLog},
@@ -233,7 +233,6 @@ pub fn transport(
         raft: raft.clone(),
         view: view.clone(),
         metrics: shared.metrics.clone(),
-        current_store: shared.storage.clone(),
         is_disk_full: shared.is_disk_full.clone(),
         dir: stores.clone(),
         incoming_file: config.member_path().join("incoming.db"),
@@ -333,6 +332,14 @@ pub fn checkpoints(config: &Config, shared: &SharedState, stores: Arc<StoreDir>)
         log_bytes: shared.log_bytes.clone(),
         metrics: shared.metrics.clone(),
     }
+}
+
+/// The key index is saved only after the member has joined its cluster, and only while there is enough space.
+pub fn store_for_index(node: Arc<Node>) -> StoreForIndex {
+    Box::new(move || {
+        let may_save = node.has_joined.initialized() && !node.problems.is_space_short();
+        may_save.then(|| node.replica.storage.load() as Arc<dyn Storage>)
+    })
 }
 
 pub fn expirer(config: &Config) -> Expirer {

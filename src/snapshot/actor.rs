@@ -1,64 +1,72 @@
-//! The snapshotter actor starts checkpoints, transfers of the store between members, and backups.
+//! The snapshotter actor starts checkpoints, transfers of the store between members, backups, and the saving of the key
+//! index.
 //!
-//! The actor never waits. Checkpoints run on a thread of their own, because the disk may be slow, and each other job
-//! gets a new thread. The actor owns the queues of jobs ([`super::jobs`]).
+//! The actor owns the schedules and the queues of jobs ([`super::jobs`]). It never waits, because all work is an [`Effect`].
+//! Checkpoints run on a thread of their own, because the disk may be slow, and each job gets a new thread.
 //!
-//! **Inbox.** A timer, the connections to other members, the peer port and the API put messages into it.
+//! **Inbox.** The connections to other members, the peer port and the API put jobs into it.
 //!
-//! **When it is full**, the message is dropped. A later tick replaces a dropped one. A dropped job closes the channel
-//! to its requester, who reports a failure. The same happens if too many jobs wait, a job panics, or its thread cannot
-//! start.
+//! **When it is full**, the job is dropped. This closes the channel to its requester, who reports a failure. The same
+//! happens if too many jobs wait, a job panics, or its thread cannot start.
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    thread,
     time::{Duration, Instant},
 };
 
-use tokio::sync::mpsc;
+use arc_swap::ArcSwapOption;
 
 use super::{
-    checkpoints::{self, Checkpoints, Schedule},
-    jobs::{JobKind, JobQueue},
+    checkpoints,
+    jobs::{Job, JobKind, JobQueue},
+    saved_index,
 };
-use crate::actor::{
-    self, Actor, Inbox, NoEffect, Sender, Stats, Turn,
-    placement::{ActorThreads, Thread},
-    shell::{Flow, exit_on_panic},
-    spawn_task,
-    stats::Refusal,
-    threads,
-    timers::next_tick,
+use crate::{
+    actor::{self, Actor, Inbox, Sender, Turn, shell::Flow, stats::Refusal},
+    apply::{View, ViewCell},
+    storage::Storage,
 };
 
 /// The actor takes messages from its inbox at once, so usually at most one waits.
 const INBOX_MESSAGES_MAX: usize = 128;
+/// Work on the store cannot be cancelled, so after a timeout the next job would run beside it. A transfer ends when its
+/// connection breaks, and a sync that hangs is reported as a problem.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 pub enum Message {
-    /// Asks for a sync of the store, which may become a checkpoint.
+    /// The timer for syncs of the store, which may become checkpoints.
     Tick,
-    Start(JobKind, Job),
+    Start(Job),
+    /// The timer for saving the key index.
+    CheckIndex,
+    CheckpointEnded,
+    JobEnded(JobKind),
+    IndexSaved,
 }
-
-type Job = Box<dyn FnOnce() + Send>;
 
 impl actor::Message for Message {
     const KINDS: &'static [&'static str] =
-        &["checkpoint", JobKind::ALL[0].name(), JobKind::ALL[1].name(), JobKind::ALL[2].name()];
+        &["checkpoint", JobKind::ALL[0].name(), JobKind::ALL[1].name(), JobKind::ALL[2].name(), "check_index", "ended"];
 
     fn kind(&self) -> usize {
         match self {
             Self::Tick => 0,
-            Self::Start(kind, _) => 1 + *kind as usize,
+            Self::Start(job) => 1 + job.kind() as usize,
+            Self::CheckIndex => 4,
+            Self::CheckpointEnded | Self::JobEnded(_) | Self::IndexSaved => 5,
         }
     }
 }
 
-/// A job of this kind has ended.
-pub struct JobEnded(JobKind);
+pub enum Effect {
+    /// Calls [`super::Checkpoints::update`].
+    Checkpoint,
+    Run(Job),
+    SaveIndex(Arc<dyn Storage>, Arc<View>),
+}
 
 /// Numbers of jobs of one kind. The actor updates them after each turn.
 #[derive(Default)]
@@ -70,34 +78,29 @@ struct JobCounts {
 /// Passes jobs to the snapshotter.
 #[derive(Clone)]
 pub struct Snapshotter {
-    sender: Sender<Message, JobEnded>,
+    sender: Sender<Message, ()>,
     counts: Arc<[JobCounts; JobKind::ALL.len()]>,
-    /// Time at which the current checkpoint began.
-    checkpoint_start: Arc<Mutex<Option<Instant>>>,
+    /// Time at which the current checkpoint began. Its thread sets this, so it is also right while the actor is paused.
+    pub(super) checkpoint_start: Arc<ArcSwapOption<Instant>>,
 }
 
-pub type SnapshotterInbox = Inbox<Message, JobEnded>;
+pub type SnapshotterInbox = Inbox<Message, ()>;
 
 impl Snapshotter {
-    /// Creates the inbox of the actor, which [`start`] needs.
+    /// Creates the inbox of the actor, which [`super::start`] needs.
     pub fn new() -> (Self, SnapshotterInbox) {
         let (sender, inbox) = Inbox::new("snapshotter", INBOX_MESSAGES_MAX, usize::MAX);
         (Self { sender, counts: Arc::default(), checkpoint_start: Arc::default() }, inbox)
     }
 
-    /// Runs `job` on a thread of its own, as soon as the limit of its kind allows this. If the job cannot run, it is
-    /// dropped. The job must own a channel to its requester, so that the requester notices this.
-    pub fn run(&self, kind: JobKind, job: impl FnOnce() + Send + 'static) {
-        let _ = self.sender.try_send(Message::Start(kind, Box::new(job)));
+    /// Runs `job` as soon as the limit of its kind allows this. If the job cannot run, it is dropped.
+    pub fn run(&self, job: Job) {
+        let _ = self.sender.try_send(Message::Start(job));
     }
 
     /// Returns how long the current checkpoint has been running. Zero if there is none.
     pub fn checkpoint_time(&self, now: Instant) -> Duration {
-        self.lock_checkpoint_start().map_or(Duration::ZERO, |start| now.saturating_duration_since(start))
-    }
-
-    fn lock_checkpoint_start(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.checkpoint_start.lock().unwrap_or_else(PoisonError::into_inner)
+        self.checkpoint_start.load().as_deref().map_or(Duration::ZERO, |start| now.saturating_duration_since(*start))
     }
 
     /// Returns how many jobs of this kind are running and how many are waiting.
@@ -107,103 +110,116 @@ impl Snapshotter {
     }
 }
 
-/// Starts the snapshotter, the thread for checkpoints, and the timer for them. `applied` is the applied index.
-pub fn start(
-    actor_threads: &mut ActorThreads,
-    (snapshotter, inbox): (Snapshotter, SnapshotterInbox),
-    wiring: checkpoints::Wiring,
-    applied: Arc<AtomicU64>,
-) {
-    let (mut schedule, log_bytes) = (Schedule::new(wiring.entries_per_checkpoint), wiring.log_bytes.clone());
-    // There is room for one tick, so ticks do not queue up while the disk is slow.
-    let (checkpoint_ticks, mut ticks) = mpsc::channel(1);
-    let progress = snapshotter.clone();
-    actor_threads.thread_handle(Thread::Checkpoint).spawn(exit_on_panic("checkpoints", async move {
-        let mut checkpoints = Checkpoints::new(wiring);
-        while let Some(()) = ticks.recv().await {
-            *progress.lock_checkpoint_start() = Some(Instant::now());
-            checkpoints.update();
-            *progress.lock_checkpoint_start() = None;
-        }
-    }));
-    let sender = snapshotter.sender.clone();
-    actor_threads.start(inbox, (), move || SnapshotterActor::new(snapshotter, checkpoint_ticks));
-    spawn_task(async move {
-        loop {
-            let is_due = schedule.is_due(applied.load(Relaxed), log_bytes.load(Relaxed));
-            // Ticks must not fill the inbox while the actor is paused.
-            if is_due && sender.stats.depth() == 0 {
-                let _ = sender.try_send(Message::Tick);
-            }
-            next_tick(schedule.interval()).await;
-        }
-    });
-}
+/// Returns the store that is in use, or `None` while the key index must not be saved.
+pub type StoreForIndex = Box<dyn Fn() -> Option<Arc<dyn Storage>> + Send>;
 
-struct SnapshotterActor {
+pub struct SnapshotterActor {
     snapshotter: Snapshotter,
-    stats: Arc<Stats>,
-    /// Wakes the thread for checkpoints.
-    checkpoint_ticks: mpsc::Sender<()>,
+    view: ViewCell,
+    /// Bytes written to the log since the process started.
+    log_bytes: Arc<AtomicU64>,
+    checkpoint_schedule: checkpoints::Schedule,
+    is_checkpoint_running: bool,
+    is_checkpoint_due: bool,
+    store_for_index: StoreForIndex,
+    /// The store to which `index_schedule` belongs.
+    last_store: Option<Weak<dyn Storage>>,
+    index_schedule: saved_index::Schedule,
     queues: [JobQueue<Job>; JobKind::ALL.len()],
 }
 
 impl SnapshotterActor {
-    fn new(snapshotter: Snapshotter, checkpoint_ticks: mpsc::Sender<()>) -> Self {
-        let stats = snapshotter.sender.stats.clone();
-        Self { snapshotter, stats, checkpoint_ticks, queues: JobKind::ALL.map(JobQueue::new) }
-    }
-
-    fn run_on_new_thread(&self, kind: JobKind, job: Job) {
-        // If the thread cannot start, the closure is dropped, and with it the guard.
-        let guard = EndGuard(self.snapshotter.sender.clone(), kind);
-        let run = move || {
-            let _guard = guard;
-            threads::lower_priority();
-            job();
-        };
-        if let Err(e) = thread::Builder::new().name(kind.name().to_owned()).spawn(run) {
-            tracing::warn!(job = kind.name(), "cannot start a thread to transfer the store: {e}");
+    pub fn new(
+        snapshotter: Snapshotter,
+        checkpoint_schedule: checkpoints::Schedule,
+        view: ViewCell,
+        log_bytes: Arc<AtomicU64>,
+        store_for_index: StoreForIndex,
+    ) -> Self {
+        Self {
+            snapshotter,
+            view,
+            log_bytes,
+            checkpoint_schedule,
+            is_checkpoint_running: false,
+            is_checkpoint_due: false,
+            store_for_index,
+            last_store: None,
+            index_schedule: saved_index::Schedule::default(),
+            queues: JobKind::ALL.map(JobQueue::new),
         }
     }
-}
 
-/// Tells the actor that a job has ended, even if the job has panicked.
-struct EndGuard(Sender<Message, JobEnded>, JobKind);
+    fn on_tick(&mut self, turn: &mut Turn<Self>) {
+        let is_due = self.checkpoint_schedule.is_due(self.view.load().applied_index, self.log_bytes.load(Relaxed));
+        // Ticks do not queue up while the disk is slow: only one checkpoint waits for the one that runs.
+        if is_due && std::mem::replace(&mut self.is_checkpoint_due, true) {
+            self.snapshotter.sender.stats.count_refusal(Refusal::Dropped);
+        }
+        turn.at_next_tick(self.checkpoint_schedule.interval(), Message::Tick);
+    }
 
-impl Drop for EndGuard {
-    fn drop(&mut self) {
-        self.0.control(JobEnded(self.1));
+    /// Returns the effect that saves the key index, if the saved one is too old.
+    fn check_index(&mut self) -> Option<Effect> {
+        let store = (self.store_for_index)()?;
+        let current = Arc::downgrade(&store);
+        if self.last_store.replace(current.clone()).is_none_or(|last| !last.ptr_eq(&current)) {
+            // A store from the leader has no saved index.
+            self.index_schedule = saved_index::Schedule::default();
+            return None;
+        }
+        let view = self.view.load_full();
+        let is_due = !view.kv.is_cleaning && self.index_schedule.is_due(view.kv.compact_revision, view.kv.sizes.in_use);
+        is_due.then_some(Effect::SaveIndex(store, view))
     }
 }
 
 impl Actor for SnapshotterActor {
     type Message = Message;
-    type Control = JobEnded;
-    type Effect = NoEffect;
+    type Control = ();
+    type Effect = Effect;
 
-    fn on_message(&mut self, message: Message, _: &mut Turn<Self>) {
-        let is_accepted = match message {
-            // The tick is dropped if the last checkpoint is still running and another one is already planned.
-            Message::Tick => self.checkpoint_ticks.try_send(()).is_ok(),
-            Message::Start(kind, job) => self.queues[kind as usize].add(job),
-        };
-        if !is_accepted {
-            self.stats.count_refusal(Refusal::Dropped);
+    /// All jobs that may run at the same time, a checkpoint, and the saving of the index.
+    const EFFECTS_MAX: usize =
+        JobKind::Send.running_max() + JobKind::Receive.running_max() + JobKind::Backup.running_max() + 2;
+
+    fn on_start(&mut self, turn: &mut Turn<Self>) {
+        self.on_tick(turn);
+        turn.at_next_tick(saved_index::CHECK_INTERVAL, Message::CheckIndex);
+    }
+
+    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
+        match message {
+            Message::Tick => self.on_tick(turn),
+            Message::CheckpointEnded => self.is_checkpoint_running = false,
+            Message::Start(job) => {
+                if !self.queues[job.kind() as usize].add(job) {
+                    self.snapshotter.sender.stats.count_refusal(Refusal::Dropped);
+                }
+            }
+            Message::JobEnded(kind) => self.queues[kind as usize].end(),
+            Message::CheckIndex => match self.check_index() {
+                Some(save) => turn.run(save, NO_TIMEOUT, Message::IndexSaved),
+                None => turn.at_next_tick(saved_index::CHECK_INTERVAL, Message::CheckIndex),
+            },
+            Message::IndexSaved => turn.at_next_tick(saved_index::CHECK_INTERVAL, Message::CheckIndex),
         }
     }
 
-    fn on_control(&mut self, JobEnded(kind): JobEnded, _: &mut Turn<Self>) -> Flow {
-        self.queues[kind as usize].end();
+    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
         Flow::Continue
     }
 
-    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        if self.is_checkpoint_due && !self.is_checkpoint_running {
+            (self.is_checkpoint_due, self.is_checkpoint_running) = (false, true);
+            turn.run(Effect::Checkpoint, NO_TIMEOUT, Message::CheckpointEnded);
+        }
         for kind in JobKind::ALL {
-            while let Some(job) = self.queues[kind as usize].start_next() {
-                self.run_on_new_thread(kind, job);
+            let (queue, counts) = (&mut self.queues[kind as usize], &self.snapshotter.counts[kind as usize]);
+            while let Some(job) = queue.start_next() {
+                turn.run(Effect::Run(job), NO_TIMEOUT, Message::JobEnded(kind));
             }
-            let (queue, counts) = (&self.queues[kind as usize], &self.snapshotter.counts[kind as usize]);
             counts.running.store(queue.running(), Relaxed);
             counts.waiting.store(queue.waiting(), Relaxed);
         }
@@ -212,38 +228,70 @@ impl Actor for SnapshotterActor {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
-    use crate::actor::stepped::SteppedActor;
+    use crate::{
+        actor::turn::Request,
+        snapshot::{Error, backup},
+        storage::{CurrentStore, MemStorage},
+    };
+
+    struct GoneClient;
+
+    impl backup::Receiver for GoneClient {
+        fn is_connected(&self) -> bool {
+            false
+        }
+        fn send_part(&mut self, _: backup::Part) -> bool {
+            false
+        }
+    }
+
+    impl backup::Client for GoneClient {
+        fn end(&mut self, _: Result<(), Error>) {}
+    }
+
+    fn new_actor(view: View, store_for_index: StoreForIndex) -> SnapshotterActor {
+        let schedule = checkpoints::Schedule::new(10_000);
+        SnapshotterActor::new(Snapshotter::new().0, schedule, ViewCell::new(view), Arc::default(), store_for_index)
+    }
+
+    /// Runs a turn with one message, and returns the number of effects that it starts.
+    fn count_effects(actor: &mut SnapshotterActor, message: Message) -> usize {
+        let mut turn = Turn::new(Instant::now());
+        actor.on_message(message, &mut turn);
+        actor.on_turn_end(&mut turn);
+        turn.requests.iter().filter(|request| matches!(request, Request::Effect { .. })).count()
+    }
 
     #[test]
-    fn a_slow_checkpoint_and_a_panic_do_not_stop_later_jobs() {
-        let (snapshotter, inbox) = Snapshotter::new();
-        // Nobody takes ticks from this channel, as if the disk did not respond.
-        let (checkpoint_ticks, _ticks) = mpsc::channel(1);
-        let mut actor = SteppedActor::new(inbox, SnapshotterActor::new(snapshotter.clone(), checkpoint_ticks));
-        let (result_sender, mut result) = oneshot::channel::<()>();
-        let (second_sender, mut second_result) = oneshot::channel();
-        for _ in 0..3 {
-            assert!(snapshotter.sender.try_send(Message::Tick).is_ok());
-        }
-        snapshotter.run(JobKind::Receive, move || {
-            let _sender = result_sender;
-            panic!("a job panics in this test");
+    fn a_slow_checkpoint_drops_ticks_and_does_not_stop_jobs() {
+        let mut actor = new_actor(View::empty(), Box::new(|| None));
+        let checkpoints = [(); 4].map(|()| {
+            actor.log_bytes.fetch_add(1 << 20, Relaxed);
+            count_effects(&mut actor, Message::Tick)
         });
-        snapshotter.run(JobKind::Receive, move || _ = second_sender.send(7));
-        actor.turn(Instant::now());
-        assert_eq!(snapshotter.counts(JobKind::Receive), (1, 1));
-        let dropped = snapshotter.sender.stats.snapshot(Instant::now()).refusals;
+        assert_eq!(checkpoints, [1, 0, 0, 0]);
+        let dropped = actor.snapshotter.sender.stats.snapshot(Instant::now()).refusals;
         assert!(dropped.contains(&("dropped", 2)), "{dropped:?}");
 
-        while !actor.is_due() {
-            thread::yield_now();
+        let limit = JobKind::Backup.running_max();
+        let start = |_| count_effects(&mut actor, Message::Start(Job::Backup(Box::new(GoneClient))));
+        assert_eq!((0..=limit).map(start).sum::<usize>(), limit);
+        assert_eq!(actor.snapshotter.counts(JobKind::Backup), (limit, 1));
+        assert_eq!(count_effects(&mut actor, Message::JobEnded(JobKind::Backup)), 1);
+        assert_eq!([(); 2].map(|()| count_effects(&mut actor, Message::CheckpointEnded)), [1, 0]);
+    }
+
+    #[test]
+    fn the_index_is_saved_again_for_a_store_from_the_leader() {
+        let mut view = View::empty();
+        Arc::make_mut(&mut view.kv).sizes.in_use = 1 << 30;
+        let store = Arc::new(CurrentStore::new(MemStorage::new()));
+        let current = store.clone();
+        let mut actor = new_actor(view, Box::new(move || Some(current.load() as Arc<dyn Storage>)));
+        for _ in 0..2 {
+            assert_eq!([(); 3].map(|()| count_effects(&mut actor, Message::CheckIndex)), [0, 1, 0]);
+            store.replace(Arc::new(MemStorage::new()));
         }
-        assert_eq!(result.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        assert_eq!(second_result.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        actor.turn(Instant::now());
-        assert_eq!(second_result.blocking_recv(), Ok(7));
     }
 }

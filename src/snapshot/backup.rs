@@ -30,6 +30,12 @@ pub trait Receiver {
     fn send_part(&mut self, part: Part) -> bool;
 }
 
+/// A receiver that is told how its backup has ended.
+pub trait Client: Receiver + Send {
+    /// Not called if the client has disconnected.
+    fn end(&mut self, result: Result<(), Error>);
+}
+
 /// Sends the current state as a backup. Blocks until the client has received everything, so it must run on a separate
 /// thread. Meanwhile the storage engine cannot free the disk space of deleted rows.
 pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Error> {

@@ -1,9 +1,31 @@
-//! Decides which transfers and backups run now. The actor runs each of them as a job on a thread of its own.
+//! Decides which transfers and backups run now. Each of them is a job, and runs on a thread of its own.
 
 use std::collections::VecDeque;
 
+use super::{
+    backup,
+    transfer::{ReceiveJob, SendJob},
+};
+
 /// Maximum number of waiting jobs of one kind. Further ones are refused.
 const WAITING_MAX: usize = 1_000;
+
+/// Each job owns a channel to its requester, so the requester notices if the job is dropped.
+pub enum Job {
+    Send(Box<SendJob>),
+    Receive(Box<ReceiveJob>),
+    Backup(Box<dyn backup::Client>),
+}
+
+impl Job {
+    pub fn kind(&self) -> JobKind {
+        match self {
+            Self::Send(_) => JobKind::Send,
+            Self::Receive(_) => JobKind::Receive,
+            Self::Backup(_) => JobKind::Backup,
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
@@ -27,7 +49,7 @@ impl JobKind {
     }
 
     /// Maximum number of jobs of this kind that run at the same time.
-    const fn running_max(self) -> usize {
+    pub(super) const fn running_max(self) -> usize {
         match self {
             // Each job that sends a store needs a thread, and keeps deleted rows on disk.
             Self::Send => 16,

@@ -4,6 +4,7 @@
 //!
 //! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
 //! * [`checkpoints`] syncs the store in the background, so that old log entries can be deleted.
+//! * [`saved_index`] saves the key index, so that the next start is fast.
 //! * [`transfer`] sends, receives and installs a store, if a follower is too far behind.
 //! * [`backup`] sends the store to a client.
 //! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one.
@@ -13,11 +14,13 @@ pub mod backup;
 pub mod bbolt;
 pub mod checkpoints;
 pub mod checksum;
+mod environment;
 mod error;
 pub mod export;
 pub mod import;
 pub mod jobs;
 pub mod rewrite;
+pub mod saved_index;
 #[cfg(test)]
 mod tests;
 pub mod transfer;
@@ -26,6 +29,7 @@ pub mod v2_member_tree;
 pub use self::{
     actor::{Snapshotter, SnapshotterInbox},
     checkpoints::Checkpoints,
+    environment::start,
     error::Error,
     transfer::{Database, DatabaseSnapshots, StoreTransfers},
 };

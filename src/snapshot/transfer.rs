@@ -32,7 +32,7 @@ use super::{
     checksum::Checksum,
     export::Export,
     import::{self, ExpectedSnapshot},
-    jobs::JobKind,
+    jobs::Job,
     v2_member_tree,
 };
 use crate::{
@@ -69,7 +69,6 @@ pub struct StoreTransfers {
     pub raft: RaftSender,
     pub view: ViewCell,
     pub metrics: Metrics,
-    pub current_store: Arc<CurrentStore>,
     /// Whether so little disk space is left that this member accepts no new data.
     pub is_disk_full: Arc<AtomicBool>,
     /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader sees the progress
@@ -89,14 +88,14 @@ const CHUNKS_MAX: usize = 8;
 
 impl DatabaseSnapshots for StoreTransfers {
     fn open(&self, message: Message) -> BoxFuture<'static, io::Result<(Message, Database)>> {
-        let (view, storage, snapshotter) = (self.view.clone(), self.current_store.clone(), self.snapshotter.clone());
+        let (view, snapshotter) = (self.view.clone(), self.snapshotter.clone());
         async move {
             let index = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).and_then(|m| m.index).unwrap_or(0);
             let applied = view.until(|view| view.applied_index >= index);
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let (prepared_sender, prepared) = oneshot::channel();
             let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-            snapshotter.run(JobKind::Send, move || send_database(&*storage, message, prepared_sender, &chunks));
+            snapshotter.run(Job::Send(Box::new(SendJob { message, prepared_sender, chunks })));
             let no_answer = |_| io::Error::other("the snapshotter could not read the store");
             let (message, length) = prepared.await.map_err(no_answer)??;
             Ok((message, Database { length: Some(length), chunks: receiver }))
@@ -106,12 +105,7 @@ impl DatabaseSnapshots for StoreTransfers {
 
     fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>> {
         let (transfers, (result_sender, result)) = (self.clone(), oneshot::channel());
-        self.snapshotter.run(JobKind::Receive, move || {
-            // The other member may have disconnected while this job was waiting.
-            if !result_sender.is_closed() {
-                let _ = result_sender.send(transfers.receive_database(message, database));
-            }
-        });
+        self.snapshotter.run(Job::Receive(Box::new(ReceiveJob { transfers, message, database, result_sender })));
         async {
             let result =
                 result.await.unwrap_or_else(|_| Err(anyhow::anyhow!("the snapshotter could not receive the database")));
@@ -121,14 +115,31 @@ impl DatabaseSnapshots for StoreTransfers {
     }
 }
 
+pub struct SendJob {
+    message: Message,
+    prepared_sender: oneshot::Sender<io::Result<(Message, u64)>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+}
+
+pub struct ReceiveJob {
+    transfers: StoreTransfers,
+    message: Message,
+    database: Database,
+    result_sender: oneshot::Sender<anyhow::Result<()>>,
+}
+
+impl ReceiveJob {
+    pub(super) fn run(self) {
+        // The other member may have disconnected while this job was waiting.
+        if !self.result_sender.is_closed() {
+            let _ = self.result_sender.send(self.transfers.receive_database(self.message, self.database));
+        }
+    }
+}
+
 /// Sends the store to `chunks`, as pieces of a database file. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
-fn send_database(
-    storage: &dyn Storage,
-    mut message: Message,
-    prepared_sender: oneshot::Sender<io::Result<(Message, u64)>>,
-    chunks: &mpsc::Sender<io::Result<Bytes>>,
-) {
+pub(super) fn send_database(storage: &dyn Storage, SendJob { mut message, prepared_sender, chunks }: SendJob) {
     let prepare = || -> Result<_, Error> {
         let export = Export::take(storage)?;
         let layout = export.measure(&mut || !prepared_sender.is_closed())?;

@@ -1,14 +1,12 @@
 //! Decides when the key index is saved for the next start: when the member stops, and now and then while it runs, so that a
 //! start after a crash reads only the newest rows.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::time::Duration;
 
-use crate::{actor::timers::next_tick, apply::View, mvcc::saved_index, node::Node, storage::Storage};
+use crate::{apply::View, mvcc::saved_index, storage::Storage};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two calls of [`Schedule::is_due`].
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member is quiet if it writes less than this between two checks.
 const QUIET_BYTES_MAX: u64 = 1 << 20;
 /// The index is saved again if it lacks at least this many bytes of rows, and at least a certain part of all rows.
@@ -17,25 +15,6 @@ const MISSING_PART: u64 = 16;
 /// A busy member saves the index again only when a quarter of its rows are new. Saving is much faster than writing these
 /// rows, so it takes only a small part of the member's time.
 const BUSY_WRITTEN_PART: u64 = 4;
-
-/// Saves the index whenever the saved one is too old.
-pub async fn keep_current(node: Arc<Node>) {
-    let (mut schedule, mut last_store) = (Schedule::default(), Weak::new());
-    loop {
-        next_tick(CHECK_INTERVAL).await;
-        let store = node.replica.storage.load();
-        if !std::mem::replace(&mut last_store, Arc::downgrade(&store)).ptr_eq(&last_store) {
-            // A store from the leader has no saved index.
-            schedule = Schedule::default();
-            continue;
-        }
-        let view = node.replica.view.load_full();
-        let can_save = !view.kv.is_cleaning && !node.problems.is_space_short();
-        if can_save && schedule.is_due(view.kv.compact_revision, view.kv.sizes.in_use) {
-            let _ = tokio::task::spawn_blocking(move || save(&*store, &view)).await;
-        }
-    }
-}
 
 pub fn save(storage: &dyn Storage, view: &View) {
     let leases = &view.leases;
@@ -46,7 +25,7 @@ pub fn save(storage: &dyn Storage, view: &View) {
 }
 
 #[derive(Default)]
-struct Schedule {
+pub(super) struct Schedule {
     /// The compact revision and the bytes of rows when the index was saved.
     saved: (i64, u64),
     /// The bytes of rows at the last check.
@@ -56,7 +35,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
+    pub fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
         let checked_bytes = std::mem::replace(&mut self.checked_bytes, bytes);
         self.written_bytes += bytes.saturating_sub(checked_bytes);
         let is_quiet = checked_bytes.abs_diff(bytes) < QUIET_BYTES_MAX;
