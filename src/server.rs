@@ -156,8 +156,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client)?;
     let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
-    // If the cluster has v2 keys, this task connects to new members once they have shown that they support such keys.
-    actor::spawn_task(admission.admit(node.clone()));
+    v2::start(&mut actor_threads, &node, admission);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
     for url in &config.listen_peer_urls {

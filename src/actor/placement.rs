@@ -119,6 +119,7 @@ pub const ACTORS: &[ActorInfo] = &[
         ..DEFAULT_INFO
     },
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
+    ActorInfo { kind: "v2", task: "deletes expired v2 keys, and admits new members that support them", ..DEFAULT_INFO },
     ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },
     ActorInfo {
         kind: "backup",

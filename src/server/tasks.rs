@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::anyhow;
 
-use super::{auto_join, history, standby, ticks, v2, versions};
+use super::{auto_join, history, standby, ticks, versions};
 use crate::{
     actor::{
         spawn_task,
@@ -60,7 +60,6 @@ pub fn start(node: &Arc<Node>, history: &Arc<history::HistoryFile>) {
 /// Starts the tasks of a member that has joined its cluster.
 pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
     spawn_task(versions::update_cluster_version(node.clone()));
-    spawn_task(v2::expire_keys(node.clone()));
     let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
     let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
     spawn_task(standby::replace_voters(node.clone(), repair));
