@@ -116,6 +116,11 @@ pub trait Host: Unpin + 'static {
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
+    /// Whether stalls extend leases. The simulation also runs without this, because it hides what a former leader does
+    /// after a pause.
+    fn extends_leases_after_stalls(&self) -> bool {
+        true
+    }
 }
 
 pub struct LeaseActor<H> {
@@ -168,7 +173,7 @@ impl<H: Host> LeaseActor<H> {
     fn extend_after_stall(&mut self, now: Instant) {
         let now = self.elapsed_ms(now);
         let stalled_ms = self.stalls.take(now);
-        if stalled_ms > 0 && !self.expirer.is_empty() {
+        if stalled_ms > 0 && !self.expirer.is_empty() && self.host.extends_leases_after_stalls() {
             if let Some(suppressed) = self.stall_log_limiter.admit() {
                 tracing::warn!(
                     stalled_ms,

@@ -411,7 +411,12 @@ impl Member {
         // expire after seconds.
         let checkpoint_interval = config.lease_checkpoints.then_some(300 + seed % 8 * 500);
         let expirer = Expirer::new(ELECTION_TIMEOUT / MS, REQUEST_TIMEOUT / MS, checkpoint_interval);
-        let lease_host = LeaseHost { view: view.clone(), status: status.clone(), proposals: lease_proposals_tx };
+        let lease_host = LeaseHost {
+            view: view.clone(),
+            status: status.clone(),
+            proposals: lease_proposals_tx,
+            extends_leases: seed.is_multiple_of(3),
+        };
         let lease_actor = LeaseActor::new(expirer, lease_host.clone(), instant);
         let applied_records = Rc::new(RefCell::new(Vec::new()));
         let applier = RecordingApplier {
@@ -536,6 +541,7 @@ pub struct LeaseHost {
     view: ViewCell,
     status: Arc<raft::Status>,
     proposals: mpsc::Sender<LeaseProposal>,
+    extends_leases: bool,
 }
 
 impl Host for LeaseHost {
@@ -557,6 +563,10 @@ impl Host for LeaseHost {
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
         let _ = self.proposals.send(LeaseProposal::Checkpoint { checkpoints, term });
+    }
+
+    fn extends_leases_after_stalls(&self) -> bool {
+        self.extends_leases
     }
 }
 
