@@ -22,6 +22,8 @@
 //! - To run a server, read the README. To change it, read about its [`architecture`].
 
 #[cfg(feature = "server")]
+pub mod accounts;
+#[cfg(feature = "server")]
 pub mod actor;
 #[cfg(feature = "server")]
 pub mod api;

@@ -48,6 +48,7 @@ use futures_util::{FutureExt, future::LocalBoxFuture};
 use rustix::fs::Mode;
 
 use crate::{
+    accounts,
     actor::{
         self, Sender,
         placement::{ActorThreads, Thread},
@@ -152,8 +153,11 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &shared, opened)?;
 
+    let accounts = wiring::accounts(&shared, transport.clone(), Client::new(security.peer_connector.clone()));
+    let accounts = accounts::environment::start(&mut actor_threads, config, accounts)?;
+
     // Start the node, and everything that sends requests through it.
-    let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client)?;
+    let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client, accounts)?;
     let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
     v2::start(&mut actor_threads, &node, admission);
@@ -166,9 +170,6 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
     let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
-    node.replica.authors.open(&config.member_path().join("authors"));
-    node.replica.budgets.open(&config.member_path().join(crate::node::budgets::FILE_NAME));
-    node.replica.configure_budgets(&config.tuning).map_err(|e| anyhow::anyhow!(e))?;
     tasks::start(&node, &history);
     tasks::defragment_at_start(&node, config);
 
@@ -296,12 +297,7 @@ impl RunningMember {
         match text.and_then(|text| config::parse_tuning(&text).map_err(|e| e.to_string())) {
             Ok(tuning) => {
                 self.node.registry.apply_tuning(&tuning);
-                let replica = self.node.replica.clone();
-                tokio::task::spawn_blocking(move || {
-                    if let Err(e) = replica.configure_budgets(&tuning) {
-                        tracing::warn!("ignored the budgets in the configuration file: {e}");
-                    }
-                });
+                self.node.replica.accounts.configure_budgets(tuning);
             }
             Err(e) => tracing::warn!(file = config_file, "cannot read the limits again, so they stay as they are: {e}"),
         }
@@ -349,6 +345,7 @@ impl RunningMember {
             if let Some(backup) = backup {
                 backup.finish(&node.replica);
             }
+            stop_actor(&node.replica.accounts.actor, accounts::core::Control::Stop, Instant::now() + STOP_TIMEOUT);
             actor_threads.stop();
             // All calls have ended now, so their spans are complete.
             if let Some(tracing) = &node.tracing {
@@ -369,7 +366,6 @@ impl RunningMember {
                 }
             }
             history.save(&node);
-            node.replica.authors.save();
         });
         let _ = tokio::time::timeout(3 * STOP_TIMEOUT, finish).await;
         tracing::info!("stopped");

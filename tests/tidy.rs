@@ -68,7 +68,8 @@ fn no_locks_where_the_design_forbids_them() {
 }
 
 /// The modules whose logic runs in the simulation.
-const CORES: [&str; 10] = [
+const CORES: [&str; 11] = [
+    "src/accounts",
     "src/mvcc",
     "src/apply",
     "src/auth",
@@ -103,6 +104,8 @@ fn cores_depend_only_on_their_arguments() {
     // Excludes shells (the code that runs a core), because the simulation replaces them. Also excludes files that only
     // measure times or read a file for a core.
     let excluded_files = [
+        "accounts/authors.rs",
+        "accounts/environment.rs",
         "watch/shell.rs",
         "apply/actor.rs",
         "bbolt/reader.rs",

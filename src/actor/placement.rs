@@ -118,6 +118,12 @@ pub const ACTORS: &[ActorInfo] = &[
         task: "starts syncs and backups of the store, and sends it to members that are too far behind",
         ..DEFAULT_INFO
     },
+    ActorInfo {
+        kind: "accounts",
+        task: "keeps the budgets, ranks the owners, and writes the authors of changes and the audit log",
+        reason_against_pause: Some("budgets could not be lifted, and writes would be missing in the audit log"),
+        ..DEFAULT_INFO
+    },
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
     ActorInfo { kind: "v2", task: "deletes expired v2 keys, and admits new members that support them", ..DEFAULT_INFO },
     ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },

@@ -30,8 +30,9 @@ pub use routes::{RECEIVE_TIMEOUT, Routes};
 use http::HeaderMap;
 
 use crate::{
+    accounts::owners::ConnectionOwner,
     actor::Owner,
-    node::{Caller, Node, owners::ConnectionOwner},
+    node::{Caller, Node},
     telemetry::Span,
     web::clients::Client,
 };
@@ -51,7 +52,7 @@ pub struct Handler {
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
-        let owner = Arc::new(node.replica.owners.of_connection(None, None));
+        let owner = Arc::new(node.replica.accounts.owners.of_connection(None, None));
         Self { node, caller, client, owner }
     }
 

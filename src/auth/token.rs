@@ -166,6 +166,10 @@ impl SimpleTokens {
         });
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.logins.load().is_empty()
+    }
+
     /// Frees the memory of expired tokens.
     ///
     /// Works in small steps. Each step replaces the map of logins. If a new login changes the map during a step, this

@@ -18,6 +18,7 @@ use super::{
     times::{self, past_second},
 };
 use crate::{
+    accounts::environment::create_budgets_file,
     backup::{
         self,
         catalog::{Goal, Plan},
@@ -32,7 +33,6 @@ use crate::{
         self, Revision,
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
-    node::budgets,
     snapshot::export::{CONSISTENT_INDEX, Export, TERM},
     storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
 };
@@ -213,7 +213,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             stores.switch_to(&store_name)?;
         }
         if let Some(json) = budgets {
-            budgets::create_file(&first_member, &json)?;
+            create_budgets_file(&first_member, &json)?;
         }
         for temp_dir in &temp_dirs[1..] {
             let _ = fs::remove_dir_all(temp_dir.join("member"));

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::{allow_lists, runtime::ServedEndpoints};
 use crate::{
+    accounts::{budgets::BudgetChange, owners},
     actor::{
         Gate, Stats,
         control::{self, SettingChange},
@@ -30,9 +31,7 @@ use crate::{
     mvcc::prefix_sizes::prefix_summary,
     node::{
         Node,
-        budgets::BudgetChange,
         load::{CLIENTS, EarlierCounters},
-        owners,
     },
     snapshot::jobs::JobKind,
     telemetry::stages::STAGE_NAMES,
@@ -160,10 +159,7 @@ where
         ["", "budgets"] => {
             let change = parse::<BudgetChange>(&body)?;
             tracing::info!(?change, author = authorized_client, "changing budgets");
-            let replica = handler.node.replica.clone();
-            // The disk may not respond.
-            let changed = tokio::task::spawn_blocking(move || replica.change_budgets(change)).await;
-            changed.unwrap_or_else(|e| Err(e.to_string())).map_err(|e| (StatusCode::BAD_REQUEST, e))?;
+            handler.node.replica.accounts.change_budgets(change).await.map_err(|e| (StatusCode::BAD_REQUEST, e))?;
             handler.node.replica.audit_administration(&caller, &audited);
             return Ok(budgets_json(&handler.node));
         }
@@ -183,7 +179,7 @@ where
 
 /// Returns all budgets, with the current use of those of prefixes.
 fn budgets_json(node: &Node) -> Value {
-    let (budgets, view) = (node.replica.budgets.current(), node.replica.view.load());
+    let (budgets, view) = (node.replica.accounts.budgets.current(), node.replica.view.load());
     let prefix_json = |(prefix, budget): (&String, &PrefixBudget)| {
         let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
         let used = json!({ "keys": sum.live_keys, "bytes": sum.stored_bytes() });
@@ -320,7 +316,7 @@ impl StatusReport<'_> {
 
     /// Returns the owners with the highest rates of each kind, those with most time in the applier first.
     fn owners(&self) -> Vec<Value> {
-        let reports = self.node.replica.owners.reports(self.now);
+        let reports = self.node.replica.accounts.owners.reports(self.now);
         let mut found: Vec<&owners::Report> = Vec::new();
         for rank in owners::RANKS {
             for owner in owners::highest(&reports, |owner| rank(&owner.per_second), OWNERS_PER_RANK) {

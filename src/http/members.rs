@@ -84,7 +84,7 @@ impl MemberEndpoints {
                 ok("application/json", status)
             }
             BUDGETS_PATH => {
-                let budgets = serde_json::to_string(&**self.node.replica.budgets.current());
+                let budgets = serde_json::to_string(&**self.node.replica.accounts.budgets.current());
                 ok("application/json", budgets.expect("texts and numbers always encode"))
             }
             REPLACEMENTS_PATH => {

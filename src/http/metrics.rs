@@ -10,14 +10,12 @@ use flate2::{Compression, write::GzEncoder};
 use http::{HeaderValue, header};
 
 use crate::{
+    accounts::owners::{self, Totals},
     actor::placement::{self, InboxLimit},
     api::Handler,
     cluster::ids::hex,
     config::{ACTD_BUILD, ACTD_COMMIT, ACTD_VERSION, ActorState, ETCD_VERSION},
-    node::{
-        Node,
-        owners::{self, Totals},
-    },
+    node::Node,
     pb::etcdserverpb::AlarmType,
     telemetry::{Metrics, Readings, problems::Problem},
     watch,
@@ -220,7 +218,7 @@ fn update_load_metrics(readings: &Readings, handler: &Handler) {
 
 /// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
 fn update_owner_metrics(readings: &Readings, node: &Node) {
-    let reports = node.replica.owners.reports(Instant::now());
+    let reports = node.replica.accounts.owners.reports(Instant::now());
     let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
     for owner in highest(|totals| totals.requests) {
         readings.owner_requests.with(&[("owner", &owner.name)]).absolute(owner.totals.requests as u64);

@@ -237,7 +237,7 @@ fn run(
                 handler.caller.address = address;
                 handler.caller.connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
                 handler.client = client.clone();
-                let owners = &handler.node.replica.owners;
+                let owners = &handler.node.replica.accounts.owners;
                 handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
                 handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             });
@@ -306,7 +306,7 @@ async fn serve_socket(
     let name = stream.identity().map(|identity| identity.common_name.as_str()).filter(|name| !name.is_empty());
     let routes = match name {
         Some(name) => routes.for_client(|handler| {
-            let owners = &handler.node.replica.owners;
+            let owners = &handler.node.replica.accounts.owners;
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), Some(name)));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             handler.caller.certificate_name = common_name_is_user.then(|| name.into());

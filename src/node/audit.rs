@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use super::{Caller, Error, Replica};
 use crate::{
+    accounts::audit::{Event, Keys, Kind},
     cluster::{Change, ids::hex},
     pb::etcdserverpb::{RequestOp, TxnRequest, request_op},
     request::Request,
-    telemetry::audit::{Event, Keys, Kind},
 };
 
 /// Returns the event for a request that goes into the log of the cluster. Returns `None` if it is not audited.
@@ -92,16 +92,16 @@ impl Replica {
 
     /// Adds a request to the audit log that was refused, because its caller lacks a permission or a valid token.
     pub fn audit_denial(&self, caller: &Caller, request: &str, error: &str) {
-        if let Some(log) = &self.audit_log {
-            log.record(&with_caller(Event::new(Kind::Denied, request.to_owned()), caller), Some(error.to_owned()));
+        if self.accounts.has_audit_log() {
+            self.accounts
+                .audit(&with_caller(Event::new(Kind::Denied, request.to_owned()), caller), Some(error.to_owned()));
         }
     }
 
     /// Adds an event to the audit log, if there is one. `event` is called only then.
     pub fn audit<T>(&self, caller: &Caller, event: impl FnOnce() -> Option<Event>, result: &Result<T, Error>) {
-        let Some(log) = &self.audit_log else { return };
-        let Some(event) = event() else { return };
-        log.record(&with_caller(event, caller), result.as_ref().err().map(ToString::to_string));
+        let Some(event) = self.accounts.has_audit_log().then(event).flatten() else { return };
+        self.accounts.audit(&with_caller(event, caller), result.as_ref().err().map(ToString::to_string));
     }
 }
 

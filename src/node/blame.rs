@@ -1,18 +1,18 @@
 //! Answers who has created, changed or deleted a key, and when. The changes are in this member's store, their authors in
-//! the notes of the members that have received them ([`super::authors`]).
+//! the notes of the members that have received them ([`crate::accounts::authors`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::{Caller, Error, Replica, authors::Author};
+use super::{Caller, Error, Replica};
 use crate::{
+    accounts::authors::Author,
     auth::Access,
     cluster::Member,
     mvcc::{KeyRange, index::Index},
@@ -51,13 +51,7 @@ pub struct Blame {
 impl Replica {
     /// Returns the newest changes in a range that are not compacted, and who has made them. The caller needs permission to
     /// read the range.
-    pub async fn blame(
-        self: &Arc<Self>,
-        caller: &Caller,
-        key: &[u8],
-        range_end: &[u8],
-        limit: usize,
-    ) -> Result<Blame, Error> {
+    pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
         let view = self.checked_view(caller, false, may_read).await?;
         let (kv, key, range_end) = (view.kv.clone(), key.to_vec(), range_end.to_vec());
@@ -81,13 +75,13 @@ impl Replica {
     }
 
     /// Returns the authors of these changes, as far as this member knows them.
-    pub async fn authors_of(self: &Arc<Self>, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
-        let replica = self.clone();
-        self.limits.authors.run_blocking_from(caller.source(), move || replica.authors.find(&revisions)).await
+    pub async fn authors_of(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
+        let permit = self.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
+        self.accounts.find_authors(revisions, permit).await
     }
 
     async fn ask_for_authors(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         member: &Member,
         revisions: &BTreeSet<i64>,

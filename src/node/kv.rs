@@ -5,8 +5,9 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use super::{Caller, Error, Replica, span_attributes, validate};
 use crate::{
+    accounts::budgets::Growth,
     auth::Access,
-    mvcc::{range, txn},
+    mvcc::{self, range, txn},
     pb::etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
         RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -24,7 +25,7 @@ pub struct Keys {
 
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
-        self.replica.check_put_budgets(caller, &request)?;
+        self.check_budgets(caller, |view, prefix| Growth::of_put(view, prefix, &request))?;
         self.replica.check_quota(txn::put_cost(&request))?;
         validate::put(&request)?;
         self.replica.propose(caller, request).await
@@ -41,9 +42,21 @@ impl Keys {
 
     /// Checks a transaction, which may be read-only.
     pub fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
-        self.replica.check_txn_budgets(caller, request)?;
+        self.check_budgets(caller, |view, prefix| Growth::of_txn(view, prefix, request))?;
         self.replica.check_quota(txn::txn_cost(request))?;
         validate::txn(request, self.replica.settings.max_txn_ops)?;
+        Ok(())
+    }
+
+    /// Refuses a request that would exceed the budget of a prefix.
+    fn check_budgets(&self, caller: &Caller, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Result<(), Error> {
+        let budgets = self.replica.accounts.budgets.current();
+        if !budgets.prefixes.is_empty()
+            && let Some(prefix) = budgets.exceeded_prefix(&self.replica.view.load().kv, growth)
+        {
+            self.replica.accounts.add_refusal(prefix, caller.owner.as_ref());
+            return Err(Error::PrefixFull { prefix: prefix.to_owned() });
+        }
         Ok(())
     }
 

@@ -361,7 +361,6 @@ impl Load {
         state.inspection = inspection;
         if state.earlier_copies[1].as_ref().is_none_or(|earlier| now - earlier.copied_at >= COUNTERS_COPY_INTERVAL) {
             let actors = actors.iter().map(|actor| (actor.name, self.work_of(&actor.snapshot(now)))).collect();
-            self.replica.owners.sample(now);
             state.earlier_copies.swap(0, 1);
             state.earlier_copies[1] = Some(EarlierCounters {
                 copied_at: now,

@@ -11,9 +11,7 @@
 //! `server`.
 
 mod audit;
-pub mod authors;
 pub mod blame;
-pub mod budgets;
 mod caller;
 mod error;
 mod key_sizes;
@@ -25,7 +23,6 @@ pub mod limits;
 pub mod load;
 mod maintenance;
 mod members;
-pub mod owners;
 mod pending_write;
 mod permissions;
 pub mod problems;
@@ -59,7 +56,6 @@ pub use limits::Limits;
 pub use load::Load;
 pub use maintenance::Maintenance;
 pub use members::Membership;
-pub use owners::Owners;
 pub use problems::{Problems, WatchedFiles};
 pub use propose::raise_space_alarms;
 pub use recipes::Recipes;

@@ -10,14 +10,10 @@ use std::sync::{
 
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::{
-    Caller, Error, Replica, audit,
-    authors::{self, Authors},
-};
+use super::{Caller, Error, Replica, audit};
 use crate::{
-    actor::Permit,
+    accounts::{Accounts, audit::Event, authors},
     request::{self, Outcome, ReplySender, Request, Response},
-    telemetry::audit::{AuditLog, Event},
 };
 
 /// A request on its way into the log.
@@ -47,7 +43,7 @@ impl<'a> PendingWrite<'a> {
 
     /// `event` is called only if there is an audit log.
     pub fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
-        let event = replica.audit_log.as_ref().and_then(|_| event());
+        let event = replica.accounts.has_audit_log().then(event).flatten();
         let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
         Self { replica, caller, notes: Notes { event, revokes_keys: None }, answer: None }
     }
@@ -67,7 +63,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     pub fn finish(self, outcome: &mut Result<Response, Error>) {
-        self.notes.record(&self.replica.authors, self.replica.audit_log.as_deref(), self.caller, outcome);
+        self.notes.record(&self.replica.accounts, self.caller, outcome);
     }
 }
 
@@ -75,33 +71,27 @@ impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         let Some(answer) = self.answer.take() else { return };
         let Ok(runtime) = Handle::try_current() else { return };
-        let (authors, audit_log) = (self.replica.authors.clone(), self.replica.audit_log.clone());
+        let accounts = self.replica.accounts.clone();
         let (notes, caller) = (std::mem::take(&mut self.notes), self.caller.as_member());
         // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
         runtime.spawn(async move {
             let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
-            notes.record(&authors, audit_log.as_deref(), &caller, &mut outcome);
+            notes.record(&accounts, &caller, &mut outcome);
         });
     }
 }
 
 impl Notes {
-    fn record(
-        &self,
-        authors: &Authors,
-        log: Option<&AuditLog>,
-        caller: &Caller,
-        outcome: &mut Result<Response, Error>,
-    ) {
-        if let (Some(log), Some(event)) = (log, &self.event) {
-            log.record(event, outcome.as_ref().err().map(ToString::to_string));
+    fn record(&self, accounts: &Accounts, caller: &Caller, outcome: &mut Result<Response, Error>) {
+        if let Some(event) = &self.event {
+            accounts.audit(event, outcome.as_ref().err().map(ToString::to_string));
         }
         if let Ok(response) = outcome
             && (self.revokes_keys.as_ref().is_some_and(|flag| flag.load(Relaxed))
                 || authors::has_changed_keys(response))
             && let Some(Some(header)) = response.header_mut()
         {
-            authors.add(header.revision, caller.owner.clone(), caller.address);
+            accounts.add_author(header.revision, caller.owner.clone(), caller.address);
         }
     }
 }

@@ -5,8 +5,9 @@
 
 use std::{sync::Arc, time::Instant};
 
-use super::{Caller, Error, Replica, members::unix_secs, owners::ConnectionOwner};
+use super::{Caller, Error, Replica, members::unix_secs};
 use crate::{
+    accounts::owners::ConnectionOwner,
     actor::Owner,
     apply::View,
     auth::{self, Access, User},
@@ -51,7 +52,7 @@ impl Replica {
     /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call. `token` must be `None`
     /// while authentication is disabled.
     pub fn owner(&self, connection: &ConnectionOwner, token: Option<&str>, forwarded_for: Option<&str>) -> Owner {
-        connection.of_request(&self.owners, token, forwarded_for, |token| match self.token_user(token) {
+        connection.of_request(&self.accounts.owners, token, forwarded_for, |token| match self.token_user(token) {
             Ok(Some(User::Named { name, .. })) => Some(name),
             _ => None,
         })

@@ -21,8 +21,9 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
 use history::{IndexHistory, LeaderChanges};
 
-use super::{KeySizes, Load, Replica, load::CLIENTS, owners};
+use super::{KeySizes, Load, Replica, load::CLIENTS};
 use crate::{
+    accounts::owners,
     actor::{Registry, shell::exit_on_thread_panic},
     cluster::ids::hex,
     config::ActorState,
@@ -197,7 +198,7 @@ impl Problems {
         let (store_bytes, quota_bytes) = (view.store_bytes(), replica.settings.quota_bytes);
         let is_half_full = quota_bytes.is_some_and(|quota| store_bytes > quota / 2);
         let [largest_prefix, growing_prefix] = if is_half_full { key_sizes.public_prefixes() } else { [None, None] };
-        let owners = replica.owners.reports(now);
+        let owners = replica.accounts.owners.reports(now);
         let shows_keys = !view.auth.is_enabled();
         Observation {
             uptime: now - self.started_at,
@@ -222,7 +223,7 @@ impl Problems {
             main_writer: owners::main_writer(&owners),
             heavy_writes: owners::heavy_writes(&owners),
             heavy_reads: owners::heavy_reads(&owners, shows_keys),
-            full_prefixes: self.full_prefixes(now, shows_keys),
+            full_prefixes: self.full_prefixes(shows_keys),
             disks: files.disks,
             is_disk_full: replica.is_disk_full.load(Relaxed),
             log_syncs: (syncs.counts().total(), syncs.sum()),
@@ -246,20 +247,20 @@ impl Problems {
     }
 
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
-    fn full_prefixes(&self, now: Instant, shows_keys: bool) -> Vec<String> {
+    fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
         let describe = |(prefix, owner): (String, String)| match shows_keys {
             true => format!("writes of {owner} below {prefix} are refused"),
             false => format!("writes of {owner} are refused"),
         };
-        self.replica.budgets.full_prefixes(now).into_iter().map(describe).collect()
+        self.replica.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
     }
 
     /// Names the keys behind the current problems. While authentication is enabled, the texts of problems do not contain
     /// them, because everyone can read these texts.
     pub fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
-        let mut found = owners::heavy_reads(&self.replica.owners.reports(now), true);
-        found.extend(self.full_prefixes(now, true));
+        let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
+        found.extend(self.full_prefixes(true));
         if self.current().iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
             && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
         {

@@ -12,8 +12,9 @@ use std::{
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
-use super::{Limits, Owners, authors::Authors, budgets::BudgetStore};
+use super::Limits;
 use crate::{
+    accounts::Accounts,
     apply::{View, ViewCell},
     auth::Logins,
     backup::BackupState,
@@ -27,7 +28,7 @@ use crate::{
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
     storage::CurrentStore,
-    telemetry::{Metrics, audit::AuditLog},
+    telemetry::Metrics,
 };
 
 /// The settings that the operations of a member need.
@@ -75,12 +76,8 @@ pub struct Replica {
     pub raft: RaftSender,
     pub raft_status: Arc<raft::Status>,
     pub limits: Limits,
-    pub owners: Owners,
-    pub budgets: Arc<BudgetStore>,
+    pub accounts: Arc<Accounts>,
     pub backup: Arc<BackupState>,
-    pub authors: Arc<Authors>,
-    /// `None` if there is no audit log.
-    pub audit_log: Option<Arc<AuditLog>>,
     /// The connections to other members.
     pub member_connections: Arc<dyn MemberConnections>,
     /// Sends requests to other members.

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Limits, Node, Owners, Replica, Settings, WatchedFiles, Wiring};
+use super::{Limits, Node, Replica, Settings, WatchedFiles, Wiring};
 use crate::{
+    accounts::{Accounts, owners::Owners},
     actor::{Inbox, Registry},
     apply::{self, Core, ViewCell},
     auth::{Logins, TokenProvider},
@@ -73,11 +74,8 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         raft,
         raft_status: Arc::default(),
         limits: Limits::new(&registry, usize::MAX),
-        owners: Owners::default(),
-        budgets: Arc::default(),
+        accounts: Arc::new(Accounts::new(Owners::default(), Arc::default(), None).0),
         backup: Arc::default(),
-        authors: Arc::default(),
-        audit_log: None,
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
         metrics: Metrics::default(),

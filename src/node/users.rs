@@ -6,6 +6,7 @@ use aws_lc_rs::rand;
 
 use super::{Caller, Error, Replica, members::unix_secs};
 use crate::{
+    accounts::audit::{Event, Kind},
     actor::threads,
     auth::{self, Auth, PASSWORD_BYTES_MAX, ROOT, TokenProvider, User, random_letters},
     cluster::Version,
@@ -24,10 +25,7 @@ use crate::{
         },
     },
     request::{self, Replicated, Request},
-    telemetry::{
-        audit::{Event, Kind},
-        logs::PerCauseLogLimiter,
-    },
+    telemetry::logs::PerCauseLogLimiter,
 };
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();

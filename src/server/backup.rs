@@ -99,7 +99,7 @@ impl PreparedBackup {
     ) -> anyhow::Result<RunningBackup> {
         let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
         let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
-        let (budgets, clock_reader) = (replica.budgets.clone(), replica.clone());
+        let (budgets, clock_reader) = (replica.accounts.budgets.clone(), replica.clone());
         let wiring = uploader::Wiring {
             target: self.target,
             rule: self.rule,

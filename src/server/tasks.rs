@@ -1,9 +1,8 @@
 //! Background tasks of a member that are too small to be actors.
 
 use std::{
-    collections::HashMap,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::anyhow;
@@ -15,7 +14,6 @@ use crate::{
         timers::{QUIET_INTERVAL, next_tick},
         watchdog,
     },
-    auth::TokenProvider,
     cluster::{bootstrap, repair::Repair},
     config::{Config, GoDuration},
     mvcc::growth,
@@ -26,15 +24,9 @@ use crate::{
 
 /// Time limit for one attempt to publish this member's name and URLs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which expired tokens are removed from memory.
-const TOKEN_CLEAN_UP_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which the metrics exporter sorts the samples of histograms into buckets. The exporter keeps each sample
 /// in memory until then.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which new authors of changes are saved. After a crash, those of this time are missing.
-const AUTHORS_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which this member checks whether others have newer budgets.
-const BUDGETS_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval at which the sizes of the largest prefixes are measured.
 const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
 
@@ -42,11 +34,8 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_
 pub fn start(node: &Arc<Node>, history: &Arc<history::HistoryFile>) {
     spawn_task(watchdog::watch(node.registry.clone()));
     spawn_task(raise_space_alarms(node.replica.clone()));
-    spawn_task(remove_expired_tokens(node.clone()));
     spawn_task(history::record(node.clone(), history.clone()));
     spawn_task(sample_load(node.clone()));
-    spawn_task(save_authors(node.clone()));
-    spawn_task(follow_budgets(node.clone()));
     spawn_task(sample_key_sizes(node.clone()));
     let metrics = node.replica.metrics.clone();
     spawn_task(async move {
@@ -99,65 +88,12 @@ async fn sample_load(node: Arc<Node>) {
     }
 }
 
-/// Takes over the changes of budgets that other members know.
-async fn follow_budgets(node: Arc<Node>) {
-    let replica = &node.replica;
-    // For each member, the version of its budgets that was merged last.
-    let mut merged = HashMap::new();
-    loop {
-        next_tick(BUDGETS_INTERVAL).await;
-        let members = replica.view.load().members.clone();
-        for member in members.iter() {
-            let version = replica.member_connections.report(member.id).budgets_version;
-            if [0, replica.budgets.current().version].contains(&version) || merged.get(&member.id) == Some(&version) {
-                continue;
-            }
-            for url in &member.peer_urls {
-                match merge_budgets_of(&node, url).await {
-                    Ok(()) => {
-                        merged.insert(member.id, version);
-                        break;
-                    }
-                    Err(e) => tracing::warn!("cannot copy the budgets of another member yet: {e}"),
-                }
-            }
-        }
-    }
-}
-
-async fn merge_budgets_of(node: &Node, url: &str) -> Result<(), String> {
-    let secret = node.replica.member_connections.own_secret();
-    let budgets = node.replica.peer_client.budgets(url, secret, BUDGETS_INTERVAL).await.map_err(|e| e.to_string())?;
-    let replica = node.replica.clone();
-    tokio::task::spawn_blocking(move || replica.merge_budgets(budgets)).await.map_err(|e| e.to_string())?
-}
-
-/// Writes to disk who has changed keys.
-async fn save_authors(node: Arc<Node>) {
-    loop {
-        next_tick(AUTHORS_INTERVAL).await;
-        if node.replica.authors.has_unsaved() {
-            let replica = node.replica.clone();
-            let _ = tokio::task::spawn_blocking(move || replica.authors.save()).await;
-        }
-    }
-}
-
 /// Measures the sizes of the largest prefixes, to learn how fast they grow.
 async fn sample_key_sizes(node: Arc<Node>) {
     let mut ticks = ticks(SIZES_INTERVAL);
     loop {
         ticks.tick().await;
         node.key_sizes.add_sample();
-    }
-}
-
-/// Frees the memory of expired tokens.
-async fn remove_expired_tokens(node: Arc<Node>) {
-    let TokenProvider::Simple(tokens) = &node.replica.logins.tokens else { return };
-    loop {
-        next_tick(TOKEN_CLEAN_UP_INTERVAL).await;
-        tokens.remove_expired(Instant::now());
     }
 }
 

@@ -1,7 +1,6 @@
 //! Creates the inputs of each actor from the configuration and the shared state.
 
 use std::{
-    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -24,6 +23,7 @@ use super::{
     v2::MemberAdmission,
 };
 use crate::{
+    accounts::{self, Accounts, budgets::PublishedBudgets},
     actor::{
         Inbox, Registry,
         placement::{ActorThreads, Thread},
@@ -39,8 +39,7 @@ use crate::{
     http::{members::MemberEndpoints, runtime},
     lease::{self, Expirer, actor::LeaseSender},
     node::{
-        self, Limits, Node, Owners, Replica, WatchedFiles,
-        budgets::BudgetStore,
+        self, Limits, Node, Replica, WatchedFiles,
         limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},
     },
     peer::{self, MemberReport, Transport, client::Client},
@@ -48,11 +47,7 @@ use crate::{
     request::AnswerReceiver,
     snapshot::{Snapshotter, StoreTransfers, actor::StoreForIndex, checkpoints},
     storage::{CurrentStore, Defragmenter, Storage, StoreDir},
-    telemetry::{
-        Metrics, Tracing,
-        audit::{self, AuditLog},
-        logs, spans,
-    },
+    telemetry::{Metrics, Tracing, spans},
     tls::Connector,
     wal::{self, Wal},
     watch,
@@ -96,7 +91,7 @@ pub struct SharedState {
     pub is_stopping: Arc<AtomicBool>,
     /// The ids of the problems that this member tells the others.
     pub own_problems: Arc<ArcSwap<Vec<String>>>,
-    pub budgets: Arc<BudgetStore>,
+    pub budgets: Arc<PublishedBudgets>,
     pub logins: Arc<Logins>,
     pub backup: Arc<BackupState>,
     /// `None` if there is no continuous backup.
@@ -360,6 +355,7 @@ pub fn node(
     hubs: Vec<watch::HubClient>,
     member_connections: Arc<Transport>,
     peer_client: Client,
+    accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
     let settings = node::Settings {
         cluster_id: shared.ids.cluster,
@@ -393,11 +389,8 @@ pub fn node(
         raft: shared.raft.clone(),
         raft_status: shared.raft_status.clone(),
         limits: Limits::new(&shared.registry, client_memory_max(config.max_client_memory_bytes)),
-        authors: Arc::default(),
-        budgets: shared.budgets.clone(),
+        accounts,
         backup: shared.backup.clone(),
-        audit_log: audit_log(config, &shared.metrics)?.map(Arc::new),
-        owners: Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?),
         member_connections,
         peer_client: peer_client.with_identity(shared.identity.current.clone()),
         logins: shared.logins.clone(),
@@ -481,19 +474,15 @@ fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
     }
 }
 
-/// Opens the audit log, if `--audit-log` is set.
-fn audit_log(config: &Config, metrics: &Metrics) -> anyhow::Result<Option<AuditLog>> {
-    if config.audit_log.is_empty() {
-        return Ok(None);
+pub fn accounts(shared: &SharedState, transport: Arc<Transport>, peer_client: Client) -> accounts::environment::Wiring {
+    accounts::environment::Wiring {
+        budgets: shared.budgets.clone(),
+        view: shared.view.clone(),
+        member_connections: transport,
+        peer_client: peer_client.with_identity(shared.identity.current.clone()),
+        logins: shared.logins.clone(),
+        audit_dropped: shared.metrics.audit_dropped.clone(),
     }
-    let rotation = logs::Rotation::parse(&config.log_rotation_config_json).map_err(|e| anyhow!(e))?;
-    let filter = audit::Filter {
-        users: config.audit_log_users.iter().cloned().collect(),
-        prefixes: config.audit_log_prefixes.clone(),
-        hashes_keys: config.audit_log_hash_keys,
-    };
-    let log = AuditLog::open(Path::new(&config.audit_log), rotation, filter, metrics.audit_dropped.clone());
-    log.map(Some).with_context(|| format!("cannot open the audit log {}", config.audit_log))
 }
 
 /// Returns the handler for requests that other members send to this one.

@@ -1,6 +1,5 @@
 //! Logs, metrics, the history of the load, CPU profiles and distributed tracing. `metrics` defines all metrics. Other modules update them.
 
-pub mod audit;
 pub mod history;
 pub mod logs;
 mod metrics;

@@ -136,6 +136,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/raft", r#"{"capacity":5}"#, 400, "gates limit its messages"),
         ("/actors/rpc-0", r#"{"state":"paused"}"#, 400, "it serves clients"),
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
+        ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
         ("/gates/proposals", r#"{"slots":0}"#, 400, "slots must be between 1 and "),
         ("/actors", r#"{"batch":1}"#, 404, "name an actor or a gate"),
     ] {

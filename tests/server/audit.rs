@@ -148,3 +148,19 @@ fn a_client_cannot_hide_a_write_by_canceling_it() {
     assert_eq!((&event["user"], &event["error"]), (&json!("127.0.0.2"), &Value::Null));
     wait_for("the author", || (authors(&server, "/hidden") == ["127.0.0.2"]).then_some(()));
 }
+
+#[test]
+fn a_clean_stop_saves_the_last_authors_and_events() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let path = dir.path().join("audit.log");
+    let mut server = start(&[&format!("--audit-log={}", path.display()), "--audit-log-users=127.0.0.2"]);
+    let write =
+        |server: &_| block_on(async { _ = Client::connect_from(server, OTHER_ADDRESS).await.set("/a", "").await });
+    write(&server);
+    assert_eq!(authors(&server, "/a"), ["127.0.0.2"], "the author is known at once");
+    write(&server);
+    server.terminate();
+    assert_eq!(read_events(&path).len(), 2);
+    server.restart();
+    assert_eq!(authors(&server, "/a"), ["127.0.0.2"; 2]);
+}

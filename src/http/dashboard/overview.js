@@ -61,6 +61,7 @@ function pauseEffect(name) {
     v2: "If the cluster has v2 keys, they may not expire, and new members may not be able to join.",
     verifier: "This member does not compare its data with that of the others. Clients notice nothing.",
     lease_expirer: null,
+    accounts: null,
   }[kind];
 }
 

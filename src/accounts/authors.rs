@@ -1,4 +1,4 @@
-//! Remembers who has made each change of keys through this member. [`super::blame`] answers questions about it.
+//! Remembers who has made each change of keys through this member. `node::blame` answers questions about it.
 //!
 //! The log of the cluster does not contain this, so that it stays the same as etcd's. The member that has received a write
 //! notes its revision, its time and its client in the file `member/authors`. When this file is full, it replaces
@@ -10,16 +10,11 @@ use std::{
     io::{self, Write},
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
 };
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::members::unix_secs;
 use crate::{
     actor::Owner,
     pb::etcdserverpb::{ResponseOp, response_op},
@@ -28,8 +23,6 @@ use crate::{
 
 /// Maximum size of each of the two files. Each has room for about ten million changes.
 const FILE_BYTES_MAX: u64 = 32 << 20;
-/// Maximum number of changes in memory. More changes are only in memory while the disk does not respond.
-const UNSAVED_MAX: usize = 100_000;
 /// The author of changes that the member itself makes.
 const MEMBER: &str = "(expired lease)";
 
@@ -44,22 +37,15 @@ pub struct Author {
     pub address: String,
 }
 
-#[derive(Default)]
-pub struct Authors {
-    unsaved: Mutex<Vec<Change>>,
-    /// Held while the files are read or written.
-    files: Mutex<Option<Files>>,
-    has_failed: AtomicBool,
+/// A change that is not saved yet.
+pub struct Change {
+    pub revision: i64,
+    pub unix_secs: u64,
+    pub owner: Option<Owner>,
+    pub address: Option<SocketAddr>,
 }
 
-struct Change {
-    revision: i64,
-    unix_secs: u64,
-    owner: Option<Owner>,
-    address: Option<SocketAddr>,
-}
-
-struct Files {
+pub(super) struct Files {
     path: PathBuf,
     newest: File,
     bytes: u64,
@@ -127,7 +113,7 @@ fn old_path(path: &Path) -> PathBuf {
 
 impl Files {
     /// Opens the file, and removes an incomplete record at its end.
-    fn open(path: &Path) -> io::Result<Self> {
+    pub fn open(path: &Path) -> io::Result<Self> {
         let content = match fs::read(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
             content => content?,
@@ -136,6 +122,26 @@ impl Files {
         let newest = File::options().append(true).create(true).open(path)?;
         newest.set_len(bytes)?;
         Ok(Self { path: path.to_owned(), newest, bytes })
+    }
+
+    pub fn save(&mut self, changes: &[Change]) -> io::Result<()> {
+        self.append(&to_records(changes))
+    }
+
+    /// Returns the authors of these changes, as far as the files contain them. Reads up to 64 MiB from the disk.
+    pub fn find(&self, revisions: &BTreeSet<i64>) -> Vec<Author> {
+        let (Some(first), Some(last)) = (revisions.first(), revisions.last()) else { return Vec::new() };
+        let mut found = Vec::new();
+        for path in [old_path(&self.path), self.path.clone()] {
+            read_records(&fs::read(path).unwrap_or_default(), |record| {
+                let lowest = record.revisions.first().copied().unwrap_or_default() as i64;
+                let highest = lowest.saturating_add(record.revisions.iter().skip(1).sum::<u64>() as i64);
+                if lowest <= *last && highest >= *first {
+                    found.extend(record.authors().filter(|author| revisions.contains(&author.revision)));
+                }
+            });
+        }
+        found
     }
 
     fn append(&mut self, records: &[Record]) -> io::Result<()> {
@@ -176,72 +182,15 @@ pub fn has_changed_keys(response: &Response) -> bool {
     }
 }
 
-impl Authors {
-    /// Uses the file at `path` from now on.
-    pub fn open(&self, path: &Path) {
-        match Files::open(path) {
-            Ok(files) => *lock(&self.files) = Some(files),
-            Err(e) => tracing::warn!(
-                path = %path.display(),
-                "cannot open the file with the authors of changes, so `actdctl blame` will not know them: {e}"
-            ),
-        }
-    }
-
-    pub fn add(&self, revision: i64, owner: Option<Owner>, address: Option<SocketAddr>) {
-        let mut unsaved = lock(&self.unsaved);
-        if unsaved.len() < UNSAVED_MAX {
-            unsaved.push(Change { revision, unix_secs: unix_secs(), owner, address });
-        }
-    }
-
-    /// Whether [`Self::save`] has something to do.
-    pub fn has_unsaved(&self) -> bool {
-        !lock(&self.unsaved).is_empty()
-    }
-
-    /// Writes all new changes to the file. This may have to wait for the disk.
-    pub fn save(&self) {
-        // While the files are locked, `find` misses no change that is neither in memory nor in the file.
-        let mut files = lock(&self.files);
-        let changes = std::mem::take(&mut *lock(&self.unsaved));
-        let Some(files) = files.as_mut().filter(|_| !changes.is_empty()) else { return };
-        if let Err(e) = files.append(&to_records(&changes))
-            && !self.has_failed.swap(true, Relaxed)
-        {
-            tracing::warn!("cannot save who has changed keys, so `actdctl blame` will not know it: {e}");
-        }
-    }
-
-    /// Returns the authors of these changes, as far as this member knows them. Reads up to 64 MiB from the disk.
-    pub fn find(&self, revisions: &BTreeSet<i64>) -> Vec<Author> {
-        self.save();
-        let files = lock(&self.files);
-        let Some(files) = &*files else { return Vec::new() };
-        let (Some(first), Some(last)) = (revisions.first(), revisions.last()) else { return Vec::new() };
-        let mut found = Vec::new();
-        for path in [old_path(&files.path), files.path.clone()] {
-            read_records(&fs::read(path).unwrap_or_default(), |record| {
-                let lowest = record.revisions.first().copied().unwrap_or_default() as i64;
-                let highest = lowest.saturating_add(record.revisions.iter().skip(1).sum::<u64>() as i64);
-                if lowest <= *last && highest >= *first {
-                    found.extend(record.authors().filter(|author| revisions.contains(&author.revision)));
-                }
-            });
-        }
-        found
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn names(authors: &Authors, revisions: impl IntoIterator<Item = i64>) -> Vec<(i64, String)> {
+    fn change(revision: i64, owner: Option<&Owner>, address: &str) -> Change {
+        Change { revision, unix_secs: 1, owner: owner.cloned(), address: address.parse().ok() }
+    }
+
+    fn names(authors: &Files, revisions: impl IntoIterator<Item = i64>) -> Vec<(i64, String)> {
         let found = authors.find(&revisions.into_iter().collect());
         found.into_iter().map(|author| (author.revision, author.name)).collect()
     }
@@ -251,15 +200,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("authors");
         let (alice, bob) = (Owner::new(1, "alice"), Owner::new(2, "bob"));
-        let authors = Authors::default();
-        authors.add(1, Some(alice.clone()), None);
-        assert!(names(&authors, [1]).is_empty(), "there is no file");
-        authors.open(&path);
-        for revision in [7, 3, 5] {
-            authors.add(revision, Some(alice.clone()), "10.0.0.1:5".parse().ok());
-        }
-        authors.add(4, Some(bob.clone()), None);
-        authors.add(9, None, None);
+        let mut authors = Files::open(&path).unwrap();
+        authors.save(&[7, 3, 5].map(|revision| change(revision, Some(&alice), "10.0.0.1:5"))).unwrap();
+        authors.save(&[change(4, Some(&bob), ""), change(9, None, "")]).unwrap();
         let expected = [(4, "bob".to_owned()), (5, "alice".to_owned()), (9, MEMBER.to_owned())];
         let sorted = |mut found: Vec<(i64, String)>| {
             found.sort();
@@ -270,10 +213,9 @@ mod tests {
 
         let len = fs::metadata(&path).unwrap().len();
         File::options().append(true).open(&path).unwrap().write_all(&[50, 1, 2, 3]).unwrap();
-        let authors = Authors::default();
-        authors.open(&path);
+        let mut authors = Files::open(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), len);
-        authors.add(10, Some(bob), None);
+        authors.save(&[change(10, Some(&bob), "")]).unwrap();
         assert_eq!(sorted(names(&authors, [4, 5, 9, 10])).len(), 4);
     }
 
@@ -288,8 +230,7 @@ mod tests {
         }
         let sizes = [&path, &old_path(&path)].map(|path| fs::metadata(path).unwrap().len());
         assert!(sizes.iter().all(|bytes| *bytes <= FILE_BYTES_MAX) && sizes.iter().sum::<u64>() > FILE_BYTES_MAX);
-        let authors = Authors::default();
-        authors.open(&path);
+        let authors = Files::open(&path).unwrap();
         assert!(names(&authors, [0]).is_empty());
         assert_eq!(names(&authors, [70, 99]).len(), 2);
     }

@@ -4,13 +4,13 @@
 //! certificate with the same name are the same owner. If the client is a trusted proxy, the address that it names counts.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
 use crate::{actor::Owner, config::OwnerBudget, web::clients::source_address};
 
@@ -26,19 +26,23 @@ const HEAVY_APPLY_SHARE: f64 = 0.2;
 
 #[derive(Default)]
 pub struct Owners {
+    /// Locked for a new connection or token, which must get its owner at once. Never for each request.
     known: Mutex<Known>,
+    /// The last two samples, the older one first. The actor publishes them.
+    earlier: ArcSwap<[Option<Arc<Sample>>; 2]>,
     /// Addresses of proxies that name the address of their clients.
     trusted_proxies: Vec<IpAddr>,
 }
 
 #[derive(Default)]
 struct Known {
-    by_name: HashMap<String, Owner>,
+    by_name: BTreeMap<String, Owner>,
     last_id: u64,
-    budgets: HashMap<String, OwnerBudget>,
-    /// The last two copies of all counters, the older one first.
-    earlier: [Option<(Instant, HashMap<String, Totals>)>; 2],
+    budgets: BTreeMap<String, OwnerBudget>,
 }
+
+/// A copy of all counters by the id of their owner, and its time.
+type Sample = (Instant, BTreeMap<u64, Totals>);
 
 /// What the requests of an owner have cost, since the owner was first seen or per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -105,7 +109,7 @@ pub struct Report {
 
 impl Owners {
     pub fn new(trusted_proxies: Vec<IpAddr>) -> Self {
-        Self { known: Mutex::default(), trusted_proxies }
+        Self { trusted_proxies, ..Self::default() }
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -144,7 +148,7 @@ impl Owners {
     }
 
     /// Sets the budgets of owners. All others have no limits.
-    pub fn set_budgets(&self, budgets: HashMap<String, OwnerBudget>) {
+    pub(super) fn set_budgets(&self, budgets: BTreeMap<String, OwnerBudget>) {
         let mut known = self.known();
         for (name, owner) in &known.by_name {
             owner.set_budget(&budgets.get(name).copied().unwrap_or_default());
@@ -153,20 +157,18 @@ impl Owners {
     }
 
     /// Copies all counters, so that [`Self::reports`] can compute rates. Must run every few seconds.
-    pub fn sample(&self, now: Instant) {
-        let mut known = self.known();
-        let totals = known.by_name.iter().map(|(name, owner)| (name.clone(), Totals::of(owner))).collect();
-        known.earlier.swap(0, 1);
-        known.earlier[1] = Some((now, totals));
+    pub(super) fn sample(&self, now: Instant) {
+        let totals = self.known().by_name.values().map(|owner| (owner.id(), Totals::of(owner))).collect();
+        self.earlier.store(Arc::new([self.earlier.load()[1].clone(), Some(Arc::new((now, totals)))]));
     }
 
     /// Returns all owners.
     pub fn reports(&self, now: Instant) -> Vec<Report> {
-        let known = self.known();
-        let earlier = known.earlier.iter().flatten().next();
+        let (samples, known) = (self.earlier.load(), self.known());
+        let earlier = samples.iter().flatten().next().map(Arc::as_ref);
         let report = |(name, owner): (&String, &Owner)| {
             let totals = Totals::of(owner);
-            let before = earlier.and_then(|(_, totals)| totals.get(name)).copied().unwrap_or_default();
+            let before = earlier.and_then(|(_, totals)| totals.get(&owner.id())).copied().unwrap_or_default();
             let period = earlier.map_or(Duration::MAX, |(time, _)| now.saturating_duration_since(*time));
             Report {
                 name: name.clone(),

@@ -1,29 +1,17 @@
 //! The audit log: logins, refusals, writes and administration, as JSON lines in a file of its own. It never contains values
 //! or passwords.
 //!
-//! A separate thread writes the file. If the disk is too slow, events are dropped and counted, so no request waits.
+//! Requests only queue their lines. If the disk is too slow, events are dropped and counted, so no request waits.
 
-use std::{
-    borrow::Cow,
-    collections::BTreeSet,
-    io,
-    net::SocketAddr,
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-        mpsc::{Receiver, Sender, channel},
-    },
-    thread,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use metrics::Counter;
 use serde::Serialize;
 
-use super::logs::{RotatingFile, Rotation, timestamp};
+use super::records::{self, Added, RecordReceiver, RecordSender};
+use crate::{actor::timers::unix_time, telemetry::logs::timestamp};
 
 /// Size of the lines that can wait for the disk: about 50,000 usual ones.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
@@ -107,11 +95,12 @@ struct Line<'a> {
     error: Option<String>,
 }
 
-pub struct AuditLog {
+/// A line of the log, and its time since 1970.
+pub type QueuedLine = (Duration, Vec<u8>);
+
+pub(super) struct AuditLog {
     filter: Filter,
-    /// `queued_bytes` limits this queue.
-    lines: Sender<(Duration, Vec<u8>)>,
-    queued_bytes: Arc<AtomicUsize>,
+    lines: RecordSender<QueuedLine>,
     dropped: Counter,
 }
 
@@ -142,52 +131,28 @@ fn truncated(text: &[u8]) -> Cow<'_, str> {
 }
 
 impl AuditLog {
-    /// Opens the file at `path` and starts the thread that writes it. `dropped` counts the events that are lost because the
-    /// disk is too slow.
-    pub fn open(path: &Path, rotation: Rotation, filter: Filter, dropped: Counter) -> io::Result<Self> {
-        let file = RotatingFile::open(path, rotation)?;
-        let ((lines, queue), queued_bytes) = (channel(), Arc::<AtomicUsize>::default());
-        let log = Self { filter, lines, queued_bytes: queued_bytes.clone(), dropped: dropped.clone() };
-        let write = move || write_lines(file, &queue, &queued_bytes, &dropped);
-        thread::Builder::new().name("audit-log".to_owned()).spawn(write)?;
-        Ok(log)
+    /// `dropped` counts the events that are lost because the disk is too slow.
+    pub fn new(filter: Filter, dropped: Counter) -> (Self, RecordReceiver<QueuedLine>) {
+        let (lines, queue) = records::queue(QUEUED_BYTES_MAX, |(_, line): &QueuedLine| line.len());
+        (Self { filter, lines, dropped }, queue)
     }
 
-    /// Adds an event. `error` is `None` if its request has succeeded.
-    pub fn record(&self, event: &Event, error: Option<String>) {
-        let Some(keys) = self.filter.logged_keys(event) else { return };
-        if self.queued_bytes.load(Relaxed) >= QUEUED_BYTES_MAX {
-            return self.dropped.increment(1);
-        }
-        #[allow(clippy::disallowed_methods)] // the time in the log
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        let (user, target) = (truncated(event.user.as_bytes()), truncated(event.target.as_bytes()));
-        let (time, request, from) = (timestamp(now), truncated(event.request.as_bytes()), event.from);
-        let line = Line { time, event: event.event, request, user, from, target, keys, error };
-        let mut line = serde_json::to_vec(&line).expect("texts and numbers always encode");
-        line.push(b'\n');
-        self.queued_bytes.fetch_add(line.len(), Relaxed);
-        if self.lines.send((now, line)).is_err() {
+    /// Adds an event. Returns `None` if the filter does not select it.
+    pub fn record(&self, event: &Event, error: Option<String>) -> Option<Added> {
+        let keys = self.filter.logged_keys(event)?;
+        let added = self.lines.add(|| {
+            let now = unix_time();
+            let (user, target) = (truncated(event.user.as_bytes()), truncated(event.target.as_bytes()));
+            let (time, request, from) = (timestamp(now), truncated(event.request.as_bytes()), event.from);
+            let line = Line { time, event: event.event, request, user, from, target, keys, error };
+            let mut line = serde_json::to_vec(&line).expect("texts and numbers always encode");
+            line.push(b'\n');
+            (now, line)
+        });
+        if added == Added::Dropped {
             self.dropped.increment(1);
         }
-    }
-}
-
-fn write_lines(
-    mut file: RotatingFile,
-    queue: &Receiver<(Duration, Vec<u8>)>,
-    queued_bytes: &AtomicUsize,
-    dropped: &Counter,
-) {
-    let mut has_failed = false;
-    for (time, line) in queue {
-        if let Err(e) = file.write(&line, time) {
-            dropped.increment(1);
-            if !std::mem::replace(&mut has_failed, true) {
-                tracing::error!("cannot write the audit log, so events are missing: {e}");
-            }
-        }
-        queued_bytes.fetch_sub(line.len(), Relaxed);
+        Some(added)
     }
 }
 
@@ -225,11 +190,10 @@ mod tests {
 
     #[test]
     fn long_names_and_a_slow_disk_need_little_memory() {
-        let (lines, queue) = channel();
-        let log = AuditLog { filter: Filter::default(), lines, queued_bytes: Arc::default(), dropped: Counter::noop() };
+        let (log, queue) = AuditLog::new(Filter::default(), Counter::noop());
         let event = write(&"x".repeat(1 << 20), &[]);
-        (0..10_000).for_each(|_| log.record(&event, None));
-        let sizes: Vec<usize> = queue.try_iter().map(|(_, line)| line.len()).collect();
+        (0..10_000).for_each(|_| _ = log.record(&event, None));
+        let sizes: Vec<usize> = queue.take().records.iter().map(|(_, line)| line.len()).collect();
         assert!(sizes[0] < 2 * TEXT_BYTES_MAX && sizes.iter().sum::<usize>() < QUEUED_BYTES_MAX + sizes[0]);
     }
 }
