@@ -51,6 +51,8 @@ pub mod http;
 #[cfg(feature = "server")]
 pub mod lease;
 #[cfg(feature = "server")]
+pub mod monitor;
+#[cfg(feature = "server")]
 pub mod mvcc;
 #[cfg(feature = "client")]
 pub mod names;

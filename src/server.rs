@@ -11,12 +11,12 @@ mod discovery;
 mod dns;
 mod earlier_backup;
 mod etcd_files;
-mod history;
 mod identity;
 mod join;
 mod json_file;
 pub mod kubernetes;
 mod lease_expiry;
+mod monitor;
 mod peers;
 mod pipeline;
 mod ports;
@@ -60,6 +60,7 @@ use crate::{
         runtime::{Runtimes, ServedEndpoints},
     },
     lease,
+    monitor::files::HistoryFile,
     node::{Node, limits::whole_answers_bytes},
     peer::{self, ListenerGuard, Transport, client::Client},
     raft,
@@ -71,7 +72,6 @@ use crate::{
 };
 use backup::{PreparedBackup, RunningBackup};
 use descriptors::Descriptors;
-use history::HistoryFile;
 use identity::OwnIdentity;
 use pipeline::{Pipeline, StartedPipeline};
 use security::Security;
@@ -143,6 +143,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
     let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins, backup.as_ref());
+    actor::threads::measure_thread(&shared.registry, "main");
     let mut actor_threads = ActorThreads::new(shared.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
@@ -158,6 +159,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
 
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client, accounts)?;
+    // IMPORTANT: the disk guard must be in effect before other members can send log entries.
+    let history = monitor::start(&mut actor_threads, config, &node);
     let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
     v2::start(&mut actor_threads, &node, admission);
@@ -169,8 +172,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let identity = shared.identity;
     lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
-    let history = Arc::new(HistoryFile::open(&node, &config.member_path().join("history")));
-    tasks::start(&node, &history);
+    tasks::start(&node);
     tasks::defragment_at_start(&node, config);
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
@@ -365,7 +367,7 @@ impl RunningMember {
                     );
                 }
             }
-            history.save(&node);
+            history.save(&node.health().history);
         });
         let _ = tokio::time::timeout(3 * STOP_TIMEOUT, finish).await;
         tracing::info!("stopped");

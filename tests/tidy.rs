@@ -68,7 +68,7 @@ fn no_locks_where_the_design_forbids_them() {
 }
 
 /// The modules whose logic runs in the simulation.
-const CORES: [&str; 11] = [
+const CORES: [&str; 12] = [
     "src/accounts",
     "src/mvcc",
     "src/apply",
@@ -80,6 +80,7 @@ const CORES: [&str; 11] = [
     "src/wal",
     "src/snapshot",
     "src/verifier",
+    "src/monitor",
 ];
 
 /// Words that show the use of clocks, random numbers, files, sockets or threads. A core gets the time and random
@@ -107,6 +108,7 @@ fn cores_depend_only_on_their_arguments() {
         "accounts/authors.rs",
         "accounts/environment.rs",
         "watch/shell.rs",
+        "monitor/files.rs",
         "apply/actor.rs",
         "bbolt/reader.rs",
         "snapshot/environment.rs",

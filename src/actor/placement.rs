@@ -133,6 +133,12 @@ pub const ACTORS: &[ActorInfo] = &[
         thread: Thread::Backup,
         ..DEFAULT_INFO
     },
+    ActorInfo {
+        kind: "monitor",
+        task: "measures the load, finds problems, and stops writes before the disk is full",
+        reason_against_pause: Some("nothing would stop writes before the disk is full"),
+        ..DEFAULT_INFO
+    },
 ];
 
 /// Index of the actor's row in [`ACTORS`].

@@ -86,6 +86,11 @@ impl ThreadStats {
         self.runtime.metrics().worker_total_busy_duration(0)
     }
 
+    /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
+    pub fn is_measuring(&self) -> bool {
+        self.is_measuring.load(Relaxed)
+    }
+
     /// Records how long a new task has to wait for the thread. Does not wake a thread that sleeps.
     pub fn measure_delay(&self) {
         let is_sleeping = self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
@@ -101,10 +106,15 @@ impl ThreadStats {
     }
 }
 
-/// Adds the current thread to the registry. Must run within the thread's runtime.
+/// Names the current thread, and adds it to the registry. Must run within the thread's runtime.
 pub fn observe_thread(registry: &Registry, name: &str) {
     // For `top` and `perf`, on Linux. actix gives all its threads names that begin with the same 15 characters.
     let _ = std::fs::write("/proc/thread-self/comm", name);
+    measure_thread(registry, name);
+}
+
+/// Like [`observe_thread`], but the thread keeps its name in the system. That of the main thread is the name of the process.
+pub fn measure_thread(registry: &Registry, name: &str) {
     let (runtime, delays) = (Handle::current(), Arc::new(AtomicHistogram::new(DELAY_BUCKETS)));
     registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });
 }
@@ -138,6 +148,7 @@ mod tests {
         stats.measure_delay();
         let blocked_at = Instant::now();
         wait_until(&|| blocked_at.elapsed() > Duration::from_millis(5));
+        assert!(stats.is_measuring());
         drop(release);
         wait_until(&|| stats.delays.sum() >= Duration::from_millis(5));
         drop(stop);

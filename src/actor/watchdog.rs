@@ -1,14 +1,15 @@
-//! Logs actors that hang.
+//! Logs actors that hang. Runs on the main thread, which has no actors.
 
 use std::time::{Duration, Instant};
 
-use super::{Registry, timers::next_tick};
+use super::{Registry, threads::ThreadStats, timers::next_tick};
 
 /// An actor counts as hanging if one of its turns takes longer than this. Also the interval between two checks.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// Regularly logs all hanging actors, until the process ends.
 pub async fn watch(registry: Registry) {
+    let mut last_check = Instant::now();
     loop {
         next_tick(TURN_MAX).await;
         for (actor, message_kind, turn_time) in hanging_actors(&registry, Instant::now()) {
@@ -19,7 +20,21 @@ pub async fn watch(registry: Registry) {
                 "actor is slow: its current batch takes longer than a second"
             );
         }
+        // An effect that blocks its thread is not part of any turn.
+        for thread in registry.threads().iter().filter(|thread| measures(thread)) {
+            if thread.is_measuring() && last_check.elapsed() > TURN_MAX / 2 {
+                tracing::warn!(thread = &*thread.name, "thread does not respond: its actors and timers are delayed");
+            }
+            thread.measure_delay();
+        }
+        last_check = Instant::now();
     }
+}
+
+/// Returns whether the watchdog measures the delays of `thread`. The monitor measures all threads except its own, because it
+/// cannot run while that one is blocked.
+pub fn measures(thread: &ThreadStats) -> bool {
+    &*thread.name == "shared"
 }
 
 /// Actors whose current turn takes too long: name, kind of the current message, and time since the turn began.

@@ -113,8 +113,7 @@ fn is_overload_error(status: &Status) -> bool {
 fn space_details(node: &Node) -> HashMap<String, String> {
     let size = node.replica.view.load().store_bytes();
     let quota = node.replica.settings.quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
-    let replica = &node.replica;
-    let reason = match replica.is_disk_full.load(Relaxed) || replica.lacks_space_quorum.load(Relaxed) {
+    let reason = match node.health().lacks_space() {
         true => "the disks of this member or of too many others are almost full; when there is space, writes go on",
         false => "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE",
     };
@@ -129,10 +128,11 @@ fn space_details(node: &Node) -> HashMap<String, String> {
 /// which requests wait.
 fn overload_details(node: &Node) -> HashMap<String, String> {
     let mut details = HashMap::new();
-    if let Some((actor, waiting)) = node.load.bottleneck() {
+    let health = node.health();
+    if let Some((actor, waiting)) = health.load.bottleneck() {
         details.insert("actor".to_owned(), actor.to_owned());
         details.insert("waiting".to_owned(), format!("{waiting:.0}"));
-        details.insert("reason".to_owned(), node.load.explain_wait(actor));
+        details.insert("reason".to_owned(), health.load.explain_wait(actor));
     }
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
         let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());

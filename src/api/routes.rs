@@ -137,7 +137,7 @@ impl Routes {
             request.extensions_mut().insert(span.clone());
         }
         let began = Instant::now();
-        self.handler.node.load.count_call();
+        self.handler.node.traffic.count_call();
         let owner = self.handler.owner_of(request.headers());
         let call = method_index.map(|index| Call::start(metrics, index, began, span));
         let pending_call = call.clone().map(PendingCall::new);

@@ -1,5 +1,5 @@
 //! The command `doctor`: finds problems of a cluster, and says what to do. Members find their own problems
-//! (`node::problems`). This command collects them, and adds what can only be seen from the outside.
+//! (`monitor::problems`). This command collects them, and adds what can only be seen from the outside.
 
 use std::{
     collections::BTreeSet,

@@ -7,7 +7,6 @@
 //! can make changes. Changes by web pages of other sites are always refused.
 
 use std::{
-    collections::BTreeMap,
     net::IpAddr,
     time::{Duration, Instant},
 };
@@ -24,15 +23,18 @@ use crate::{
         Gate, Stats,
         control::{self, SettingChange},
         placement,
+        threads::ThreadStats,
     },
     api::Handler,
     cluster::{Member, ids::hex},
     config::{ActorSettings, ActorState, ETCD_VERSION, GateSettings, PrefixBudget},
-    mvcc::prefix_sizes::prefix_summary,
-    node::{
-        Node,
-        load::{CLIENTS, EarlierCounters},
+    monitor::{
+        Health,
+        counters::{EarlierCounters, Work},
+        load::CLIENTS,
     },
+    mvcc::prefix_sizes::prefix_summary,
+    node::{Node, budgets::BudgetChange, owners},
     snapshot::jobs::JobKind,
     telemetry::stages::STAGE_NAMES,
     web::{self, BodyError, Response},
@@ -84,8 +86,8 @@ where
 /// Handles a GET request, which returns the state of actors or gates.
 async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<()>) -> Result<Value, Refusal> {
     let (node, path) = (&handler.node, request.uri().path());
-    let now = Instant::now();
-    let report = StatusReport { node, now, earlier: node.load.earlier_counters(), waiting: node.load.waiting() };
+    let health = node.health();
+    let report = StatusReport { node, now: Instant::now(), health: &health, earlier: health.load.earlier_counters() };
     let gates = || node.registry.gates();
     let not_found = |kind, name| (StatusCode::NOT_FOUND, format!("there is no {kind} {name:?}"));
     match path.trim_end_matches('/').split('/').collect::<Vec<_>>()[..] {
@@ -121,7 +123,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             if node.replica.view.load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
-            Ok(if name == "budgets" { budgets_json(node) } else { json!(node.problems.keys_behind_problems()) })
+            Ok(if name == "budgets" { budgets_json(node) } else { json!(node.keys_behind_problems()) })
         }
         ["", "gates"] => Ok(gates().iter().map(gate_json).collect()),
         ["", "gates", name] => {
@@ -242,11 +244,9 @@ fn is_loopback_name(host: &str) -> bool {
 struct StatusReport<'a> {
     node: &'a Node,
     now: Instant,
+    health: &'a Health,
     /// The counters of a few seconds ago, to compute rates.
-    earlier: Option<EarlierCounters>,
-    /// The average amount of work that waits for each actor. The key [`CLIENTS`] stands for responses and events that
-    /// clients have not read yet.
-    waiting: BTreeMap<&'static str, f64>,
+    earlier: Option<&'a EarlierCounters>,
 }
 
 impl StatusReport<'_> {
@@ -255,10 +255,10 @@ impl StatusReport<'_> {
         let mut actors = node.registry.actors();
         actors.sort_by_key(|actor| (placement::table_index(actor.name), actor.name));
         let (raft, view) = (node.replica.raft_status.read(), node.replica.view.load());
-        let progress = node.load.raft_inspection().map(|raft| raft.progress).unwrap_or_default();
+        let load = &self.health.load;
         let members = view.members.iter().map(|member| {
             let is_self = member.id == node.replica.settings.member_id;
-            let matched = progress.iter().find(|progress| progress.id == member.id).map(|progress| progress.matched);
+            let matched = load.matched_index(member.id);
             json!({
                 "id": hex(member.id),
                 "name": member.name,
@@ -275,7 +275,7 @@ impl StatusReport<'_> {
             })
         });
         let applied_per_second =
-            self.earlier.as_ref().map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
+            self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
         let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
         let writes = write_count(&node.replica.metrics.stages.write_totals());
         let own_member = view.members.get(node.replica.settings.member_id);
@@ -289,26 +289,27 @@ impl StatusReport<'_> {
                 "revision": view.kv.revision,
                 "keys": view.kv.index.count(crate::mvcc::KeyRange::ALL, view.kv.revision),
                 "store_bytes": view.store_bytes(),
-                "requests_per_second": node.load.calls_per_second(),
+                "requests_per_second": node.calls_per_second(),
                 // Writes of this member's clients. They are part of the requests.
-                "writes_per_second": self.earlier.as_ref().map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
+                "writes_per_second": self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
                 // Applied log entries. They contain the writes of all members' clients.
                 "entries_per_second": applied_per_second,
             },
             "members": members.collect::<Vec<_>>(),
-            "problems": *node.problems.current(),
-            "bottleneck": node.load.bottleneck().map(|(actor, waiting)| json!({
+            "problems": self.health.problems,
+            "bottleneck": load.bottleneck().map(|(actor, waiting)| json!({
                 "actor": actor,
                 "waiting": waiting,
                 "seconds": match actor {
-                    CLIENTS => Some(node.load.watch_lag(self.now).as_secs_f64()),
-                    _ => node.load.wait_time(actor).map(|time| time.as_secs_f64()),
+                    CLIENTS => Some(load.watch_lag(self.now).as_secs_f64()),
+                    _ => load.wait_time(actor).map(|time| time.as_secs_f64()),
                 },
-                "text": node.load.explain_wait(actor),
+                "text": load.explain_wait(actor),
             })),
             "stages": self.average_stage_times(),
-            "clients_waiting": self.waiting.get(CLIENTS),
+            "clients_waiting": load.waiting.get(CLIENTS),
             "actors": actors.iter().map(|actor| self.actor_json(actor)).collect::<Vec<_>>(),
+            "threads": node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect::<Vec<_>>(),
             "gates": node.registry.gates().iter().map(gate_json).collect::<Vec<_>>(),
             "owners": self.owners(),
         })
@@ -348,7 +349,7 @@ impl StatusReport<'_> {
 
     /// Returns the average time that writes have spent in each stage since `self.earlier`, in seconds.
     fn average_stage_times(&self) -> Value {
-        let earlier_totals = self.earlier.as_ref().map(|earlier| earlier.stages).unwrap_or_default();
+        let earlier_totals = self.earlier.map(|earlier| earlier.stages).unwrap_or_default();
         let totals = self.node.replica.metrics.stages.write_totals().into_iter().zip(earlier_totals);
         let average = |((count, time), (count_before, time_before)): ((u64, Duration), (u64, Duration))| {
             (time.saturating_sub(time_before)).as_secs_f64() / (count - count_before).max(1) as f64
@@ -356,12 +357,20 @@ impl StatusReport<'_> {
         STAGE_NAMES.iter().map(|stage| (*stage).to_owned()).zip(totals.map(average).map(Value::from)).collect()
     }
 
+    fn thread_json(&self, thread: &ThreadStats) -> Value {
+        let busy = self.earlier.map(|earlier| {
+            let before = earlier.threads.get(&thread.name).copied().unwrap_or_default();
+            let seconds = (self.now - earlier.copied_at).as_secs_f64().max(0.001);
+            (thread.busy_time().saturating_sub(before).as_secs_f64() / seconds).min(1.0)
+        });
+        json!({ "name": &*thread.name, "busy": busy })
+    }
+
     fn actor_json(&self, actor: &Stats) -> Value {
         let snapshot = actor.snapshot(self.now);
-        let work = self.node.load.work_of(&snapshot);
-        let before =
-            self.earlier.as_ref().and_then(|earlier| earlier.actors.get(actor.name)).cloned().unwrap_or_default();
-        let period_start = self.earlier.as_ref().map_or(self.now, |earlier| earlier.copied_at);
+        let work = Work::of(&snapshot, &self.node.registry);
+        let before = self.earlier.and_then(|earlier| earlier.actors.get(actor.name)).cloned().unwrap_or_default();
+        let period_start = self.earlier.map_or(self.now, |earlier| earlier.copied_at);
         let seconds = (self.now - period_start).as_secs_f64().max(0.001);
         // The histograms of all types of messages have the same buckets, so any of them can compute the quantiles.
         let any_kind = snapshot.kinds.first();
@@ -376,7 +385,7 @@ impl StatusReport<'_> {
             "oldest_seconds": snapshot.oldest_age_seconds,
             "doing": snapshot.current_message_kind,
             "doing_seconds": snapshot.current_turn_time.as_secs_f64(),
-            "waiting": self.waiting.get(actor.name),
+            "waiting": self.health.load.waiting.get(actor.name),
             "busy": (work.busy_time.saturating_sub(before.busy_time).as_secs_f64() / seconds).min(1.0),
             "per_second": work.messages.saturating_sub(before.messages) as f64 / seconds,
             "wait_p99_seconds": p99(any_kind.map(|kind| &*kind.wait_times), &work.wait_times, &before.wait_times),

@@ -25,10 +25,8 @@ use super::{du::requested_bytes, gateway, query_values};
 use crate::{
     api::Handler,
     client::prefix_end,
-    node::{
-        blame::{Blame, Change, ChangeKind},
-        problems::format_time,
-    },
+    monitor::problems::format_time,
+    node::blame::{Blame, Change, ChangeKind},
     web::{self, Response},
 };
 

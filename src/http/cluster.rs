@@ -70,6 +70,7 @@ pub struct ClusterStatus {
 pub fn own_status(node: &Node) -> MemberStatus {
     let (settings, view) = (&node.replica.settings, node.replica.view.load());
     let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status.read());
+    let health = node.health();
     let unlisted = Member { id: settings.member_id, ..Member::default() };
     MemberStatus {
         answers: true,
@@ -77,11 +78,11 @@ pub fn own_status(node: &Node) -> MemberStatus {
         release: ACTD_VERSION.to_owned(),
         revision: view.kv.revision,
         store_bytes: view.store_bytes(),
-        disk_free_bytes: node.problems.disk_free_bytes(),
-        disk_sync_p99_seconds: node.load.log_sync_p99(),
-        requests_per_second: node.load.calls_per_second(),
-        connections: node.load.connections(),
-        problems: node.problems.current().to_vec(),
+        disk_free_bytes: health.disk_free_bytes(),
+        disk_sync_p99_seconds: node.log_sync_p99(),
+        requests_per_second: node.calls_per_second(),
+        connections: node.traffic.connections(),
+        problems: health.problems.clone(),
         last_index: raft.last_index,
         last_term: raft.last_term,
         identity: Some(node.replica.peer_client.identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),

@@ -38,14 +38,13 @@ const PREFIX_BYTES_MAX: usize = 16 << 10;
 pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let prefix = requested_bytes(request.uri().query().unwrap_or(""), "prefix");
     let caller = handler.http_caller(request.headers());
-    let key_sizes = &handler.node.key_sizes;
     let found = if prefix.len() > PREFIX_BYTES_MAX {
         Err(Status::invalid_argument(format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes")))
     } else {
-        key_sizes.of_prefix(&caller, prefix.clone()).await.map_err(Status::from)
+        handler.node.keys.sizes_of_prefix(&caller, prefix.clone()).await.map_err(Status::from)
     };
     let (status, value) = match found {
-        Ok((sum, children)) => (StatusCode::OK, to_json(&prefix, &sum, &children, &key_sizes.growth())),
+        Ok((sum, children)) => (StatusCode::OK, to_json(&prefix, &sum, &children, &handler.node.health().growth)),
         Err(e) => (gateway::http_status(e.code()), json!({ "error": e.message() })),
     };
     let mut response = web::ok("application/json", format!("{value}\n"));

@@ -108,7 +108,7 @@ pub async fn run_checks(handler: &Handler, path: &str, query: &str) -> Response 
         }
     }
     let verbose = !query_values(query, "verbose").is_empty();
-    let problems = if verbose { problem_lines(&handler.node.problems.current()) } else { String::new() };
+    let problems = if verbose { problem_lines(&handler.node.health().problems) } else { String::new() };
     if failed {
         return text_error(StatusCode::SERVICE_UNAVAILABLE, &(lines + &problems));
     }

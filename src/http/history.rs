@@ -36,7 +36,7 @@ fn history_json(node: &Node, is_day: bool) -> Value {
         Some(member) => member.name.clone(),
         None => hex(id),
     };
-    let history = node.history();
+    let history = node.health().history.clone();
     let series = if is_day { &history.day } else { &history.hour };
     let points = series.points();
     let values = |value: &dyn Fn(&Point) -> Value| -> Value {

@@ -15,6 +15,7 @@ use crate::{
     api::Handler,
     cluster::ids::hex,
     config::{ACTD_BUILD, ACTD_COMMIT, ACTD_VERSION, ActorState, ETCD_VERSION},
+    monitor::counters,
     node::Node,
     pb::etcdserverpb::AlarmType,
     telemetry::{Metrics, Readings, problems::Problem},
@@ -83,7 +84,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.server_id.with(&[("server_id", &id)]).set(1);
     readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
     readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
-    for Problem { id, severity, .. } in &*handler.node.problems.current() {
+    for Problem { id, severity, .. } in &node.health().problems {
         readings.problems.with(&[("problem", id), ("severity", severity.name())]).set(1);
     }
     if let Some(version) = view.members.cluster_version() {
@@ -164,7 +165,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         readings.actor_oldest_message_age.with(&labels).set(actor.oldest_age_seconds);
         readings.actor_paused.with(&labels).set(u8::from(actor.state == ActorState::Paused));
         readings.actor_turns.with(&labels).absolute(actor.turns.0);
-        readings.actor_busy.with(&labels).add(0, node.load.busy_time(&actor));
+        readings.actor_busy.with(&labels).add(0, counters::busy_time(&actor, registry));
         readings.actor_handled.with(&labels).absolute(actor.messages);
         readings.actor_batches.add_existing(&labels, &actor.batch_sizes);
         readings.actor_restarts.with(&labels).absolute(actor.restarts);
@@ -204,16 +205,17 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
 /// Updates the metrics that show where requests wait.
 fn update_load_metrics(readings: &Readings, handler: &Handler) {
     let node = &handler.node;
-    for (actor, waiting) in node.load.waiting() {
+    let health = node.health();
+    for (&actor, &waiting) in &health.load.waiting {
         readings.waiting_for_actor.with(&[("actor", actor)]).set(waiting);
     }
-    if let Some((actor, _)) = node.load.bottleneck() {
+    if let Some((actor, _)) = health.load.bottleneck() {
         readings.bottleneck.with(&[("actor", actor)]).set(1);
     }
     for (index, hub) in node.watches.hubs.iter().enumerate() {
         readings.watch_lag.with(&[("actor", &format!("watch_hub-{index}"))]).set(hub.lag() as f64);
     }
-    readings.watch_lag_seconds.set(node.load.watch_lag(Instant::now()).as_secs_f64());
+    readings.watch_lag_seconds.set(health.load.watch_lag(Instant::now()).as_secs_f64());
 }
 
 /// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
@@ -249,7 +251,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
         ("key_index", node.replica.view.load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),
         ("store", storage.engine_memory_bytes() as f64),
-        ("raft_log", node.load.raft_inspection().map_or(0, |raft| raft.log_bytes) as f64),
+        ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
         ("inboxes", inboxes as f64),
         ("responses", responses as f64),
     ] {

@@ -168,11 +168,10 @@ impl Runtimes {
                 .enumerate()
                 .map(|(index, parts)| {
                     let (accepted_tx, accepted_rx) = flume::unbounded();
-                    let connection_count = Arc::new(AtomicUsize::new(0));
+                    let connection_count = node.traffic.connection_counts[index].clone();
                     let settings =
                         ConnectionSettings { allow_lists: allow_lists.clone(), limits: limits.clone(), is_tls: false };
                     let (node, counter) = (node.clone(), connection_count.clone());
-                    node.load.add_connection_count(connection_count.clone());
                     node.registry.add_actor(&parts.answer_receiver.stats, || {});
                     node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
                     let serve = move || run(index, node, parts, settings, accepted_rx, counter);
@@ -434,7 +433,7 @@ fn is_about_state(path: &str) -> bool {
 /// Waits until the member has joined its cluster. A member whose disk is almost full may never join, so its clients get an
 /// error instead.
 async fn wait_until_joined(node: &Node) {
-    while !node.has_joined.initialized() && !node.replica.is_disk_full.load(Ordering::Relaxed) {
+    while !node.has_joined.initialized() && !node.health().is_disk_full {
         let _ = tokio::time::timeout(JOIN_CHECK_INTERVAL, node.has_joined.wait()).await;
     }
 }

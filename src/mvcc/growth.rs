@@ -20,10 +20,10 @@ pub struct GrowthHistory {
 }
 
 impl GrowthHistory {
-    /// Adds the current sizes. Must be called [`SAMPLES_PER_HOUR`] times per hour.
-    pub fn add_sample(&mut self, index: &Index) {
+    /// Adds a result of [`measure`]. Must be called [`SAMPLES_PER_HOUR`] times per hour.
+    pub fn add_sample(&mut self, sample: BTreeMap<Vec<u8>, u64>) {
         let mut earlier_sizes = std::mem::take(&mut self.sizes);
-        for (prefix, bytes) in large_prefixes(index, PARTS) {
+        for (prefix, bytes) in sample {
             let mut sizes = earlier_sizes.remove(&prefix).unwrap_or_default();
             if sizes.len() > SAMPLES_PER_HOUR {
                 sizes.pop_front();
@@ -50,6 +50,11 @@ impl GrowthHistory {
     }
 }
 
+/// Returns the current sizes of the largest prefixes.
+pub fn measure(index: &Index) -> BTreeMap<Vec<u8>, u64> {
+    large_prefixes(index, PARTS)
+}
+
 fn bytes_per_hour(sizes: &VecDeque<u64>) -> Option<i64> {
     let (oldest, newest) = (sizes.front()?.cast_signed(), sizes.back()?.cast_signed());
     let intervals = sizes.len() as i64 - 1;
@@ -71,11 +76,11 @@ mod tests {
         put(&mut index, "/r/constant/a", 1_000);
         for minute in 0..10 {
             put(&mut index, "/r/events/a", 500);
-            history.add_sample(&index);
+            history.add_sample(measure(&index));
             assert_eq!(history.fastest_growing(), None, "the growth is still unknown after {minute} minutes");
         }
         put(&mut index, "/r/events/b", 500);
-        history.add_sample(&index);
+        history.add_sample(measure(&index));
         assert_eq!(history.bytes_per_hour(b"/r/events/"), Some(30_000));
         assert_eq!(history.bytes_per_hour(b"/r/constant/"), Some(0));
         assert_eq!(history.bytes_per_hour(b"/r/e"), None);
@@ -85,7 +90,7 @@ mod tests {
         for _ in 0..=SAMPLES_PER_HOUR {
             put(&mut index, "/r/x", 100);
             put(&mut index, "/r/y", 100);
-            history.add_sample(&index);
+            history.add_sample(measure(&index));
         }
         assert_eq!(history.bytes_per_hour(b"/r/events/"), Some(0));
         assert_eq!(history.fastest_growing(), Some((&b"/r/"[..], 12_000)));

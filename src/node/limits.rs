@@ -33,7 +33,7 @@ fn password_threads() -> usize {
 pub struct Limits {
     /// Limits unfinished proposals.
     pub proposals: Gate,
-    pub(super) proposal_window: ProposalWindow,
+    pub proposal_window: ProposalWindow,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
     /// Limits the memory for responses that are sent in pieces.

@@ -238,7 +238,7 @@ impl Membership {
             raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.release.is_some());
         let will_promote = |id| {
             let is_ready = match id == self.replica.settings.member_id {
-                true => self.replica.settings.is_standby && !self.replica.is_disk_full.load(Relaxed),
+                true => self.replica.settings.is_standby && !self.replica.monitor.health().is_disk_full,
                 false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
             };
             is_ready && leader_runs_actd

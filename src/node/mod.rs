@@ -14,18 +14,17 @@ mod audit;
 pub mod blame;
 mod caller;
 mod error;
+mod health;
 mod key_sizes;
 mod kv;
 mod leader;
 pub mod lease;
 mod leave;
 pub mod limits;
-pub mod load;
 mod maintenance;
 mod members;
 mod pending_write;
 mod permissions;
-pub mod problems;
 mod proposal_window;
 mod propose;
 mod read;
@@ -40,24 +39,18 @@ pub mod validate;
 mod versions;
 mod watches;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use tokio::sync::SetOnce;
 
 pub use caller::Caller;
 pub use error::{Error, Invalid};
-pub use key_sizes::KeySizes;
+pub use health::Traffic;
 pub use kv::Keys;
 pub use lease::Leases;
 pub use limits::Limits;
-pub use load::Load;
 pub use maintenance::Maintenance;
 pub use members::Membership;
-pub use problems::{Problems, WatchedFiles};
-pub use propose::raise_space_alarms;
 pub use recipes::Recipes;
 pub use replica::{Replica, Settings};
 pub use users::Users;
@@ -65,13 +58,8 @@ pub use v2::V2Keys;
 pub use watches::Watches;
 
 use crate::{
-    actor::Registry,
-    apply::ApplySender,
-    lease::actor::LeaseSender,
-    snapshot::Snapshotter,
-    storage::Defragmenter,
-    telemetry::{Tracing, history::History},
-    watch,
+    actor::Registry, apply::ApplySender, lease::actor::LeaseSender, snapshot::Snapshotter, storage::Defragmenter,
+    telemetry::Tracing, watch,
 };
 
 /// The operations of this member, by service. There is one node per process.
@@ -86,13 +74,9 @@ pub struct Node {
     /// Locks and elections.
     pub recipes: Arc<Recipes>,
     pub v2: V2Keys,
-    pub load: Load,
-    pub problems: Arc<Problems>,
+    pub traffic: Traffic,
     /// The last response about all members, and its time. Clients that ask at the same time get the same response.
     pub cluster_status: tokio::sync::Mutex<Option<(Instant, String)>>,
-    /// The load in the last hour and the last day. `server::history` reads and updates it.
-    history: Mutex<History>,
-    pub key_sizes: KeySizes,
     pub snapshotter: Snapshotter,
     pub registry: Registry,
     /// `None` if calls are not traced.
@@ -114,29 +98,24 @@ pub struct Wiring {
     pub registry: Registry,
     pub tracing: Option<Tracing>,
     pub removed: Arc<SetOnce<()>>,
-    pub watched_files: WatchedFiles,
 }
 
 impl Node {
     pub fn new(replica: Replica, wiring: Wiring) -> Self {
-        let Wiring { apply, leases, hubs, snapshotter, defragmenter, registry, tracing, removed, watched_files } =
-            wiring;
+        let Wiring { apply, leases, hubs, snapshotter, defragmenter, registry, tracing, removed } = wiring;
         let replica = Arc::new(replica);
         let keys = Keys { replica: replica.clone() };
         let leases = Arc::new(Leases::new(replica.clone(), leases));
         let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
+        let traffic = Traffic::new(hubs.len());
         let watches = Arc::new(Watches { replica: replica.clone(), hubs });
-        let problems = Problems::new(replica.clone(), registry.clone(), snapshotter.clone(), watched_files);
         Self {
-            problems: Arc::new(problems),
             cluster_status: tokio::sync::Mutex::default(),
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, defragmenter },
             recipes: Arc::new(Recipes { keys: keys.clone(), leases: leases.clone(), watches: watches.clone() }),
             v2: V2Keys::new(replica.clone()),
-            load: Load::new(replica.clone(), watches.clone(), registry.clone()),
-            history: Mutex::new(History::new(0)),
-            key_sizes: KeySizes::new(replica.clone()),
+            traffic,
             replica,
             keys,
             leases,
@@ -148,10 +127,5 @@ impl Node {
             has_joined: SetOnce::new(),
             removed,
         }
-    }
-
-    /// Locks the history of the load. Hold this lock only for a moment, because it delays requests for `/history`.
-    pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

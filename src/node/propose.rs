@@ -1,9 +1,6 @@
 //! Proposes requests to raft, and returns their results.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::time::Instant;
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,7 +10,7 @@ use crate::{
     apply,
     auth::{ROOT, User},
     cluster::{Change, Members, Version, learners},
-    pb::etcdserverpb::{AlarmRequest, AlarmType, RequestHeader, alarm_request::AlarmAction},
+    pb::etcdserverpb::RequestHeader,
     peer::identity,
     raft::{Input, NOT_LEADER, Proposal},
     request::{self, LoggedRequest, Replicated, Request, Response, Ticket, log_format::Mark},
@@ -237,39 +234,20 @@ impl Replica {
     /// little disk space. A request that needs no space always passes. Only the budgets of prefixes are checked before
     /// this, so that a write to a full prefix cannot raise the alarm for all clients.
     pub(super) fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && (self.is_disk_full.load(Relaxed) || self.lacks_space_quorum.load(Relaxed)) {
+        if cost > 0 && self.monitor.health().lacks_space() {
             return Err(request::Error::NoSpace.into());
         }
         let Some(quota) = self.settings.quota_bytes else { return Ok(()) };
         if cost == 0 || self.view.load().store_bytes() + cost < quota {
             return Ok(());
         }
-        self.quota_exceeded.notify_one();
+        self.monitor.report_exceeded_quota();
         Err(request::Error::NoSpace.into())
     }
 }
 
 fn root_user() -> User {
     User::Named { name: ROOT.into(), revision: None }
-}
-
-/// Raises this member's NOSPACE alarm when the quota is exceeded, unless the alarm is already active.
-pub async fn raise_space_alarms(replica: Arc<Replica>) {
-    let (kind, member_id) = (AlarmType::Nospace as i32, replica.settings.member_id);
-    loop {
-        replica.quota_exceeded.notified().await;
-        if replica.view.load().alarms.list(kind).iter().any(|alarm| alarm.member_id == member_id) {
-            continue;
-        }
-        tracing::warn!(
-            quota = replica.settings.quota_bytes,
-            "the store has reached its quota; raising the NOSPACE alarm: writes are refused until space is freed and the alarm is disarmed"
-        );
-        let alarm = AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm: kind };
-        if let Err(e) = replica.propose(&Caller::MEMBER, alarm).await {
-            tracing::warn!("cannot raise the NOSPACE alarm: {e}; retrying when the next write is refused");
-        }
-    }
 }
 
 #[cfg(test)]

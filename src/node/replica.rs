@@ -9,9 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
-use tokio::sync::Notify;
-
 use super::Limits;
 use crate::{
     accounts::Accounts,
@@ -24,6 +21,7 @@ use crate::{
         learners::{self, Applier},
         upgrade,
     },
+    monitor,
     pb::etcdserverpb::ResponseHeader,
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
@@ -85,17 +83,9 @@ pub struct Replica {
     /// Checks passwords and tokens, and remembers the results.
     pub logins: Arc<Logins>,
     pub request_ids: RequestIds,
-    /// Notified when a write is refused because of the quota, or when an applied write exceeds the quota. The NOSPACE
-    /// alarm is then raised.
-    pub quota_exceeded: Arc<Notify>,
-    /// Whether so little disk space is left that this member accepts no writes. [`super::Problems`] sets it.
-    pub is_disk_full: Arc<AtomicBool>,
+    pub monitor: Arc<monitor::Handle>,
     /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
     pub is_stopping: Arc<AtomicBool>,
-    /// The ids of the problems that this member tells the others. [`super::Problems`] sets them.
-    pub own_problems: Arc<ArcSwap<Vec<String>>>,
-    /// Whether the disks of so many members are almost full that no quorum has space for new data.
-    pub lacks_space_quorum: AtomicBool,
     pub metrics: Metrics,
 }
 

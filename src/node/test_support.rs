@@ -3,11 +3,11 @@
 
 use std::{
     path::Path,
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::{Limits, Node, Replica, Settings, WatchedFiles, Wiring};
+use super::{Limits, Node, Replica, Settings, Wiring};
 use crate::{
     accounts::{Accounts, owners::Owners},
     actor::{Inbox, Registry},
@@ -79,11 +79,8 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
         metrics: Metrics::default(),
-        quota_exceeded: Arc::default(),
-        is_disk_full: Arc::default(),
+        monitor: Arc::default(),
         is_stopping: Arc::default(),
-        own_problems: Arc::default(),
-        lacks_space_quorum: AtomicBool::new(false),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
         request_ids: RequestIds::new(1, 1),
     };
@@ -95,7 +92,6 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         defragmenter,
         registry,
         tracing: None,
-        watched_files: WatchedFiles::default(),
         removed: Arc::default(),
     };
     (Node::new(replica, wiring), inbox)

@@ -164,7 +164,7 @@ async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedSta
             others,
             is_current,
             confirmed_at: checker.check.confirmed_at(),
-            is_healthy: !replica.is_disk_full.load(Relaxed)
+            is_healthy: !replica.monitor.health().is_disk_full
                 && replica.storage.damage().is_none()
                 && !uploader::corrupt_members(&replica.view.load()).contains(&replica.settings.member_id),
             lacks_key: lacks_key(&replica),

@@ -114,7 +114,7 @@ impl OwnIdentity {
                 }
                 split.on_contact(url, identity, began.elapsed());
             }
-            node.problems.set_split(split.report(&own, began.elapsed()));
+            node.replica.monitor.set_split(split.report(&own, began.elapsed()));
         }
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::anyhow;
 
-use super::{auto_join, history, standby, ticks, versions};
+use super::{auto_join, standby, versions};
 use crate::{
     actor::{
         spawn_task,
@@ -16,34 +16,17 @@ use crate::{
     },
     cluster::{bootstrap, repair::Repair},
     config::{Config, GoDuration},
-    mvcc::growth,
-    node::{Error, Node, load, raise_space_alarms},
+    node::{Error, Node},
     request,
     telemetry::problems::{Problem, Severity},
 };
 
 /// Time limit for one attempt to publish this member's name and URLs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the metrics exporter sorts the samples of histograms into buckets. The exporter keeps each sample
-/// in memory until then.
-const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the sizes of the largest prefixes are measured.
-const SIZES_INTERVAL: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
 
 /// Starts the tasks that must run even before the member has joined its cluster.
-pub fn start(node: &Arc<Node>, history: &Arc<history::HistoryFile>) {
+pub fn start(node: &Arc<Node>) {
     spawn_task(watchdog::watch(node.registry.clone()));
-    spawn_task(raise_space_alarms(node.replica.clone()));
-    spawn_task(history::record(node.clone(), history.clone()));
-    spawn_task(sample_load(node.clone()));
-    spawn_task(sample_key_sizes(node.clone()));
-    let metrics = node.replica.metrics.clone();
-    spawn_task(async move {
-        loop {
-            next_tick(METRICS_UPKEEP_INTERVAL).await;
-            metrics.run_upkeep();
-        }
-    });
 }
 
 /// Starts the tasks of a member that has joined its cluster.
@@ -76,27 +59,6 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
     }
 }
 
-/// Measures the load: ten times a second while the member is busy, otherwise once. Searches for problems once a second.
-async fn sample_load(node: Arc<Node>) {
-    let mut samples_since_search = 0;
-    loop {
-        let is_busy = node.load.sample().await;
-        node.problems.update(&node.load, &node.key_sizes, samples_since_search == 0);
-        let is_quiet = !is_busy && !node.problems.is_space_short();
-        samples_since_search = if is_quiet { 0 } else { (samples_since_search + 1) % load::SAMPLES_PER_SECOND };
-        next_tick(if is_quiet { QUIET_INTERVAL } else { load::SAMPLE_INTERVAL }).await;
-    }
-}
-
-/// Measures the sizes of the largest prefixes, to learn how fast they grow.
-async fn sample_key_sizes(node: Arc<Node>) {
-    let mut ticks = ticks(SIZES_INTERVAL);
-    loop {
-        ticks.tick().await;
-        node.key_sizes.add_sample();
-    }
-}
-
 /// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
 /// start, these are the first entries that this member adds to the log.
 pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
@@ -122,7 +84,7 @@ pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow:
             Ok(Err(e)) => tracing::warn!(
                 "cannot register this member's name and client URLs in the cluster yet: {e}; trying again"
             ),
-            Err(_) => match node.problems.current().first().filter(|worst| worst.severity == Severity::Critical) {
+            Err(_) => match node.health().problems.first().filter(|worst| worst.severity == Severity::Critical) {
                 Some(Problem { text, advice, .. }) => tracing::info!(advice, "not serving clients yet: {text}"),
                 None => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
             },

@@ -9,17 +9,14 @@ use std::{
 };
 
 use anyhow::{Context, anyhow};
-use arc_swap::ArcSwap;
 use aws_lc_rs::rand;
-use tokio::sync::{Notify, SetOnce};
+use tokio::sync::SetOnce;
 
 use super::{
     backup::PreparedBackup,
     data::{self, Ids, OpenedData},
     identity::OwnIdentity,
-    peers,
-    security::self_signed_dir,
-    standby,
+    peers, standby,
     v2::MemberAdmission,
 };
 use crate::{
@@ -38,8 +35,9 @@ use crate::{
     config::Config,
     http::{members::MemberEndpoints, runtime},
     lease::{self, Expirer, actor::LeaseSender},
+    monitor,
     node::{
-        self, Limits, Node, Replica, WatchedFiles,
+        self, Limits, Node, Replica,
         limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},
     },
     peer::{self, MemberReport, Transport, client::Client},
@@ -83,14 +81,9 @@ pub struct SharedState {
     pub snapshotter: Snapshotter,
     /// Set when this member has been removed from its cluster.
     pub removed: Arc<SetOnce<()>>,
-    /// Notified when a write exceeds the quota. The NOSPACE alarm is then raised.
-    pub quota_exceeded: Arc<Notify>,
-    /// Whether the disk is almost full, so that this member accepts no writes.
-    pub is_disk_full: Arc<AtomicBool>,
+    pub monitor: Arc<monitor::Handle>,
     /// Whether this member stops or leaves its cluster.
     pub is_stopping: Arc<AtomicBool>,
-    /// The ids of the problems that this member tells the others.
-    pub own_problems: Arc<ArcSwap<Vec<String>>>,
     pub budgets: Arc<PublishedBudgets>,
     pub logins: Arc<Logins>,
     pub backup: Arc<BackupState>,
@@ -122,10 +115,8 @@ impl SharedState {
             leases,
             snapshotter,
             removed: Arc::default(),
-            quota_exceeded: Arc::default(),
-            is_disk_full: Arc::default(),
+            monitor: Arc::default(),
             is_stopping: Arc::default(),
-            own_problems: Arc::default(),
             budgets: Arc::default(),
             logins,
             backup: Arc::new(BackupState {
@@ -139,8 +130,7 @@ impl SharedState {
     }
 }
 
-/// Current Unix time in milliseconds. Used for the history of the load, and as a seed for ids that must differ after a
-/// restart.
+/// Current Unix time in milliseconds. Used as a seed for ids that must differ after a restart.
 #[allow(clippy::disallowed_methods)] // the applier does not use this time
 pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
@@ -222,25 +212,26 @@ pub fn transport(
     let raft_forwarder =
         peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), contacts, registry);
     let imported_bytes = Arc::new(AtomicU64::new(0));
+    let monitor = shared.monitor.clone();
     let databases = StoreTransfers {
         imported_bytes: imported_bytes.clone(),
         snapshotter: shared.snapshotter.clone(),
         raft: raft.clone(),
         view: view.clone(),
         metrics: shared.metrics.clone(),
-        is_disk_full: shared.is_disk_full.clone(),
+        is_disk_full: Arc::new(move || monitor.health().is_disk_full),
         dir: stores.clone(),
         incoming_file: config.member_path().join("incoming.db"),
         runtime: tokio::runtime::Handle::current(),
     };
-    let (is_disk_full, own_problems) = (shared.is_disk_full.clone(), shared.own_problems.clone());
+    let monitor = shared.monitor.clone();
     let (budgets, backup, view) = (shared.budgets.clone(), shared.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), shared.is_stopping.clone());
     let learners_max = Some(config.learners_max());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
-            let is_disk_full = is_disk_full.load(Ordering::Relaxed);
-            let report = MemberReport::new(is_disk_full, own_problems.load().to_vec(), budgets.current().version);
+            let health = monitor.health();
+            let report = MemberReport::new(health.is_disk_full, health.reported_problems(), budgets.current().version);
             let report =
                 MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
@@ -280,7 +271,7 @@ pub fn applier_wiring(
     hubs: Vec<watch::PublishedViewSender>,
     install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
 ) -> apply::Wiring {
-    let (leases, quota_exceeded) = (shared.leases.clone(), shared.quota_exceeded.clone());
+    let (leases, monitor) = (shared.leases.clone(), shared.monitor.clone());
     let (logins, identity) = (shared.logins.clone(), shared.identity.clone());
     let (removed, member_id) = (shared.removed.clone(), shared.ids.member);
     apply::Wiring {
@@ -295,7 +286,7 @@ pub fn applier_wiring(
             Position::of(&shared.view.load()),
         )),
         send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
-        request_space_alarm: Box::new(move || quota_exceeded.notify_one()),
+        request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
         change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
         metrics: shared.metrics.clone(),
         install,
@@ -332,7 +323,7 @@ pub fn checkpoints(config: &Config, shared: &SharedState, stores: Arc<StoreDir>)
 /// The key index is saved only after the member has joined its cluster, and only while there is enough space.
 pub fn store_for_index(node: Arc<Node>) -> StoreForIndex {
     Box::new(move || {
-        let may_save = node.has_joined.initialized() && !node.problems.is_space_short();
+        let may_save = node.has_joined.initialized() && !node.health().is_space_short();
         may_save.then(|| node.replica.storage.load() as Arc<dyn Storage>)
     })
 }
@@ -394,27 +385,11 @@ pub fn node(
         member_connections,
         peer_client: peer_client.with_identity(shared.identity.current.clone()),
         logins: shared.logins.clone(),
-        quota_exceeded: shared.quota_exceeded.clone(),
-        is_disk_full: shared.is_disk_full.clone(),
+        monitor: shared.monitor.clone(),
         is_stopping: shared.is_stopping.clone(),
-        own_problems: shared.own_problems.clone(),
-        lacks_space_quorum: AtomicBool::new(false),
         metrics: shared.metrics.clone(),
     };
-    let tls = [(&config.client_tls, "client"), (&config.peer_tls, "peer")];
-    let is_set = |file: &String| !file.is_empty();
-    let certificate_files = tls.iter().flat_map(|(tls, dir)| match tls.has_certificate() || !tls.auto_tls {
-        true => vec![tls.cert_file.clone(), tls.client_cert_file.clone()],
-        false => vec![self_signed_dir(config, dir).join("cert.pem").display().to_string()],
-    });
-    let watched_files = WatchedFiles {
-        dirs: [config.data_dir.clone(), config.wal_dir.clone()].into_iter().filter(is_set).collect(),
-        reserve_bytes: config.disk_reserve(),
-        certificate_files: certificate_files.filter(is_set).collect(),
-        ca_files: tls.iter().map(|(tls, _)| tls.trusted_ca_file.clone()).filter(is_set).collect(),
-    };
     let wiring = node::Wiring {
-        watched_files,
         apply,
         leases: shared.leases.clone(),
         hubs,

@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -70,7 +70,7 @@ pub struct StoreTransfers {
     pub view: ViewCell,
     pub metrics: Metrics,
     /// Whether so little disk space is left that this member accepts no new data.
-    pub is_disk_full: Arc<AtomicBool>,
+    pub is_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader sees the progress
     /// by this. Its own count is not enough, because the network buffers megabytes.
     pub imported_bytes: Arc<AtomicU64>,
@@ -184,7 +184,7 @@ impl StoreTransfers {
             checksum: message.context.as_deref().and_then(Checksum::from_context),
         };
         // The new store needs space beside the current one.
-        ensure!(!self.is_disk_full.load(Relaxed), "the disk is almost full");
+        ensure!(!(self.is_disk_full)(), "the disk is almost full");
         let index = expected.index;
         let is_newer = index > self.view.load().applied_index;
         let began = Instant::now();

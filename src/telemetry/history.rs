@@ -1,6 +1,6 @@
 //! The history of a member's load: the last hour in periods of 10 seconds, and the last day in periods of 2 minutes.
 //!
-//! This module knows neither the time nor the disk. `server::history` adds the points, and saves them in a file of fixed
+//! This module knows neither the time nor the disk. The actor `monitor` adds the points, and saves them in a file of fixed
 //! size: a header, then one record for each period.
 
 use std::collections::BTreeSet;
@@ -23,6 +23,9 @@ const BOTTLENECK_LEN: usize = 24;
 const CHECKSUM_LEN: usize = 4;
 /// Size of the file: 104 kB.
 pub const FILE_LEN: usize = HEADER.len() + (HOUR_LEN + DAY_LEN) * RECORD_LEN;
+
+/// The number of a record in the file, and its content.
+pub type Record = (usize, Vec<u8>);
 
 /// The load in one period.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -107,7 +110,7 @@ impl Point {
 }
 
 /// The points of the last periods. Times are in Unix seconds.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Series {
     /// Length of a period in seconds.
     pub interval: i64,
@@ -150,12 +153,18 @@ impl Series {
 }
 
 /// The points of the last hour and the last day.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct History {
     pub hour: Series,
     pub day: Series,
     /// Numbers of the records that differ from those in the file.
     unsaved: BTreeSet<usize>,
+}
+
+impl Default for History {
+    fn default() -> Self {
+        Self::new(0)
+    }
 }
 
 impl History {
@@ -192,16 +201,23 @@ impl History {
         }
     }
 
-    /// Returns the records that must be written to the file, with their numbers.
-    pub fn take_unsaved(&mut self) -> Vec<(usize, Vec<u8>)> {
-        let place = |number| self.hour.ring.iter().chain(&self.day.ring).nth(number)?.as_ref();
-        let numbers = std::mem::take(&mut self.unsaved);
-        numbers.into_iter().filter_map(|n| place(n).map(|(start, point)| (n, point.encode(*start)))).collect()
+    /// Returns the records that must be written to the file.
+    pub fn unsaved(&self) -> Vec<Record> {
+        self.unsaved.iter().filter_map(|number| self.record(*number)).collect()
     }
 
-    /// Puts back records that could not be written.
-    pub fn put_back(&mut self, records: &[(usize, Vec<u8>)]) {
-        self.unsaved.extend(records.iter().map(|(number, _)| number));
+    /// Notes that `records` are in the file. Those that have changed in the meantime stay unsaved.
+    pub fn mark_saved(&mut self, records: &[Record]) {
+        for saved in records {
+            if self.record(saved.0).as_ref() == Some(saved) {
+                self.unsaved.remove(&saved.0);
+            }
+        }
+    }
+
+    fn record(&self, number: usize) -> Option<Record> {
+        let (start, point) = self.hour.ring.iter().chain(&self.day.ring).nth(number)?.as_ref()?;
+        Some((number, point.encode(*start)))
     }
 }
 
@@ -227,7 +243,9 @@ mod tests {
 
     /// Writes all unsaved records to `file`.
     fn save(history: &mut History, file: &mut [u8]) {
-        for (number, record) in history.take_unsaved() {
+        let records = history.unsaved();
+        history.mark_saved(&records);
+        for (number, record) in records {
             file[record_offset(number) as usize..][..RECORD_LEN].copy_from_slice(&record);
         }
     }
@@ -326,11 +344,14 @@ mod tests {
         history.add(START, full.clone());
         history.add(START + 10, Point { bottleneck: None, ..full.clone() });
         save(&mut history, &mut file);
-        assert!(history.take_unsaved().is_empty());
+        assert!(history.unsaved().is_empty());
         history.add(START + 20, point(1.0));
-        let unsaved = history.take_unsaved();
+        let unsaved = history.unsaved();
         assert_eq!(unsaved.len(), 2, "only changed records are written: one for the hour, and one for the day");
-        history.put_back(&unsaved);
+        let mut later = history.clone();
+        later.add(START + 30, point(9.0));
+        later.mark_saved(&unsaved);
+        assert_eq!(later.unsaved().len(), 2, "the record for the day has changed while it was written");
         save(&mut history, &mut file);
 
         let read = History::decode(&file, START + 45).unwrap();

@@ -1,7 +1,7 @@
 //! The list of all problems that a member can find, with their texts. The dashboard, `top`, `doctor`, `/readyz?verbose`,
 //! the log and the alerts in `dashboards/rules.yml` all use these texts.
 //!
-//! `node::problems` decides which problems exist.
+//! `monitor::problems` decides which problems exist.
 
 use serde::{Deserialize, Serialize};
 

@@ -69,7 +69,7 @@ fn actors_and_gates_are_shown() {
     assert_eq!((&all["members"][0]["role"], &all["members"][0]["connected"]), (&json!("leader"), &json!(true)));
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
-    for name in ["raft", "wal", "apply", "snapshotter", "lease_expirer", "verifier", "rpc-0", "watch_hub-0"] {
+    for name in ["raft", "wal", "apply", "snapshotter", "lease_expirer", "verifier", "monitor", "rpc-0", "watch_hub-0"] {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
@@ -83,6 +83,19 @@ fn actors_and_gates_are_shown() {
     assert_eq!((status, &shown["may_change"]), (200, &json!(false)));
     let (status, refused) = send(metrics_port, "PATCH", "/actors/wal", "", r#"{"batch":1}"#);
     assert_eq!(status, 403, "{refused}");
+}
+
+#[test]
+fn the_main_thread_is_measured_like_the_others() {
+    let server = start(&[]);
+    let threads = get(&server, "/actors")["threads"].clone();
+    let metrics = common::http_get(server.client_port, "/metrics").expect("a response");
+    for name in ["main", "raft", "shared"] {
+        assert!(threads.as_array().expect("threads").iter().any(|thread| thread["name"] == name), "{name}: {threads}");
+        assert!(metrics.contains(&format!("actd_thread_busy_seconds_total{{thread=\"{name}\"}}")), "{name}");
+    }
+    let process_name = std::fs::read_to_string(format!("/proc/{}/comm", server.pid())).expect("the server runs");
+    assert_ne!(process_name.trim(), "main");
 }
 
 #[test]
@@ -137,6 +150,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/rpc-0", r#"{"state":"paused"}"#, 400, "it serves clients"),
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
         ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
+        ("/actors/monitor", r#"{"state":"paused"}"#, 400, "before the disk is full"),
         ("/gates/proposals", r#"{"slots":0}"#, 400, "slots must be between 1 and "),
         ("/actors", r#"{"batch":1}"#, 404, "name an actor or a gate"),
     ] {

@@ -62,6 +62,7 @@ function pauseEffect(name) {
     verifier: "This member does not compare its data with that of the others. Clients notice nothing.",
     lease_expirer: null,
     accounts: null,
+    monitor: null,
   }[kind];
 }
 

@@ -2,26 +2,18 @@
 //! these numbers, operators find the part that slows down the others.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
-    },
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::{Replica, Watches};
+use super::counters::EarlierCounters;
 use crate::{
-    actor::{
-        Registry,
-        placement::{self, InboxLimit},
-        stats::Snapshot,
-        threads::ThreadStats,
-    },
+    actor::placement,
+    apply::View,
     cluster::ids::hex,
     config::ActorState,
-    raft::{self, Inspection},
-    telemetry::{BucketCounts, stages::STAGE_NAMES},
+    raft::{CurrentState, Inspection},
 };
 
 /// Interval between two measurements of the waiting work while the member is busy.
@@ -31,17 +23,12 @@ pub const SAMPLES_PER_SECOND: usize = 10;
 /// [`BUSY_TIME`].
 const BUSY_RATE_MIN: f64 = 100.0;
 const BUSY_TIME: Duration = Duration::from_secs(1);
-/// Interval between two copies of the counters. Rates and quantiles are computed from the older one of the last two
-/// copies, so they cover the last 5 to 10 seconds.
-const COUNTERS_COPY_INTERVAL: Duration = Duration::from_secs(5);
 /// Weight of a new sample in the moving average of waiting work. With ten samples per second, the average covers about
 /// three seconds.
 const SAMPLE_WEIGHT: f64 = 0.03;
 /// An actor counts as the bottleneck only if at least this many requests, entries or messages wait for it on average.
 /// Smaller numbers are normal on every member.
 pub const BOTTLENECK_WAITING_MIN: f64 = 0.5;
-/// Timeout of the request for raft's state. If raft is overloaded, it does not respond in time.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The name of the clients in lists of actors. Responses and events that the clients have not read yet count as work
 /// that waits for them.
@@ -58,77 +45,80 @@ fn usual_wait_reason(part: &str) -> String {
     }
 }
 
-/// The newest measurements. [`Load::sample`] updates them.
-pub struct Load {
-    state: Mutex<State>,
+/// The statistics at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    /// Name, number of queued messages and state of each actor.
+    pub actors: Vec<(&'static str, u64, ActorState)>,
+    /// Number of responses and watchers that wait until their clients read.
+    pub unread: u64,
+    /// By how many revisions the slowest watcher is behind.
+    pub watch_lag: u64,
     /// Number of gRPC calls since the process started.
-    calls: AtomicU64,
-    /// The number of client connections of each RPC runtime.
-    connection_counts: Mutex<Vec<Arc<AtomicUsize>>>,
-    replica: Arc<Replica>,
-    watches: Arc<Watches>,
-    registry: Registry,
+    pub calls: u64,
 }
 
-#[derive(Debug, Default)]
-struct State {
+/// The load of the last seconds.
+#[derive(Clone, Debug, Default)]
+pub struct Load {
     /// The average amount of work that waits for each actor. The entry [`CLIENTS`] is for data that clients have not
     /// read yet.
-    waiting: BTreeMap<&'static str, f64>,
+    pub waiting: BTreeMap<&'static str, f64>,
     /// The sum of all samples since the last call of [`Load::take_longest_wait`], and their number.
     sample_sums: (BTreeMap<&'static str, u64>, u64),
     /// The samples of the last second, each with the index of the newest applied log entry.
     last_samples: VecDeque<(BTreeMap<&'static str, u64>, u64)>,
     /// The last two copies of the counters, the older one first.
-    earlier_copies: [Option<EarlierCounters>; 2],
+    earlier_copies: [Option<Arc<EarlierCounters>>; 2],
     /// Since this time, at least one watcher has always been behind the newest revision. `None` if no watcher is
     /// behind.
     lagging_since: Option<Instant>,
     /// The state of raft at the last sample. `None` if raft did not respond in time.
-    inspection: Option<Inspection>,
+    pub inspection: Option<Inspection>,
+    /// The state of each actor at the last sample, and whether this member was the leader.
+    actor_states: Vec<(&'static str, ActorState)>,
+    is_leader: bool,
     /// The time of the last sample, and the sum of calls and applied log entries until then.
     last_activity: Option<(Instant, u64)>,
     /// When the member was last seen to be busy.
     busy_at: Option<Instant>,
 }
 
-/// A copy of all counters at one moment. Rates are computed from the difference between this copy and the current
-/// values.
-#[derive(Clone, Debug)]
-pub struct EarlierCounters {
-    pub copied_at: Instant,
-    pub actors: HashMap<&'static str, Work>,
-    /// For each stage of a write, the number of writes and their total time.
-    pub stages: [(u64, Duration); STAGE_NAMES.len()],
-    pub calls: u64,
-    /// The number of log syncs, by duration.
-    pub log_syncs: BucketCounts,
-    /// Index of the newest applied log entry.
-    pub applied_index: u64,
-}
-
-/// The work that an actor has done since the process started.
-#[derive(Clone, Debug, Default)]
-pub struct Work {
-    pub messages: u64,
-    pub busy_time: Duration,
-    /// Waiting times of all types of messages together.
-    pub wait_times: BucketCounts,
-    pub service_times: BucketCounts,
-}
-
-impl Work {
-    fn of(actor: &Snapshot, busy_time: Duration) -> Self {
-        let mut work = Self { messages: actor.messages, busy_time, ..Self::default() };
-        for kind in &actor.kinds {
-            work.wait_times.add(&kind.wait_times.counts());
-            work.service_times.add(&kind.service_times.counts());
+impl Load {
+    /// Adds a sample, and returns whether the member is busy. The next sample is then due after [`SAMPLE_INTERVAL`], and
+    /// otherwise after a second.
+    pub(super) fn add(&mut self, measured: &Sample, raft: &CurrentState, view: &View, now: Instant) -> bool {
+        let mut sample: BTreeMap<_, _> = measured.actors.iter().map(|(name, depth, _)| (*name, *depth)).collect();
+        // Changes wait for the backup's next tick, but no request waits for them.
+        sample.remove("backup");
+        // For the applier and the log writer, count entries instead of messages, because a message contains many
+        // entries.
+        sample.insert("apply", raft.commit.saturating_sub(view.applied_index));
+        if let Some(inspection) = &self.inspection {
+            let is_voter = |id| view.members.get(id).is_some_and(|member| !member.is_learner);
+            let waits = count_waiting_entries(inspection, raft.last_index, is_voter);
+            if let Some(waiting) = waits.disk {
+                sample.insert("wal", waiting);
+            }
+            if let Some((id, waiting)) = waits.member
+                && let Some(peer) = sample.get_mut(format!("peer-{}", hex(id)).as_str())
+            {
+                *peer = waiting;
+            }
         }
-        work
+        sample.insert(CLIENTS, measured.unread);
+        let is_busy = self.add_measurement(sample, view.applied_index, view.applied_index + measured.calls, now);
+        let is_lagging = measured.watch_lag > 0;
+        self.lagging_since = self.lagging_since.or(Some(now)).filter(|_| is_lagging);
+        self.actor_states = measured.actors.iter().map(|(name, _, state)| (*name, *state)).collect();
+        self.is_leader = raft.is_leader;
+        is_busy || self.inspection.is_none() || is_lagging
     }
-}
 
-impl State {
+    pub(super) fn add_counters(&mut self, counters: Arc<EarlierCounters>) {
+        self.earlier_copies = [self.earlier_copies[1].take(), Some(counters)];
+    }
+
     /// Adds a measurement, and returns whether the member is busy. `activity` is the sum of all calls and applied entries.
     fn add_measurement(
         &mut self,
@@ -182,7 +172,9 @@ impl State {
         }
     }
 
-    fn wait_time(&self, part: &str) -> Option<Duration> {
+    /// Returns how long a request has waited for `part` on average in the last second, by Little's law. Returns `None` if
+    /// requests wait, but no log entries were applied.
+    pub fn wait_time(&self, part: &str) -> Option<Duration> {
         let waiting: u64 = self.last_samples.iter().filter_map(|(sample, _)| sample.get(part)).sum();
         let index = |sample: Option<&(BTreeMap<_, _>, u64)>| sample.map_or(0, |(_, index)| *index);
         let applied = index(self.last_samples.back()).saturating_sub(index(self.last_samples.front()));
@@ -194,184 +186,49 @@ impl State {
         }
     }
 
-    fn bottleneck(&self) -> Option<(&'static str, f64)> {
-        let largest = self.waiting.iter().max_by(|a, b| a.1.total_cmp(b.1));
-        largest.map(|(part, average)| (*part, *average)).filter(|(_, average)| *average >= BOTTLENECK_WAITING_MIN)
-    }
-}
-
-impl Load {
-    pub(super) fn new(replica: Arc<Replica>, watches: Arc<Watches>, registry: Registry) -> Self {
-        Self {
-            state: Mutex::default(),
-            calls: AtomicU64::new(0),
-            connection_counts: Mutex::default(),
-            replica,
-            watches,
-            registry,
-        }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn count_call(&self) {
-        self.calls.fetch_add(1, Relaxed);
-    }
-
-    pub fn calls(&self) -> u64 {
-        self.calls.load(Relaxed)
-    }
-
-    /// Returns the average amount of work that waits for each actor. The entry [`CLIENTS`] is for data that clients
-    /// have not read yet.
-    pub fn waiting(&self) -> BTreeMap<&'static str, f64> {
-        self.state().waiting.clone()
-    }
-
     /// Returns the name of the actor for which most work waits, and the amount of this work. The name is [`CLIENTS`] if
     /// most work waits for clients. Returns `None` if hardly any work waits.
     pub fn bottleneck(&self) -> Option<(&'static str, f64)> {
-        self.state().bottleneck()
-    }
-
-    /// Returns how long a request has waited for `part` on average in the last second, by Little's law. Returns `None` if
-    /// requests wait, but no log entries were applied.
-    pub fn wait_time(&self, part: &str) -> Option<Duration> {
-        self.state().wait_time(part)
-    }
-
-    /// Returns the average number of gRPC calls per second, in the last seconds.
-    pub fn calls_per_second(&self) -> Option<f64> {
-        let earlier = self.earlier_counters()?;
-        Some(self.calls().saturating_sub(earlier.calls) as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
-    }
-
-    /// Returns the 99th percentile of the log's sync times in the last seconds. `None` if there were no syncs.
-    pub fn log_sync_p99(&self) -> Option<f64> {
-        let sync_times = self.replica.metrics.wal_sync_times.with(&[]);
-        let earlier = self.earlier_counters()?;
-        sync_times.quantile(0.99, &sync_times.counts().since(&earlier.log_syncs))
-    }
-
-    /// Adds the number of client connections of one RPC runtime, which the runtime keeps up to date.
-    pub fn add_connection_count(&self, count: Arc<AtomicUsize>) {
-        self.connection_counts.lock().unwrap_or_else(PoisonError::into_inner).push(count);
-    }
-
-    /// Returns the number of open client connections.
-    pub fn connections(&self) -> usize {
-        let counts = self.connection_counts.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.iter().map(|count| count.load(Relaxed)).sum()
+        let largest = self.waiting.iter().max_by(|a, b| a.1.total_cmp(b.1));
+        largest.map(|(part, average)| (*part, *average)).filter(|(_, average)| *average >= BOTTLENECK_WAITING_MIN)
     }
 
     /// Returns the name of the actor for which most work has waited since the last call, and the average amount of this
     /// work. The name can be [`CLIENTS`].
-    pub fn take_longest_wait(&self) -> Option<(&'static str, f64)> {
-        let (sums, count) = std::mem::take(&mut self.state().sample_sums);
+    pub(super) fn take_longest_wait(&mut self) -> Option<(&'static str, f64)> {
+        let (sums, count) = std::mem::take(&mut self.sample_sums);
         let (part, sum) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
         Some((part, sum as f64 / count as f64))
     }
 
     /// Returns for how long at least one watcher has been behind the newest revision.
     pub fn watch_lag(&self, now: Instant) -> Duration {
-        self.state().lagging_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
+        self.lagging_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
     /// Returns the counters of a few seconds ago.
-    pub fn earlier_counters(&self) -> Option<EarlierCounters> {
-        let state = self.state();
-        state.earlier_copies[0].clone().or_else(|| state.earlier_copies[1].clone())
+    pub fn earlier_counters(&self) -> Option<&EarlierCounters> {
+        self.earlier_copies.iter().find_map(Option::as_deref)
     }
 
-    /// Returns the state of raft at the last sample, or `None` if raft did not respond in time.
-    pub fn raft_inspection(&self) -> Option<Inspection> {
-        self.state().inspection.clone()
+    /// Returns up to which index the log of the member `id` matches the leader's log. Only the leader knows this.
+    pub fn matched_index(&self, id: u64) -> Option<u64> {
+        self.inspection.as_ref()?.progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched)
     }
 
-    /// Returns the total time for which an actor has worked. For an RPC runtime, this is the busy time of its thread,
-    /// because the runtime does most of its work outside of actor messages.
-    pub fn busy_time(&self, actor: &Snapshot) -> Duration {
-        let serves_clients = placement::actor_info(actor.name).inbox_limit == InboxLimit::Clients;
-        let threads = if serves_clients { self.registry.threads() } else { Vec::new() };
-        let thread = threads.iter().find(|thread| *thread.name == *actor.name);
-        thread.map_or(actor.turns.1, |thread| thread.busy_time())
-    }
-
-    pub fn work_of(&self, actor: &Snapshot) -> Work {
-        Work::of(actor, self.busy_time(actor))
+    pub(super) fn paused_actors(&self) -> impl Iterator<Item = &'static str> {
+        self.actor_states.iter().filter(|(_, state)| *state != ActorState::Running).map(|(name, _)| *name)
     }
 
     /// Explains in a few words why work waits for `part`, which is the name of an actor or [`CLIENTS`].
     pub fn explain_wait(&self, part: &str) -> String {
-        let actors = self.registry.actors();
-        match actors.iter().find(|actor| actor.name == part).map(|actor| actor.controls.state()) {
-            Some(ActorState::Running) if part.starts_with("peer-") && !self.replica.raft_status.read().is_leader => {
+        match self.actor_states.iter().find(|(name, _)| *name == part).map(|(_, state)| *state) {
+            Some(ActorState::Running) if part.starts_with("peer-") && !self.is_leader => {
                 "messages wait for the connection to another member".to_owned()
             }
             None | Some(ActorState::Running) => usual_wait_reason(part),
             Some(state) => format!("an operator has set it to {}", format!("{state:?}").to_lowercase()),
         }
-    }
-
-    /// Measures how much work waits now. Returns whether the member is busy. Must then run again after [`SAMPLE_INTERVAL`],
-    /// and otherwise after a second.
-    pub async fn sample(&self) -> bool {
-        self.registry.threads().iter().for_each(ThreadStats::measure_delay);
-        let (answer, inspected) = tokio::sync::oneshot::channel();
-        self.replica.raft.control(raft::Control::Inspect(answer));
-        let inspection = tokio::time::timeout(INSPECT_TIMEOUT, inspected).await.ok().and_then(Result::ok);
-        let actors = self.registry.actors();
-        let mut sample: BTreeMap<_, _> = actors.iter().map(|actor| (actor.name, actor.depth() as u64)).collect();
-        // Changes wait for the backup's next tick, but no request waits for them.
-        sample.remove("backup");
-        // Its timer fires together with that of the samples.
-        sample.entry("snapshotter").and_modify(|waiting| *waiting = waiting.saturating_sub(1));
-        let raft = self.replica.raft_status.read();
-        // For the applier and the log writer, count entries instead of messages, because a message contains many
-        // entries.
-        sample.insert("apply", raft.commit.saturating_sub(self.replica.view.load().applied_index));
-        if let Some(inspection) = &inspection {
-            let view = self.replica.view.load();
-            let is_voter = |id| view.members.get(id).is_some_and(|member| !member.is_learner);
-            let waits = count_waiting_entries(inspection, raft.last_index, is_voter);
-            if let Some(waiting) = waits.disk {
-                sample.insert("wal", waiting);
-            }
-            if let Some((id, waiting)) = waits.member
-                && let Some(peer) = actors.iter().find(|actor| actor.name == format!("peer-{}", hex(id)))
-            {
-                sample.insert(peer.name, waiting);
-            }
-        }
-        let lag = self.watches.hubs.iter().map(|hub| hub.lag()).max().unwrap_or(0);
-        let unread =
-            self.replica.limits.answer_pieces.slot_usage().0 + self.replica.limits.whole_answers.slot_usage().0;
-        let blocked_watchers: usize = self.watches.hubs.iter().map(|hub| hub.blocked_watchers()).sum();
-        sample.insert(CLIENTS, (blocked_watchers + unread) as u64);
-
-        let now = Instant::now();
-        let mut state = self.state();
-        let state = &mut *state;
-        let applied = self.replica.view.load().applied_index;
-        let is_busy = state.add_measurement(sample, applied, applied + self.calls(), now);
-        self.replica.limits.proposal_window.adapt();
-        state.lagging_since = if lag == 0 { None } else { state.lagging_since.or(Some(now)) };
-        state.inspection = inspection;
-        if state.earlier_copies[1].as_ref().is_none_or(|earlier| now - earlier.copied_at >= COUNTERS_COPY_INTERVAL) {
-            let actors = actors.iter().map(|actor| (actor.name, self.work_of(&actor.snapshot(now)))).collect();
-            state.earlier_copies.swap(0, 1);
-            state.earlier_copies[1] = Some(EarlierCounters {
-                copied_at: now,
-                actors,
-                stages: self.replica.metrics.stages.write_totals(),
-                calls: self.calls(),
-                log_syncs: self.replica.metrics.wal_sync_times.with(&[]).counts(),
-                applied_index: applied,
-            });
-        }
-        is_busy || state.inspection.is_none() || lag > 0
     }
 }
 
@@ -406,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_member_is_busy_while_work_waits_or_calls_are_frequent() {
-        let (mut state, start) = (State::default(), Instant::now());
+        let (mut state, start) = (Load::default(), Instant::now());
         let mut measure = |ms, waiting, activity| {
             state.add_measurement(BTreeMap::from([("wal", waiting)]), 0, activity, start + Duration::from_millis(ms))
         };
@@ -421,7 +278,7 @@ mod tests {
 
     #[test]
     fn the_part_where_most_work_waits_is_the_bottleneck() {
-        let mut state = State::default();
+        let mut state = Load::default();
         let sample = |wal, apply| BTreeMap::from([("wal", wal), ("apply", apply)]);
         (0..100).for_each(|_| state.add_sample(&sample(0, 0)));
         assert_eq!(state.bottleneck(), None);

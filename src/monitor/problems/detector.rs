@@ -57,6 +57,8 @@ pub struct Observation {
     /// Whether the current leader was chosen by the previous one, for example because that one stopped.
     pub is_leadership_transferred: bool,
     pub members: Vec<MemberObservation>,
+    /// The member that should take over the leadership from this one, and whether its disk is full.
+    pub successor: Option<(u64, bool)>,
     /// Number of voters that were removed, and whose place no standby has taken yet.
     pub missing_voters: usize,
     pub replacements: Vec<Replacement>,
