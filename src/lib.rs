@@ -51,6 +51,8 @@ pub mod http;
 #[cfg(feature = "server")]
 pub mod lease;
 #[cfg(feature = "server")]
+pub mod membership;
+#[cfg(feature = "server")]
 pub mod monitor;
 #[cfg(feature = "server")]
 pub mod mvcc;

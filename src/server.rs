@@ -11,25 +11,22 @@ mod discovery;
 mod dns;
 mod earlier_backup;
 mod etcd_files;
-mod identity;
 mod join;
-mod json_file;
 pub mod kubernetes;
 mod lease_expiry;
+mod membership;
 mod monitor;
 mod peers;
 mod pipeline;
 mod ports;
 pub mod ready;
-mod recovery;
 mod root_user;
 mod security;
 mod srv;
 mod standby;
-mod tasks;
+mod startup;
 mod timeline;
 mod v2;
-mod versions;
 mod wiring;
 
 pub use auto_join::set_data_aside;
@@ -37,10 +34,7 @@ pub use data::{StoreMismatch, check_log_matches_store, progress};
 pub use default_host::default_host;
 pub use dns::Resolver;
 
-use std::sync::{
-    Arc,
-    mpsc::{RecvTimeoutError, SyncSender, sync_channel},
-};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -50,8 +44,8 @@ use rustix::fs::Mode;
 use crate::{
     accounts,
     actor::{
-        self, Sender,
-        placement::{ActorThreads, Thread},
+        self,
+        placement::{ActorThreads, Thread, stop_actor},
     },
     apply::{self, AnswerQueues},
     config::{self, Config},
@@ -72,7 +66,7 @@ use crate::{
 };
 use backup::{PreparedBackup, RunningBackup};
 use descriptors::Descriptors;
-use identity::OwnIdentity;
+use membership::RunningMembership;
 use pipeline::{Pipeline, StartedPipeline};
 use security::Security;
 use timeline::TimelineChecker;
@@ -108,7 +102,7 @@ pub struct RunningMember {
     transport: Arc<Transport>,
     peer_port: ListenerGuard,
     backup: Option<RunningBackup>,
-    identity: OwnIdentity,
+    membership: RunningMembership,
 }
 
 /// Opens the data directory and starts everything. Returns when this member serves clients.
@@ -139,6 +133,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let opened = open_data(config, &store_options, &peer_client, &peer_port).await?;
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
 
+    let (membership, membership_inbox) = crate::membership::inbox();
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
@@ -150,7 +145,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
     actor::spawn_task(answer_receivers.remove(0).deliver());
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
-    let pipeline = Pipeline { raft_inbox, answer_queues, hubs, store_options, tls: security.peer_connector.clone() };
+    let tls = security.peer_connector.clone();
+    let pipeline = Pipeline { raft_inbox, answer_queues, hubs, store_options, tls, membership: membership.clone() };
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &shared, opened)?;
 
@@ -163,17 +159,16 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let history = monitor::start(&mut actor_threads, config, &node);
     let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
-    v2::start(&mut actor_threads, &node, admission);
+    v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
     for url in &config.listen_peer_urls {
         tracing::info!(address = %url, "serving peers");
     }
-    let identity = shared.identity;
     lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
-    tasks::start(&node);
-    tasks::defragment_at_start(&node, config);
+    actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
+    startup::defragment_at_start(&node, config);
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join.
@@ -191,21 +186,25 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let mut listeners = ports::serve(metrics_ports, &runtimes, &security, &metrics_clients);
     ports::log_addresses(&metrics_urls);
     listeners.extend(ports::serve(client_ports, &runtimes, &security, &clients));
+    let membership = (membership, membership_inbox);
+    let membership =
+        RunningMembership::start(&mut actor_threads, membership, config, &node, shared.identity, admission);
     tokio::select! {
         joined = async {
-            tasks::publish_name_and_urls(&node, config).await?;
+            startup::publish_name_and_urls(&node, config).await?;
             root_user::enable_authentication(&node, config).await
         } => joined?,
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
-        () = node.removed.wait() => bail!(after_removal(config, &node, &transport).await?),
-        () = recovery::requested(config, &node) => bail!(End::Restart),
-        () = identity.watch(&node) => bail!(End::Restart),
+        end = membership.end() => match end {
+            End::Removed => bail!(after_removal(config, &node, &transport).await?),
+            End::Restart => bail!(end),
+        },
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
         verifier::check_at_start(&node).await?;
     }
-    tasks::start_after_joining(&node, config);
+    membership.on_joined();
     verifier::start(&mut actor_threads, config, &node);
     let checker = TimelineChecker::new(node.replica.clone());
     let backup = match backup {
@@ -236,7 +235,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         transport,
         peer_port,
         backup,
-        identity,
+        membership,
     })
 }
 
@@ -264,33 +263,8 @@ async fn after_removal(config: &Config, node: &Node, transport: &Transport) -> a
     standby::after_removal(config, &replica.peer_client, ids, &members, transport.known_urls()).await
 }
 
-fn ticks(period: Duration) -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    ticks
-}
-
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Sends `stop_message` to an actor and waits until it has stopped. Returns false if it is still running at `deadline`.
-fn stop_actor<M, C>(actor: &Sender<M, C>, stop_message: impl FnOnce(SyncSender<()>) -> C, deadline: Instant) -> bool
-where
-    M: actor::Message,
-    C: Send + 'static,
-{
-    let (stopped_tx, stopped_rx) = sync_channel(0);
-    actor.control(stop_message(stopped_tx));
-    let remaining = deadline.saturating_duration_since(Instant::now());
-    let has_stopped = stopped_rx.recv_timeout(remaining) != Err(RecvTimeoutError::Timeout);
-    if !has_stopped {
-        tracing::warn!(
-            actor = actor.stats.name,
-            "actor did not stop in time; exiting anyway: all acknowledged writes are in the write-ahead log"
-        );
-    }
-    has_stopped
-}
 
 impl RunningMember {
     /// Applies the limits and budgets of the configuration file again. Other settings need a restart.
@@ -307,10 +281,8 @@ impl RunningMember {
 
     /// Waits until this member must end, because it was removed from its cluster or must recover it.
     pub async fn end(&self, config: &Config) -> anyhow::Result<End> {
-        tokio::select! {
-            _ = self.node.removed.wait() => {}
-            () = recovery::requested(config, &self.node) => return Ok(End::Restart),
-            () = self.identity.watch(&self.node) => return Ok(End::Restart),
+        if self.membership.end().await == End::Restart {
+            return Ok(End::Restart);
         }
         // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
         let (end, ()) = tokio::join!(
@@ -323,6 +295,7 @@ impl RunningMember {
     /// Stops in phases: closes the listeners, transfers leadership, sends the clients to other members, and syncs the
     /// log and the store.
     pub async fn stop(self) {
+        self.membership.stop();
         for listener in &self.listeners {
             listener.abort();
         }

@@ -68,7 +68,7 @@ fn no_locks_where_the_design_forbids_them() {
 }
 
 /// The modules whose logic runs in the simulation.
-const CORES: [&str; 12] = [
+const CORES: &[&str] = &[
     "src/accounts",
     "src/mvcc",
     "src/apply",
@@ -77,6 +77,7 @@ const CORES: [&str; 12] = [
     "src/raft",
     "src/lease",
     "src/cluster",
+    "src/membership",
     "src/wal",
     "src/snapshot",
     "src/verifier",
@@ -110,6 +111,9 @@ fn cores_depend_only_on_their_arguments() {
         "watch/shell.rs",
         "monitor/files.rs",
         "apply/actor.rs",
+        "membership/environment.rs",
+        "membership/json_file.rs",
+        "membership/recovery_file.rs",
         "bbolt/reader.rs",
         "snapshot/environment.rs",
         "snapshot/checkpoints.rs",
@@ -117,7 +121,7 @@ fn cores_depend_only_on_their_arguments() {
         "verifier/environment.rs",
         "auth/signature.rs", // some signatures contain random numbers
     ];
-    let found = find_words(&CORES, &FORBIDDEN_IN_CORES, &excluded_files);
+    let found = find_words(CORES, &FORBIDDEN_IN_CORES, &excluded_files);
     assert!(found.is_empty(), "cores that use clocks, random numbers, files, sockets or threads: {found:#?}");
 }
 
@@ -135,7 +139,7 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
         "watch/shell.rs",         // a shell, not a core
         "lease/actor.rs",         // waiting renewals: all get the same answer
     ];
-    let found = find_words(&CORES, &["HashMap", "HashSet"], &checked_files);
+    let found = find_words(CORES, &["HashMap", "HashSet"], &checked_files);
     assert!(found.is_empty(), "hash maps whose order may affect results: {found:#?}");
     // Cores must use the hash maps of the module `sim`, whose order is the same each time a simulated run is repeated.
     let mut found = Vec::new();

@@ -165,7 +165,8 @@ fn read_budgets(path: &Path) -> Saved {
 
 fn save_budgets(path: &Path, saved: &Saved) -> Result<(), String> {
     let content = serde_json::to_vec_pretty(saved).map_err(|e| e.to_string())?;
-    replace_file(&RealDisk, path, &content).map_err(|e| format!("cannot save the budgets in {}: {e}", path.display()))?;
+    replace_file(&RealDisk, path, &content)
+        .map_err(|e| format!("cannot save the budgets in {}: {e}", path.display()))?;
     tracing::info!(version = saved.budgets.version, "the budgets of owners and prefixes have changed");
     Ok(())
 }

@@ -1,7 +1,12 @@
 //! The table of all actors: the task of each actor, its thread, and whether a panic ends the process. The section
 //! Decisions in `src/ARCHITECTURE.md` explains why raft, the log writer and the applier have separate threads.
 
-use super::{Actor, Environment, Inbox, Message, Registry, shell, threads};
+use std::{
+    sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
+    time::Instant,
+};
+
+use super::{Actor, Environment, Inbox, Message, Registry, Sender, shell, threads};
 
 /// Threads that run actors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +119,12 @@ pub const ACTORS: &[ActorInfo] = &[
         ..DEFAULT_INFO
     },
     ActorInfo {
+        kind: "membership",
+        task: "replaces lost voters, sets the cluster version, and notices a removal, recovery or split",
+        reason_against_pause: Some("it would later change the cluster because of outdated answers"),
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
         kind: "snapshotter",
         task: "starts syncs and backups of the store, and sends it to members that are too far behind",
         ..DEFAULT_INFO
@@ -125,7 +136,7 @@ pub const ACTORS: &[ActorInfo] = &[
         ..DEFAULT_INFO
     },
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
-    ActorInfo { kind: "v2", task: "deletes expired v2 keys, and admits new members that support them", ..DEFAULT_INFO },
+    ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..DEFAULT_INFO },
     ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },
     ActorInfo {
         kind: "backup",
@@ -226,4 +237,23 @@ impl ActorThreads {
             let _ = arbiter.join();
         }
     }
+}
+
+/// Sends `stop_message` to an actor and waits until it has stopped. Returns false if it is still running at `deadline`.
+pub fn stop_actor<M, C>(actor: &Sender<M, C>, stop_message: impl FnOnce(SyncSender<()>) -> C, deadline: Instant) -> bool
+where
+    M: Message,
+    C: Send + 'static,
+{
+    let (stopped_tx, stopped_rx) = sync_channel(0);
+    actor.control(stop_message(stopped_tx));
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let has_stopped = stopped_rx.recv_timeout(remaining) != Err(RecvTimeoutError::Timeout);
+    if !has_stopped {
+        tracing::warn!(
+            actor = actor.stats.name,
+            "actor did not stop in time; exiting anyway: all acknowledged writes are in the write-ahead log"
+        );
+    }
+    has_stopped
 }

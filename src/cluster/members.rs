@@ -82,6 +82,13 @@ pub struct Downgrade {
     pub enabled: bool,
 }
 
+impl Downgrade {
+    /// Returns the target version of the downgrade in progress.
+    pub fn target(&self) -> Option<Version> {
+        self.target_version.parse().ok().filter(|_| self.enabled)
+    }
+}
+
 /// The members, the ids of removed members, the cluster version, and the state of a downgrade. Cloning copies only a
 /// pointer. Later changes of the original do not affect the clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

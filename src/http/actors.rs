@@ -34,7 +34,7 @@ use crate::{
         load::CLIENTS,
     },
     mvcc::prefix_sizes::prefix_summary,
-    node::{Node, budgets::BudgetChange, owners},
+    node::Node,
     snapshot::jobs::JobKind,
     telemetry::stages::STAGE_NAMES,
     web::{self, BodyError, Response},

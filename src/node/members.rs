@@ -20,7 +20,7 @@ use crate::{
         Change, Member, Members, Refusal, ids,
         learners::LearnerLimit,
         reconfig::{UnsafeChange, Voters},
-        repair::{self, Admission, Connection, Repair},
+        repair::{self, Admission},
     },
     config::Url,
     pb::etcdserverpb::{
@@ -179,7 +179,7 @@ impl Membership {
         self.replica.change_members(caller, Change::Promote(id)).await
     }
 
-    async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
+    pub async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
         let (answer, inspected) = tokio::sync::oneshot::channel();
         self.replica.raft.control(raft::Control::Inspect(answer));
         Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
@@ -250,30 +250,12 @@ impl Membership {
         }
     }
 
-    /// Does the next step of replacing a voter, if this member leads and a step is due. Returns whether it has changed the
-    /// members.
-    pub async fn repair(&self, repair: &mut Repair) -> Result<bool, Error> {
-        let Some(leader) = self.inspect_raft().await?.idle_leader() else { return Ok(false) };
-        let members = self.replica.view.load().members.clone();
-        let connection = |id| {
-            let MemberReport { is_standby, is_disk_full, .. } = self.replica.member_connections.report(id);
-            let (snapshot_progress, snapshot_failures) = self.replica.member_connections.snapshot_progress(id);
-            Connection { is_standby, is_disk_full, snapshot_progress, snapshot_failures }
-        };
-        let Some(change) = repair.next_change(&leader, &members, connection, unix_secs()) else {
-            return Ok(false);
-        };
-        self.replica.change_members_as_leader(leader.term, change.clone()).await?;
-        let id = ids::hex(change.member_id());
-        let Member { name, is_learner, .. } = members.get(change.member_id()).cloned().unwrap_or_default();
-        if let Change::Replace(replaced) = change {
-            let role = if is_learner { "standby" } else { "voter" };
-            tracing::warn!(id, "removed the {role} {name}, which {} (--replace-after)", replaced.reason);
-        } else {
-            self.replica.metrics.promotions.increment(1);
-            tracing::warn!(id, "promoted the standby {name}, because a voter was missing");
-        }
-        Ok(true)
+    /// Proposes a step of a replacement. Raft rejects the proposal if this member no longer leads in `term`.
+    pub async fn change_as_leader(&self, term: u64, change: Change) -> Result<(), Error> {
+        let is_promotion = matches!(change, Change::Promote(_));
+        self.replica.change_members_as_leader(term, change).await?;
+        self.replica.metrics.promotions.increment(u64::from(is_promotion));
+        Ok(())
     }
 
     /// Promotes the learner `id`, at its own request. Fails if this member does not lead.

@@ -13,6 +13,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 use super::{Caller, Error, Replica, audit};
 use crate::{
     accounts::{Accounts, audit::Event, authors},
+    actor::Permit,
     request::{self, Outcome, ReplySender, Request, Response},
 };
 

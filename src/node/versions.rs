@@ -56,18 +56,12 @@ impl Membership {
         }
     }
 
-    /// Returns the target version of the downgrade in progress.
-    pub fn current_downgrade_target(&self) -> Option<Version> {
-        let view = self.replica.view.load();
-        let downgrade = view.members.downgrade();
-        if downgrade.enabled { downgrade.target_version.parse().ok() } else { None }
-    }
-
     /// Sets the cluster version if it must change. Raft rejects the proposal if this member no longer leads in `term`
     /// (H-40).
     pub async fn update_cluster_version(&self, term: u64) -> Result<(), Error> {
         let releases = self.reported_releases().await;
-        self.set_cluster_version(&releases, self.current_downgrade_target(), Some(term)).await
+        let target = self.replica.view.load().members.downgrade().target();
+        self.set_cluster_version(&releases, target, Some(term)).await
     }
 
     /// Completes an upgrade: raises the cluster version to the lowest release that a member runs. Older releases cannot
@@ -85,13 +79,24 @@ impl Membership {
     ) -> Result<(), Error> {
         let current = self.replica.view.load().members.cluster_version();
         if let Some(version) = upgrade::next_version(current, upgrade::lowest_release(releases), downgrade_target) {
-            // There is no current version, and so no field `from`, when the cluster is new.
-            tracing::info!(from = current.map(tracing::field::display), to = %version, "setting the cluster version");
-            let request = bootstrap::cluster_version_request(version);
             let oldest_release = upgrade::lowest_possible_release(releases, current);
-            self.replica.propose_readable_by(oldest_release, required_leader_term, request).await?;
+            self.propose_cluster_version(version, oldest_release, required_leader_term).await?;
         }
         Ok(())
+    }
+
+    /// Proposes `version` in a format that `oldest_release` can read.
+    pub async fn propose_cluster_version(
+        &self,
+        version: Version,
+        oldest_release: Version,
+        required_leader_term: Option<u64>,
+    ) -> Result<(), Error> {
+        // There is no current version, and so no field `from`, when the cluster is new.
+        let current = self.replica.view.load().members.cluster_version();
+        tracing::info!(from = current.map(tracing::field::display), to = %version, "setting the cluster version");
+        let request = bootstrap::cluster_version_request(version);
+        self.replica.propose_readable_by(oldest_release, required_leader_term, request).await.map(drop)
     }
 }
 

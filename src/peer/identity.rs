@@ -15,7 +15,7 @@ pub const HEADER: &str = "x-actd-identity";
 /// The response to a member of another cluster.
 pub const MISMATCH: &str = "the members have the data of different clusters";
 
-/// The identity of this member's cluster. `server::identity` changes it.
+/// The identity of this member's cluster. `membership::identity_file` changes it.
 pub type IdentityCell = Arc<ArcSwap<Identity>>;
 
 /// A contact with a member of another cluster that has the same cluster id.

@@ -5,7 +5,6 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::{
     earlier_backup::EarlierBackup,
     join::{self, InitialLog},
-    json_file,
     kubernetes::{self, Pod},
     standby::StandbyFile,
 };
@@ -28,7 +26,7 @@ use crate::{
         repair::{self, Replacement},
     },
     config::Config,
-    node::Node,
+    membership::json_file,
     peer::{
         BoundSockets,
         client::{Client, Error, JoinRequest},
@@ -331,24 +329,6 @@ async fn find_actd(
         }
     }
     Err(error)
-}
-
-/// Asks the leader to make this member a voter, until it is one. The leader refuses while this member lacks log entries.
-pub async fn become_voter(node: Arc<Node>) {
-    let replica = &node.replica;
-    loop {
-        let (own_id, view) = (replica.settings.member_id, replica.view.load_full());
-        let Some(own) = view.members.get(own_id).filter(|member| member.is_learner) else { return };
-        let leader = view.members.get(replica.raft_status.read().leader);
-        let request = JoinRequest { peer_urls: own.peer_urls.clone(), promote: Some(own_id), as_standby: false };
-        if let Some(url) = leader.and_then(|leader| leader.peer_urls.first()) {
-            match replica.peer_client.join(url, &request, JOIN_TIMEOUT).await {
-                Ok(_) => tracing::info!("this member has caught up and votes from now on"),
-                Err(e) => tracing::debug!("cannot become a voter yet: {e}"),
-            }
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
 }
 
 /// Moves the data of a removed member aside, so that it can join again as a new one. Nothing is deleted.

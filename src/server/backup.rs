@@ -18,10 +18,7 @@ use futures_util::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    ticks,
-    timeline::{TimelineChecker, clock_state},
-};
+use super::timeline::{TimelineChecker, clock_state};
 use crate::{
     actor::{Inbox, placement::ActorThreads, spawn_task},
     backup::{
@@ -149,6 +146,12 @@ impl RunningBackup {
             );
         }
     }
+}
+
+fn ticks(period: Duration) -> tokio::time::Interval {
+    let mut ticks = tokio::time::interval(period);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    ticks
 }
 
 async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>, mut checker: TimelineChecker) {

@@ -10,6 +10,7 @@ use crate::{
     cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex},
     config::{Config, ETCD_VERSION},
     lease,
+    membership::{identity_file, recovery_file},
     mvcc::saved_index::{self, SavedIndex},
     pb::{
         etcdserverpb::Metadata,
@@ -26,7 +27,7 @@ use crate::{
     wal::{self, ReadLog, Wal},
 };
 
-use super::{auto_join::FirstStartFile, etcd_files, identity, join, recovery, standby};
+use super::{auto_join::FirstStartFile, etcd_files, join, standby};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Ids {
@@ -85,7 +86,7 @@ pub async fn open(
     }
     if !log_exists {
         let initial = join::bootstrap_member(config, client, peer_port).await?;
-        identity::write(config, &initial.identity)?;
+        identity_file::write(config, &initial.identity)?;
         let metadata = Metadata { node_id: Some(initial.ids.member), cluster_id: Some(initial.ids.cluster) };
         Wal::create(options.clone(), &metadata, &initial.entries, initial.hard_state.as_ref())?.close()?;
         initial_members = initial.initial_members;
@@ -148,7 +149,7 @@ pub async fn open(
         bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
     }
     members.check_release(apply_settings.release)?;
-    let stored_identity = identity::read(config)?;
+    let stored_identity = identity_file::read(config)?;
     // If no leader has written to this log yet, the store has the data with which the cluster begins.
     let is_initial_log = last_entry(recovered_log).1 == bootstrap::FIRST_TERM;
     if is_initial_log && stored_identity.is_none() && !config.force_new_cluster {
@@ -158,20 +159,20 @@ pub async fn open(
     let mut identity = stored_identity.unwrap_or_default();
     if is_initial_log && identity.first_revision == 0 {
         identity.first_revision = apply_core.view().kv.revision;
-        identity::write(config, &identity)?;
+        identity_file::write(config, &identity)?;
     }
     // IMPORTANT: the identity is saved before the log is changed. Otherwise a crash could leave two clusters with the same.
     let renew_identity = |index, term| {
         identity = identity.recovered(random(), index, term);
-        identity::write(config, &identity)
+        identity_file::write(config, &identity)
     };
-    if let Some(request) = recovery::accepted(config, ids.member, log.last_index())? {
+    if let Some(request) = recovery_file::accepted(config, ids.member, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());
         let changes = |members: &Members| match members.get(ids.member) {
             Some(_) => Ok(request.changes(members)),
             None => {
-                recovery::delete_accepted(config)?;
+                recovery_file::delete_accepted(config)?;
                 bail!(
                     "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
                  --force-new-cluster, which drops uncommitted entries"
@@ -211,7 +212,7 @@ pub async fn open(
         );
     }
     // Only now, so that the next start completes a recovery that was interrupted. The others obey its identity already.
-    recovery::delete_accepted(config)?;
+    recovery_file::delete_accepted(config)?;
     let recovered = Recovered {
         last_compacted,
         entries: recovered_log.entries,

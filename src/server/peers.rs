@@ -7,6 +7,7 @@ use tokio::sync::SetOnce;
 use crate::{
     actor::{Gate, Registry},
     apply::ViewCell,
+    membership::{self, MembershipSender},
     pb::raftpb::{Message, MessageType},
     peer::{self, PeerEvents, identity::Contact},
     raft::{self, Input, RaftSender, message_bytes},
@@ -27,7 +28,7 @@ pub struct RaftForwarder {
     /// Notified when another member reports that this one was removed.
     pub removed: Arc<SetOnce<()>>,
     /// Receives the contacts with other clusters.
-    contacts: flume::Sender<Contact>,
+    contacts: MembershipSender,
     /// Limits the queued messages that contain log entries.
     message_gate: Gate,
     /// Limits all other queued messages, for example heartbeats and votes.
@@ -40,7 +41,7 @@ impl RaftForwarder {
         status: Arc<raft::Status>,
         view: ViewCell,
         removed: Arc<SetOnce<()>>,
-        contacts: flume::Sender<Contact>,
+        contacts: MembershipSender,
         registry: &Registry,
     ) -> Self {
         let message_gate = Gate::new("peer_messages", QUEUED_MESSAGES_MAX, QUEUED_BYTES_MAX);
@@ -100,7 +101,7 @@ impl PeerEvents for RaftForwarder {
     }
 
     fn on_other_cluster(&self, contact: Contact) {
-        let _ = self.contacts.try_send(contact);
+        let _ = self.contacts.try_send(membership::Message::Contact(contact));
     }
 
     fn on_own_copy(&self, reporter: u64) {
@@ -137,7 +138,7 @@ mod tests {
             raft_status.clone(),
             view.clone(),
             removed.clone(),
-            flume::bounded(1).0,
+            membership::inbox().0,
             registry,
         );
         RaftForwarder { message_gate: Gate::new("messages", 10, 1 << 20), ..raft_forwarder }

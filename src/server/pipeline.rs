@@ -4,13 +4,13 @@ use std::sync::{Arc, atomic::Ordering};
 
 use super::{
     data::OpenedData,
-    v2::MemberAdmission,
     wiring::{self, SharedState},
 };
 use crate::{
     actor::placement::ActorThreads,
     apply::{self, AnswerQueues, ApplySender},
     config::Config,
+    membership::{MembershipSender, V2Admission},
     pb::raftpb::MessageType,
     peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
@@ -31,13 +31,15 @@ pub struct Pipeline {
     pub store_options: fjall::Options,
     /// TLS for connections to other members.
     pub tls: Option<Connector>,
+    /// Receives the contacts with other clusters.
+    pub membership: MembershipSender,
 }
 
 pub struct StartedPipeline {
     pub wal: WalSender,
     pub apply: ApplySender,
     pub transport: Arc<Transport>,
-    pub admission: Arc<MemberAdmission>,
+    pub admission: Arc<V2Admission>,
     /// For the snapshotter, which starts later.
     pub checkpoints: checkpoints::Wiring,
 }
@@ -50,11 +52,13 @@ impl Pipeline {
         shared: &SharedState,
         opened: OpenedData,
     ) -> anyhow::Result<StartedPipeline> {
-        let Self { raft_inbox, answer_queues, hubs, store_options, tls } = self;
+        let Self { raft_inbox, answer_queues, hubs, store_options, tls, membership } = self;
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, initial_members, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
-        let transport = wiring::transport(config, actor_threads, shared, &stores, tls);
-        let admission = Arc::new(MemberAdmission::new(transport.clone(), shared.view.clone(), ids.member));
+        let transport = wiring::transport(config, actor_threads, shared, &stores, tls, membership);
+        let peers = transport.clone();
+        let admission =
+            Arc::new(V2Admission::new(shared.view.clone(), ids.member, move |members| peers.set_members(members)));
         let log_writer = wiring::log_writer(config, log, shared);
         let wal = wal::writer::start(actor_threads, &shared.raft, log_writer, raft::notifier(&shared.raft));
         let install = transfer::installer(shared.storage.clone(), stores.clone(), store_options, apply_settings);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::ticks;
 use crate::{
     auth::{self, ROOT},
     config::Config,
@@ -29,13 +28,14 @@ pub async fn enable_authentication(node: &Node, config: &Config) -> anyhow::Resu
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read the password of root in {path}"))?;
     let password = text.trim_end_matches(['\r', '\n']);
     ensure!(!password.is_empty(), "the file {path} (--auth-root-password-file) contains no password");
-    let mut attempts = ticks(RETRY_INTERVAL);
     while !node.replica.view.load().auth.is_enabled() {
-        attempts.tick().await;
         match create_root_and_enable(node, password).await {
             Ok(()) => tracing::info!("authentication is enabled"),
             Err(Error::Request(request::Error::Stopped)) => break,
-            Err(e) => tracing::warn!("cannot enable authentication yet: {e}; trying again"),
+            Err(e) => {
+                tracing::warn!("cannot enable authentication yet: {e}; trying again");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
         }
     }
     Ok(())

@@ -1,9 +1,7 @@
-//! The leader's task that replaces voters by standbys, and the way back of a member that was replaced.
-//! `cluster::repair` makes the decisions.
+//! The way back of a member that was replaced by a standby.
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
@@ -14,42 +12,18 @@ use super::{
     End,
     auto_join::{FirstStartFile, set_data_aside},
     data::Ids,
-    json_file,
 };
 use crate::{
-    actor::timers::next_tick,
-    cluster::{
-        Members,
-        repair::{Repair, Replacement},
-    },
+    cluster::{Members, repair::Replacement},
     config::Config,
-    node::Node,
+    membership::json_file,
     peer::client::{Client, Error},
 };
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time from one step of a replacement to the next. In this time, the others store the first step.
-const STEP_PAUSE: Duration = Duration::from_millis(100);
 /// Time limit and number of attempts for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const ASK_ATTEMPTS: u32 = 3;
-
-/// Replaces voters that are gone and removes dead standbys, while this member leads.
-pub async fn replace_voters(node: Arc<Node>, mut repair: Repair) {
-    let replica = &node.replica;
-    loop {
-        replica.raft_status.until(|now| now.is_leader).await;
-        if replica.view.load().members.learner_count() == 0 {
-            next_tick(CHECK_INTERVAL).await;
-            continue;
-        }
-        let has_changed = node.members.repair(&mut repair).await.unwrap_or_else(|e| {
-            tracing::warn!("cannot replace a voter yet: {e}; trying again");
-            false
-        });
-        tokio::time::sleep(if has_changed { STEP_PAUSE } else { CHECK_INTERVAL }).await;
-    }
-}
+const ASK_PAUSE: Duration = Duration::from_secs(1);
 
 /// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the directory
 /// `member`, so that it stays when the old data is moved aside.
@@ -131,6 +105,6 @@ async fn fetch_replacements(client: &Client, urls: &[String], own_id: u64) -> Ve
         if have_all_responded || attempts == ASK_ATTEMPTS || records.iter().any(|record| record.id == own_id) {
             return records;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(ASK_PAUSE).await;
     }
 }

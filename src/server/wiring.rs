@@ -15,9 +15,7 @@ use tokio::sync::SetOnce;
 use super::{
     backup::PreparedBackup,
     data::{self, Ids, OpenedData},
-    identity::OwnIdentity,
     peers, standby,
-    v2::MemberAdmission,
 };
 use crate::{
     accounts::{self, Accounts, budgets::PublishedBudgets},
@@ -35,6 +33,7 @@ use crate::{
     config::Config,
     http::{members::MemberEndpoints, runtime},
     lease::{self, Expirer, actor::LeaseSender},
+    membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
     monitor,
     node::{
         self, Limits, Node, Replica,
@@ -206,9 +205,9 @@ pub fn transport(
     shared: &SharedState,
     stores: &Arc<StoreDir>,
     tls: Option<Connector>,
+    contacts: MembershipSender,
 ) -> Arc<Transport> {
     let SharedState { raft, raft_status, view, removed, registry, .. } = shared;
-    let contacts = shared.identity.contacts_tx.clone();
     let raft_forwarder =
         peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), contacts, registry);
     let imported_bytes = Arc::new(AtomicU64::new(0));
@@ -266,7 +265,7 @@ pub fn applier_wiring(
     config: &Config,
     shared: &SharedState,
     apply: &ApplySender,
-    admission: Arc<MemberAdmission>,
+    admission: Arc<V2Admission>,
     answer_queues: AnswerQueues,
     hubs: Vec<watch::PublishedViewSender>,
     install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,

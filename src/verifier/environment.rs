@@ -46,7 +46,7 @@ impl Environment<Verifier> for Arc<Node> {
                 let revision = own.hash.hash_revision;
                 let answers = join_all(voters.iter().map(|voter| ask_voter(self, voter, revision, skips_etcd))).await;
                 let have_revisions_differed =
-                    self.problems.current().iter().any(|problem| problem.id == DIFFERENT_REVISIONS.id);
+                    self.health().problems.iter().any(|problem| problem.id == DIFFERENT_REVISIONS.id);
                 Message::VotersAnswered { own, answers, have_revisions_differed }
             }
             Effect::AskMembers(members) => {

@@ -69,7 +69,8 @@ fn actors_and_gates_are_shown() {
     assert_eq!((&all["members"][0]["role"], &all["members"][0]["connected"]), (&json!("leader"), &json!(true)));
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
-    for name in ["raft", "wal", "apply", "snapshotter", "lease_expirer", "verifier", "monitor", "rpc-0", "watch_hub-0"] {
+    let expected = ["raft", "wal", "apply", "snapshotter", "lease_expirer", "membership", "monitor", "verifier"];
+    for name in expected.into_iter().chain(["rpc-0", "watch_hub-0"]) {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
@@ -151,6 +152,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
         ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
         ("/actors/monitor", r#"{"state":"paused"}"#, 400, "before the disk is full"),
+        ("/actors/membership", r#"{"state":"paused"}"#, 400, "outdated answers"),
         ("/gates/proposals", r#"{"slots":0}"#, 400, "slots must be between 1 and "),
         ("/actors", r#"{"batch":1}"#, 404, "name an actor or a gate"),
     ] {

@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// Like `Membership::repair`.
+    /// Like the job in `membership::voters`.
     fn replace_voter(&mut self, m: usize) {
         let (epoch, replace_after_ms) = (self.members[m].epoch, self.plan.config.replace_after / MS);
         let task = self.members[m].standby.task.take().filter(|(task_epoch, ..)| *task_epoch == epoch);

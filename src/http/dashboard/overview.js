@@ -63,6 +63,7 @@ function pauseEffect(name) {
     lease_expirer: null,
     accounts: null,
     monitor: null,
+    membership: null,
   }[kind];
 }
 

@@ -1,43 +1,17 @@
 //! Receives the request of `actdctl recover` to continue the cluster with this member only.
 //!
 //! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
-//! member accepts the request by renaming the file, and starts again. `data` then changes the log.
+//! member accepts the request by renaming the file, and starts again. `server::data` then changes the log.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{fs, io, path::Path};
 
 use anyhow::Context;
 
 use super::json_file;
-use crate::{cluster::repair::Recovery, config::Config, node::Node};
+use crate::{cluster::repair::Recovery, config::Config};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Name of the request's file after this member has accepted it.
 const ACCEPTED_FILE: &str = "recover.accepted.json";
-
-/// Waits until this member has accepted a request. It must then start again.
-pub async fn requested(config: &Config, node: &Node) {
-    let replica = &node.replica;
-    loop {
-        // A learner never forgets its last leader, because it starts no elections.
-        let raft = replica.raft_status.read();
-        let is_cut_off = raft.leader == 0 || raft.is_learner && replica.connected_since(raft.leader).is_none();
-        if is_cut_off {
-            let (dir, member_id) = (config.member_path(), replica.settings.member_id);
-            match tokio::task::spawn_blocking(move || accept(&dir, member_id, raft.last_index)).await {
-                Ok(Ok(true)) => {
-                    return tracing::warn!("starting again as the only member, as `actdctl recover` requested");
-                }
-                Ok(Err(e)) => tracing::warn!("cannot accept the request of `actdctl recover`: {e}"),
-                Ok(Ok(false)) | Err(_) => {}
-            }
-        }
-        if raft.leader != 0 && !raft.is_learner {
-            replica.raft_status.until(|now| now.leader == 0 || now.is_learner).await;
-        } else {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    }
-}
 
 /// Returns the request in `json` if it was made for this member and this state of its log.
 fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
@@ -46,7 +20,7 @@ fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
 }
 
 /// Accepts the request in `dir`. Returns false if there is no valid one.
-fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
+pub(super) fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
     let path = dir.join(Recovery::FILE);
     match fs::read(&path).ok().and_then(|json| parse(&json, member_id, last_index)) {
         Some(_) => fs::rename(&path, dir.join(ACCEPTED_FILE)).map(|()| true),

@@ -1,21 +1,12 @@
-//! Background tasks of a member that are too small to be actors.
+//! Steps that run once at the start of a member, after its actors have started.
 
-use std::{
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::anyhow;
 
-use super::{auto_join, standby, versions};
 use crate::{
-    actor::{
-        spawn_task,
-        timers::{QUIET_INTERVAL, next_tick},
-        watchdog,
-    },
-    cluster::{bootstrap, repair::Repair},
-    config::{Config, GoDuration},
+    cluster::bootstrap,
+    config::Config,
     node::{Error, Node},
     request,
     telemetry::problems::{Problem, Severity},
@@ -23,25 +14,6 @@ use crate::{
 
 /// Time limit for one attempt to publish this member's name and URLs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Starts the tasks that must run even before the member has joined its cluster.
-pub fn start(node: &Arc<Node>) {
-    spawn_task(watchdog::watch(node.registry.clone()));
-}
-
-/// Starts the tasks of a member that has joined its cluster.
-pub fn start_after_joining(node: &Arc<Node>, config: &Config) {
-    spawn_task(versions::update_cluster_version(node.clone()));
-    let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
-    let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
-    spawn_task(standby::replace_voters(node.clone(), repair));
-    if config.joins_by_itself() && !node.replica.settings.is_standby {
-        spawn_task(auto_join::become_voter(node.clone()));
-    }
-    if config.downgrade_check_time > GoDuration::ZERO {
-        spawn_task(versions::end_downgrades(node.clone(), config.downgrade_check_time.to_std()));
-    }
-}
 
 /// Defragments the store if deleted rows occupy at least `--bootstrap-defrag-threshold-megabytes` on disk.
 pub fn defragment_at_start(node: &Node, config: &Config) {
