@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd::{
-    actor::threads,
+    actor::{jobs, threads},
     config::{self, Config, StartupAction},
     server::{self, End},
     telemetry::{
@@ -43,7 +43,7 @@ fn start_memory_purge() {
         // SAFETY: any thread may call this function at any time. It does not move or free memory that is in use.
         unsafe { mi_collect(false) };
     };
-    if let Err(e) = thread::Builder::new().name("memory purge".into()).stack_size(64 << 10).spawn(purge) {
+    if let Err(e) = jobs::start_thread("memory purge", purge) {
         tracing::warn!("free memory is not returned while the server is idle: {e}");
     }
 }
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
     };
     let build = [("release", config::ACTD_VERSION), ("commit", config::ACTD_COMMIT), ("build", config::ACTD_BUILD)];
     log.log_settings(build.map(|(name, value)| (name, value.into())).into_iter().chain(settings));
-    // Actors run on other threads of this actix system. The main thread runs the member's background tasks.
+    // Actors run on other threads of this actix system. The main thread starts and stops the member, and answers other members.
     let system = actix_rt::System::with_tokio_rt(|| {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()

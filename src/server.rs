@@ -25,7 +25,6 @@ mod security;
 mod srv;
 mod standby;
 mod startup;
-mod timeline;
 mod v2;
 mod wiring;
 
@@ -44,36 +43,39 @@ use rustix::fs::Mode;
 use crate::{
     accounts,
     actor::{
-        self,
+        self, Worker,
         placement::{ActorThreads, Thread, stop_actor},
     },
     apply::{self, AnswerQueues},
+    backup::recorder::BackupSender,
     config::{self, Config},
     http::{
         allow_lists::AllowLists,
         runtime::{Runtimes, ServedEndpoints},
     },
     lease,
+    membership::identity_file::OwnIdentity,
     monitor::files::HistoryFile,
     node::{Node, limits::whole_answers_bytes},
     peer::{self, ListenerGuard, Transport, client::Client},
-    raft,
+    sim,
     snapshot::{self, Snapshotter, saved_index},
     storage::{Storage, fjall},
     verifier,
     wal::{self, writer::WalSender},
     web::{clients::Clients, memory::client_memory_max},
 };
-use backup::{PreparedBackup, RunningBackup};
+use backup::PreparedBackup;
 use descriptors::Descriptors;
 use membership::RunningMembership;
 use pipeline::{Pipeline, StartedPipeline};
 use security::Security;
-use timeline::TimelineChecker;
-use wiring::SharedState;
 
-/// Number of threads that serve clients: one per core.
+/// Number of threads that serve clients: one per core. The clients of the simulation call the node directly.
 fn rpc_runtime_count() -> usize {
+    if sim::machine().is_some() {
+        return 0;
+    }
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
@@ -101,7 +103,7 @@ pub struct RunningMember {
     clients: Clients,
     transport: Arc<Transport>,
     peer_port: ListenerGuard,
-    backup: Option<RunningBackup>,
+    backup: Option<BackupSender>,
     membership: RunningMembership,
 }
 
@@ -137,28 +139,48 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
-    let shared = SharedState::new(config, &opened, raft, leases, snapshotter, logins, backup.as_ref());
-    actor::threads::measure_thread(&shared.registry, "main");
-    let mut actor_threads = ActorThreads::new(shared.registry.clone());
+    let handles = wiring::handles(config, &opened, (raft, leases, snapshotter), logins, backup.as_ref());
+    actor::threads::measure_thread(&handles.registry, "main");
+    let mut actor_threads = ActorThreads::new(handles.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
     actor::spawn_task(answer_receivers.remove(0).deliver());
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
-    let tls = security.peer_connector.clone();
-    let pipeline = Pipeline { raft_inbox, answer_queues, hubs, store_options, tls, membership: membership.clone() };
+    let pipeline = Pipeline {
+        answer_queues,
+        identity: OwnIdentity::new(config, opened.identity.clone()),
+        budgets: Arc::default(),
+        backup: backup.as_ref().map(|backup| backup.sender.clone()),
+        applied: Arc::new(opened.apply_core.applied_index().into()),
+        store_options,
+        tls: security.peer_connector.clone(),
+        membership: membership.clone(),
+    };
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
-        pipeline.start(config, &mut actor_threads, &shared, opened)?;
+        pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
+    let Pipeline { identity, budgets, tls, .. } = pipeline;
+    let [peer_client, accounts_client] =
+        [peer_client, Client::new(tls)].map(|client| client.with_identity(identity.current.clone()));
 
-    let accounts = wiring::accounts(&shared, transport.clone(), Client::new(security.peer_connector.clone()));
+    let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
     let accounts = accounts::environment::start(&mut actor_threads, config, accounts)?;
 
     // Start the node, and everything that sends requests through it.
-    let node = wiring::node(config, &shared, apply, hub_clients, transport.clone(), peer_client, accounts)?;
+    let node = wiring::node(
+        config,
+        &mut actor_threads,
+        &handles,
+        (apply, hub_clients),
+        transport.clone(),
+        peer_client,
+        accounts,
+    )?;
     // IMPORTANT: the disk guard must be in effect before other members can send log entries.
-    let history = monitor::start(&mut actor_threads, config, &node);
-    let (snapshotter, store) = ((shared.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
-    snapshot::start(&mut actor_threads, snapshotter, checkpoints, shared.view.clone(), store);
+    let history = monitor::start(&mut actor_threads, config, &handles, &node);
+    let (snapshotter, store) =
+        ((handles.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
+    snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store);
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
@@ -188,7 +210,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     listeners.extend(ports::serve(client_ports, &runtimes, &security, &clients));
     let membership = (membership, membership_inbox);
     let membership =
-        RunningMembership::start(&mut actor_threads, membership, config, &node, shared.identity, admission);
+        RunningMembership::start(&mut actor_threads, membership, config, (&handles, &node), identity, admission);
     tokio::select! {
         joined = async {
             startup::publish_name_and_urls(&node, config).await?;
@@ -206,21 +228,14 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     }
     membership.on_joined();
     verifier::start(&mut actor_threads, config, &node);
-    let checker = TimelineChecker::new(node.replica.clone());
-    let backup = match backup {
-        Some(backup) => Some(backup.start(&mut actor_threads, config, &node, checker)?),
-        None => {
-            actor::spawn_task(checker.run());
-            None
-        }
-    };
+    let backup = backup::start(&mut actor_threads, config, &node.replica, backup)?;
     tracing::info!(
         member_id = format!("{:x}", ids.member),
         cluster_id = format!("{:x}", ids.cluster),
         took = ?began.elapsed(),
         "ready to serve client requests"
     );
-    shared.registry.apply_tuning(&config.tuning);
+    handles.registry.apply_tuning(&config.tuning);
     // Nothing else sets this value.
     let _ = node.has_joined.set(());
     ports::log_addresses(&client_urls);
@@ -258,22 +273,26 @@ async fn open_data(
 
 /// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
 async fn after_removal(config: &Config, node: &Node, transport: &Transport) -> anyhow::Result<End> {
-    let (replica, members) = (&node.replica, node.replica.view.load().members.clone());
-    let ids = data::Ids { member: replica.settings.member_id, cluster: replica.settings.cluster_id };
-    standby::after_removal(config, &replica.peer_client, ids, &members, transport.known_urls()).await
+    let (replica, members) = (&node.replica, node.replica.view().load().members.clone());
+    let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
+    standby::after_removal(config, replica.peer_client(), ids, &members, transport.known_urls()).await
 }
 
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RunningMember {
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
     /// Applies the limits and budgets of the configuration file again. Other settings need a restart.
     pub fn reload_limits(&self, config_file: &str) {
         let text = std::fs::read_to_string(config_file).map_err(|e| e.to_string());
         match text.and_then(|text| config::parse_tuning(&text).map_err(|e| e.to_string())) {
             Ok(tuning) => {
                 self.node.registry.apply_tuning(&tuning);
-                self.node.replica.accounts.configure_budgets(tuning);
+                self.node.replica.accounts().configure_budgets(tuning);
             }
             Err(e) => tracing::warn!(file = config_file, "cannot read the limits again, so they stay as they are: {e}"),
         }
@@ -303,46 +322,53 @@ impl RunningMember {
         self.node.members.hand_over_leadership().await;
         self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
         let RunningMember { node, actor_threads, wal, history, transport, peer_port, backup, .. } = self;
-        let finish = tokio::task::spawn_blocking(move || {
+        let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
             // writer or the applier stops first. If one does not stop in time, the next ones keep running until the
             // process exits.
-            let stopped = stop_actor(&node.replica.raft, raft::Control::Stop, deadline)
-                && stop_actor(&wal, wal::Control::Stop, deadline)
-                && stop_actor(&node.maintenance.apply, apply::Control::Stop, deadline);
+            let stopped = node.replica.stop_raft(deadline).await
+                && stop_actor(&wal, wal::Control::Stop, deadline).await
+                && stop_actor(&node.maintenance.apply, apply::Control::Stop, deadline).await;
             if !stopped {
                 return;
             }
-            let synced = node.replica.storage.sync();
+            let (worker, storage) = (Worker::default(), node.replica.storage().clone());
+            let synced = worker.run(move || storage.sync()).await;
             transport.stop();
             drop(peer_port);
             if let Some(backup) = backup {
-                backup.finish(&node.replica);
+                backup::finish(backup).await;
             }
-            stop_actor(&node.replica.accounts.actor, accounts::core::Control::Stop, Instant::now() + STOP_TIMEOUT);
-            actor_threads.stop();
-            // All calls have ended now, so their spans are complete.
-            if let Some(tracing) = &node.tracing {
-                tracing.stop();
-            }
-            match synced {
-                Ok(()) => {
-                    // Otherwise the next start must read the newest rows from the journal, which is slow.
-                    if let Err(e) = node.replica.storage.load().flush_at_stop() {
-                        tracing::info!("cannot write the newest rows to tables: {e}; the next start takes longer");
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            stop_actor(&node.replica.accounts().actor, accounts::core::Control::Stop, deadline).await;
+            let close = move || {
+                actor_threads.stop();
+                // All calls have ended now, so their spans are complete.
+                if let Some(tracing) = &node.tracing {
+                    tracing.stop();
+                }
+                match synced {
+                    Ok(()) => prepare_next_start(&node),
+                    Err(e) => {
+                        tracing::warn!(
+                            "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"
+                        );
                     }
-                    saved_index::save(&*node.replica.storage, &node.replica.view.load_full());
                 }
-                Err(e) => {
-                    tracing::warn!(
-                        "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"
-                    );
-                }
-            }
-            history.save(&node.health().history);
-        });
+                history.save(&node.health().history);
+            };
+            worker.run(close).await;
+        };
         let _ = tokio::time::timeout(3 * STOP_TIMEOUT, finish).await;
         tracing::info!("stopped");
     }
+}
+
+/// Saves what the next start would otherwise have to read from the journal and the tables, which is slow.
+fn prepare_next_start(node: &Node) {
+    if let Err(e) = node.replica.storage().load().flush_at_stop() {
+        tracing::info!("cannot write the newest rows to tables: {e}; the next start takes longer");
+    }
+    saved_index::save(&**node.replica.storage(), &node.replica.view().load_full());
 }

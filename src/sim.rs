@@ -4,11 +4,52 @@
 //! The simulated bugs and the counters exist only in builds with debug assertions. In a release, [`has`] always returns
 //! false and [`count_branch`] does nothing. The state of this module is separate for each thread, because each
 //! simulated cluster runs in one thread.
+//!
+//! The simulation of whole servers (`tests/operator`) also sets a [`Machine`], for all threads of its process.
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    io,
+    sync::{
+        Arc, LazyLock, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::Waker,
+    time::Duration,
 };
+
+use futures_util::future::BoxFuture;
+use object_store::ObjectStore;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// Replaces the threads, the peer network and the backup's target of the member that runs at the moment.
+pub trait Machine: Sync {
+    /// Starts a thread that runs only while all others wait.
+    fn start_thread(&self, job: Box<dyn FnOnce() + Send>);
+    /// Lets other threads run, until the [`Self::thread_waker`] of the current one is woken.
+    fn park_thread(&self);
+    fn thread_waker(&self) -> Waker;
+    fn sleep(&self, duration: Duration);
+    /// Ends the process. Nothing that it does afterwards can be seen by others.
+    fn exit(&self, code: i32);
+    fn listen(&self, host_port: &str) -> flume::Receiver<Box<dyn Connection>>;
+    fn connect(&self, host_port: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
+    fn bucket(&self) -> Arc<dyn ObjectStore>;
+}
+
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+static MACHINE: OnceLock<&'static dyn Machine> = OnceLock::new();
+
+pub fn set_machine(machine: &'static dyn Machine) {
+    MACHINE.get_or_init(|| machine);
+}
+
+/// Returns `None` on a real server.
+pub fn machine() -> Option<&'static dyn Machine> {
+    if cfg!(debug_assertions) { MACHINE.get().copied() } else { None }
+}
 
 /// A bug that the simulation tests must detect. Codes such as H-1 name past bugs of etcd in
 /// `tests/data/reference/semantics.md`.
@@ -73,9 +114,36 @@ pub enum Bug {
     ReplacementWithoutQuorum,
     /// A member that was replaced joins like any new member, so it votes again although no voter is missing.
     ReturnedMemberVotes,
+
+    // The following bugs need an operator, so `tests/operator` looks for them.
+    /// A member without data takes its initial id in a restored cluster.
+    EmptyMemberJoinsRestore,
+    /// A member without data takes its initial id if a member says that it has never run.
+    OutdatedAnswerGivesOldId,
+    /// Each applier checks the addition of a learner against its own `--max-learners`.
+    OwnLearnerLimit,
+    /// A member leaves although the others have no quorum without it.
+    LeaveWithoutQuorum,
+    /// A member without data creates a cluster although members with data call it.
+    CallersIgnored,
+    /// A member gives up its data for a recovered cluster that lacks committed entries.
+    RecoveryOverridesNewerData,
+    /// A member continues the series of another cluster that has the same id.
+    BackupContinuesTwin,
+    /// A member confirms seconds of the backup without asking a quorum.
+    BackupTrustsOwnProgress,
+    /// A member confirms seconds of the backup before it has compared its clock with others.
+    BackupTrustsUncomparedClock,
+    /// A base is offered for the time in its name, although the clock of its member was not confirmed.
+    BaseTrustsOwnClock,
+    /// A member deletes what is old by its own clock.
+    BackupThinnedByClock,
+    /// Nobody checks that the changes since the last base are complete.
+    BackupGapIgnored,
 }
 
 impl Bug {
+    /// The bugs that `tests/simulation` must find.
     pub const ALL: [Bug; 28] = [
         Bug::AppliedIndexBeforeData,
         Bug::AckBeforeSync,
@@ -134,6 +202,15 @@ pub fn start_run(bug: Option<Bug>) {
 /// Returns whether the simulation has enabled this bug.
 pub fn has(bug: Bug) -> bool {
     cfg!(debug_assertions) && ENABLED_BUG.get() == Some(bug)
+}
+
+/// Panics once if the environment variable `SIM_PANIC_IN_ACTOR` names the kind of `actor`.
+pub fn panic_if_asked(actor: &str) {
+    static KIND: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("SIM_PANIC_IN_ACTOR").ok());
+    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+    if cfg!(debug_assertions) && KIND.is_some() && KIND.as_deref() == actor.split('-').next() {
+        assert!(HAS_PANICKED.swap(true, Relaxed), "a simulated panic in the actor {actor}");
+    }
 }
 
 /// Counts one execution of a rare branch. `branch` is the name under which the simulation reports it.

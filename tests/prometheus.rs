@@ -106,8 +106,9 @@ async fn send_various_requests(server: &Server) {
 fn every_panel_has_data_and_no_alert_fires() {
     let Some(prometheus) = common::require_tool("prometheus") else { return };
     let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
-    let server = Server::start(&program, &["--metrics=extensive"]);
-    let mut second = Server::prepare_in(&std::env::temp_dir(), &program, &["--metrics=extensive"]);
+    // On a disk that others use, slow syncs would rightly cause alerts.
+    let server = Server::start_in(&common::memory_dir(), &program, &["--metrics=extensive"]);
+    let mut second = Server::prepare_in(&common::memory_dir(), &program, &["--metrics=extensive"]);
     let [port, _] = common::free_ports();
     let dir = tempfile::tempdir().expect("create a directory");
     block_on(async {

@@ -73,6 +73,7 @@ const CORES: &[&str] = &[
     "src/mvcc",
     "src/apply",
     "src/auth",
+    "src/backup",
     "src/watch",
     "src/raft",
     "src/lease",
@@ -108,6 +109,10 @@ fn cores_depend_only_on_their_arguments() {
     let excluded_files = [
         "accounts/authors.rs",
         "accounts/environment.rs",
+        "backup/cloud.rs",
+        "backup/object.rs",
+        "backup/spill.rs",
+        "backup/target.rs",
         "watch/shell.rs",
         "monitor/files.rs",
         "apply/actor.rs",
@@ -155,50 +160,60 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
     assert!(found.is_empty(), "hash maps of std in cores: {found:#?}");
 }
 
-/// A panic in an unguarded task or thread ends only that one, and the member goes on without its work.
+/// Whatever outlives a request is an actor. Blocking work starts through `actor::jobs`.
 #[test]
-fn background_tasks_end_the_process_if_they_panic() {
-    let unguarded = [
+fn only_the_kit_and_connections_start_tasks_and_threads() {
+    let allowed = [
+        "src/actor",
         // No part of a server.
         "src/client",
         "src/ctl",
-        // Tasks for one connection or request, which fails.
+        "src/proxy",
+        // Connections, and the requests on them.
         "src/api",
         "src/http",
-        "src/proxy",
+        "src/peer",
+        "src/backup/target.rs",
         "src/node/pending_write.rs",
         "src/node/recipes",
-        "src/peer/dial.rs",
-        "src/peer/listener.rs",
-        "src/peer/without_data.rs",
-        // Single jobs, whose owner notices the panic or needs no result.
-        "src/apply/actor.rs",
-        "src/backup/target.rs",
-        "src/server/data.rs",
-        "src/server/earlier_backup.rs",
-        "src/snapshot/transfer.rs",
-        "src/storage/journal/trim.rs",
-        // They contain the guards, or cannot use them.
-        "src/actor",
+        // The kit uses these, so they cannot use it.
+        "src/names.rs",
         "src/telemetry",
-        "src/main.rs",
+        "src/tls",
     ];
-    // Threads for single jobs, in files that also have background tasks.
-    let jobs = ["name(name.to_owned()).spawn(run)", "\"backup-base\""];
-    let guards = ["exit_on_panic(", "exit_on_thread_panic(", "shell::spawn(", "Self::spawn(", "fn spawn("];
+    let allowed_lines = [
+        ("src/server/ports.rs", "spawn_task(listener::accept("),
+        // Parts of the kit that run on the main thread.
+        ("src/server.rs", "spawn_task(answer_receivers"),
+        ("src/server.rs", "spawn_task(actor::watchdog"),
+        // An effect of the snapshotter, on the kit's thread for it.
+        ("src/snapshot/environment.rs", "self.checkpoint_thread.spawn("),
+    ];
     let mut found = Vec::new();
     for (path, text) in read_sources("src") {
-        if is_test(&path) || unguarded.iter().any(|allowed| path.starts_with(allowed)) {
+        if is_test(&path) || allowed.iter().any(|allowed| path.starts_with(allowed)) {
             continue;
         }
         for line in strip_comments_and_tests(&text).lines() {
-            let spawns = ["spawn(", "spawn_local(", "spawn_on("].iter().any(|call| line.contains(call));
-            if spawns && !guards.iter().chain(&jobs).any(|word| line.contains(word)) {
+            let spawns = line.split("spawn").skip(1).any(|rest| rest.trim_start_matches(is_in_name).starts_with('('));
+            if spawns && !allowed_lines.iter().any(|(file, call)| path == Path::new(file) && line.contains(call)) {
                 found.push(format!("{}: {}", path.display(), line.trim()));
             }
         }
     }
-    assert!(found.is_empty(), "start these with actor::spawn_task, or wrap them in exit_on_panic: {found:#?}");
+    assert!(found.is_empty(), "make these actors, effects or jobs: {found:#?}");
+}
+
+fn is_in_name(c: char) -> bool {
+    c == '_' || c.is_alphanumeric()
+}
+
+#[test]
+fn node_and_server_have_at_most_three_mutexes() {
+    let sources = [read_sources("src/node"), read_sources("src/server")].concat();
+    let code: String = sources.iter().map(|(_, text)| strip_comments_and_tests(text)).collect();
+    let code = code + include_str!("../src/server.rs");
+    assert!(code.matches("Mutex<").count() + code.matches("RwLock<").count() <= 3);
 }
 
 #[test]

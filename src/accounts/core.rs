@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
-    sync::{Arc, mpsc::SyncSender},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -17,7 +17,7 @@ use super::{
     records::{Batch, RecordReceiver},
 };
 use crate::{
-    actor::{self, Actor, Owner, Permit, Turn, shell::Flow},
+    actor::{self, Actor, Owner, Permit, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT},
     config::Tuning,
 };
 
@@ -33,9 +33,6 @@ const TOKENS_TICKS: u32 = 10;
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a write to the audit log. Meanwhile, lines collect for the next batch.
 const AUDIT_PAUSE: Duration = Duration::from_millis(10);
-/// Writes to a file wait as long as the disk takes. They cannot be cancelled, so an earlier timeout would leave it open what
-/// the file contains.
-const DISK_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// A prefix is reported as full for this time after a write was refused.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -85,7 +82,7 @@ impl actor::Message for Message {
 
 pub enum Control {
     /// Writes all records, and then drops the sender.
-    Stop(SyncSender<()>),
+    Stop(StopSignal),
 }
 
 /// A reason to change the budgets.
@@ -160,7 +157,7 @@ pub struct Core {
     searches: VecDeque<Search>,
     authors: FileState,
     audit: FileState,
-    stopped_tx: Option<SyncSender<()>>,
+    stopped_tx: Option<StopSignal>,
 }
 
 #[derive(Default)]
@@ -244,7 +241,7 @@ impl Core {
             };
             match new {
                 Ok(Some(new)) => {
-                    turn.run(Effect::SaveBudgets(new.clone()), DISK_TIMEOUT, Message::BudgetsSaved(disk_timeout()));
+                    turn.run(Effect::SaveBudgets(new.clone()), NO_TIMEOUT, Message::BudgetsSaved(disk_timeout()));
                     self.saving = Some((update, new));
                 }
                 unchanged => self.finish_update(update, unchanged.map(drop)),
@@ -295,7 +292,7 @@ impl Core {
         let (changes, search) = (self.queues.changes.take(), self.searches.pop_front());
         if !changes.records.is_empty() || search.is_some() {
             self.authors.is_busy = true;
-            turn.run(Effect::SaveAuthors(changes, search), DISK_TIMEOUT, Message::AuthorsSaved(disk_timeout()));
+            turn.run(Effect::SaveAuthors(changes, search), NO_TIMEOUT, Message::AuthorsSaved(disk_timeout()));
         }
     }
 
@@ -304,7 +301,7 @@ impl Core {
         let lines = queue.take();
         if !lines.records.is_empty() {
             self.audit.is_busy = true;
-            turn.run(Effect::WriteAudit(lines), DISK_TIMEOUT, Message::AuditWritten(disk_timeout()));
+            turn.run(Effect::WriteAudit(lines), NO_TIMEOUT, Message::AuditWritten(disk_timeout()));
         }
     }
 }

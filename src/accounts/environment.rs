@@ -4,32 +4,32 @@ use std::{
     cell::Cell,
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, mpsc},
-    thread,
+    sync::Arc,
     time::Instant,
 };
 
 use anyhow::{Context, anyhow};
 use metrics::Counter;
-use tokio::sync::oneshot;
 
 use super::{
     Accounts,
-    audit::{Filter, QueuedLine},
+    audit::Filter,
     authors::{Change, Files},
     budgets::{PublishedBudgets, Saved},
     core::{Core, Effect, FETCH_TIMEOUT, Message, Peer, Search},
     owners::Owners,
-    records::Batch,
 };
 use crate::{
-    actor::{Environment, Worker, placement::ActorThreads, shell::exit_on_thread_panic, timers::unix_time},
+    actor::{Environment, Worker, placement::ActorThreads, timers::unix_time},
     apply::ViewCell,
     auth::{Logins, TokenProvider},
     cluster::Member,
     config::Config,
     disk::{RealDisk, replace_file},
-    peer::{MemberConnections, client::Client},
+    peer::{
+        MemberConnections,
+        client::{Client, ask_member},
+    },
     telemetry::logs::{RotatingFile, Rotation},
 };
 
@@ -46,15 +46,15 @@ pub struct Wiring {
     pub audit_dropped: Counter,
 }
 
-type AuditJob = (Batch<QueuedLine>, oneshot::Sender<Result<(), String>>);
-
 struct ServerEnvironment {
     accounts: Arc<Accounts>,
     wiring: Wiring,
     budgets_path: PathBuf,
     /// Empty while a job uses the files, and if they could not be opened.
     author_files: Cell<Option<Files>>,
-    audit_tx: mpsc::Sender<AuditJob>,
+    /// Empty while a job uses the file, and without `--audit-log`.
+    audit_file: Cell<Option<RotatingFile>>,
+    audit_worker: Worker,
     budgets_worker: Worker,
     authors_worker: Worker,
     tokens_worker: Worker,
@@ -62,8 +62,11 @@ struct ServerEnvironment {
 
 /// Opens the files, applies the budgets of the configuration, and starts the actor.
 pub fn start(actor_threads: &mut ActorThreads, config: &Config, wiring: Wiring) -> anyhow::Result<Arc<Accounts>> {
-    let (audit_tx, audit_rx) = mpsc::channel();
-    let audit = start_audit_log(config, audit_rx, &wiring.audit_dropped)?;
+    let (audit_file, filter) = open_audit_log(config)?.unzip();
+    // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
+    let audit_worker =
+        audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
+    let audit = filter.map(|filter| (filter, wiring.audit_dropped.clone()));
     let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
     let budgets_path = config.member_path().join(BUDGETS_FILE);
     let mut saved = read_budgets(&budgets_path);
@@ -89,7 +92,8 @@ pub fn start(actor_threads: &mut ActorThreads, config: &Config, wiring: Wiring) 
         wiring,
         budgets_path,
         author_files: Cell::new(open_authors(&config.member_path().join("authors"))),
-        audit_tx,
+        audit_file: Cell::new(audit_file),
+        audit_worker,
         budgets_worker: Worker::default(),
         authors_worker: Worker::default(),
         tokens_worker: Worker::default(),
@@ -103,15 +107,8 @@ impl Environment<Core> for ServerEnvironment {
         match effect {
             Effect::FetchBudgets { member, urls } => {
                 let Wiring { peer_client, member_connections, .. } = &self.wiring;
-                let mut result = Err("it has no peer URL".to_owned());
-                for url in &urls {
-                    let answer = peer_client.budgets(url, member_connections.own_secret(), FETCH_TIMEOUT).await;
-                    result = answer.map_err(|e| e.to_string());
-                    if result.is_ok() {
-                        break;
-                    }
-                }
-                Message::BudgetsFetched { member, result }
+                let ask = |url| peer_client.budgets(url, member_connections.own_secret(), FETCH_TIMEOUT);
+                Message::BudgetsFetched { member, result: ask_member(&urls, ask).await.map_err(|e| e.to_string()) }
             }
             Effect::SaveBudgets(saved) => {
                 let (path, accounts) = (self.budgets_path.clone(), self.accounts.clone());
@@ -127,9 +124,18 @@ impl Environment<Core> for ServerEnvironment {
                 Message::AuthorsSaved(result.map_err(|e| e.to_string()))
             }
             Effect::WriteAudit(lines) => {
-                let (reply, answer) = oneshot::channel();
-                let _ = self.audit_tx.send((lines, reply));
-                Message::AuditWritten(answer.await.unwrap_or_else(|e| Err(e.to_string())))
+                let Some(mut file) = self.audit_file.take() else {
+                    self.wiring.audit_dropped.increment(lines.records.len() as u64);
+                    return Message::AuditWritten(Err("an earlier write has not ended".to_owned()));
+                };
+                let dropped = self.wiring.audit_dropped.clone();
+                let write = move || {
+                    let errors = lines.records.iter().filter_map(|(time, line)| file.write(line, *time).err());
+                    (errors.inspect(|_| dropped.increment(1)).last(), file)
+                };
+                let (last_error, file) = self.audit_worker.run(write).await;
+                self.audit_file.set(Some(file));
+                Message::AuditWritten(last_error.map_or(Ok(()), |e| Err(e.to_string())))
             }
             Effect::SampleOwners => {
                 self.accounts.owners.sample(Instant::now());
@@ -195,37 +201,18 @@ fn save_authors(mut files: Option<&mut Files>, changes: &[Change], search: Optio
     result
 }
 
-/// Opens the audit log, if `--audit-log` is set, and starts the thread that writes it.
-///
-/// This is no [`Worker`], because the stop of a member waits for those. The log may be a pipe that nobody reads.
-fn start_audit_log(
-    config: &Config,
-    jobs: mpsc::Receiver<AuditJob>,
-    dropped: &Counter,
-) -> anyhow::Result<Option<(Filter, Counter)>> {
+/// Returns `None` without `--audit-log`.
+fn open_audit_log(config: &Config) -> anyhow::Result<Option<(RotatingFile, Filter)>> {
     if config.audit_log.is_empty() {
         return Ok(None);
     }
     let rotation = Rotation::parse(&config.log_rotation_config_json).map_err(|e| anyhow!(e))?;
-    let start = |mut file: RotatingFile| {
-        let dropped = dropped.clone();
-        let write = move || {
-            for (lines, reply) in jobs {
-                let errors = lines.records.iter().filter_map(|(time, line)| file.write(line, *time).err());
-                let last_error = errors.inspect(|_| dropped.increment(1)).fold(Ok(()), |_, e| Err(e.to_string()));
-                drop(lines);
-                let _ = reply.send(last_error);
-            }
-        };
-        thread::Builder::new().name("audit-log".to_owned()).spawn(exit_on_thread_panic("accounts", write))
-    };
-    RotatingFile::open(Path::new(&config.audit_log), rotation)
-        .and_then(start)
+    let file = RotatingFile::open(Path::new(&config.audit_log), rotation)
         .with_context(|| format!("cannot open the audit log {}", config.audit_log))?;
     let filter = Filter {
         users: config.audit_log_users.iter().cloned().collect(),
         prefixes: config.audit_log_prefixes.clone(),
         hashes_keys: config.audit_log_hash_keys,
     };
-    Ok(Some((filter, dropped.clone())))
+    Ok(Some((file, filter)))
 }

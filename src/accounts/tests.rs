@@ -2,7 +2,6 @@
 
 use std::{
     pin::pin,
-    sync::mpsc::{TryRecvError, sync_channel},
     time::{Duration, Instant},
 };
 
@@ -171,14 +170,14 @@ fn a_stop_waits_until_all_records_are_written() {
     member.turn([Message::Tick]);
     member.accounts.add_author(2, None, None);
     member.audit();
-    let (stopped_tx, stopped_rx) = sync_channel(0);
+    let (stopped_tx, stopped_rx) = flume::bounded(0);
     member.accounts.actor.control(Control::Stop(stopped_tx));
     assert!(matches!(member.turn([])[..], [Effect::WriteAudit(_)]));
     assert!(matches!(member.turn([Message::AuthorsSaved(Ok(()))])[..], [Effect::SaveAuthors(..)]));
     member.turn([Message::AuthorsSaved(Ok(()))]);
-    assert_eq!(stopped_rx.try_recv(), Err(TryRecvError::Empty));
+    assert_eq!(stopped_rx.try_recv(), Err(flume::TryRecvError::Empty));
     member.turn([Message::AuditWritten(Ok(())), Message::AuditPauseEnded]);
-    assert_eq!(stopped_rx.try_recv(), Err(TryRecvError::Disconnected));
+    assert_eq!(stopped_rx.try_recv(), Err(flume::TryRecvError::Disconnected));
 }
 
 #[test]

@@ -300,13 +300,11 @@ impl Gate {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
         let permit = self.enter_from(source, 1).await.map_err(io::Error::other)?;
-        let (done, result) = oneshot::channel();
-        thread::Builder::new().name(self.0.name.to_owned()).spawn(move || {
-            let result = work();
-            drop(permit);
-            let _ = done.send(result);
-        })?;
-        result.await.map_err(|_| io::Error::other(format!("a thread of the gate {} panicked", self.0.name)))
+        let job = move || {
+            let _permit = permit;
+            work()
+        };
+        super::jobs::run_on_thread(self.0.name, job).await
     }
 
     /// Changes the limits while the gate is in use. Requests in progress are not affected.

@@ -29,6 +29,7 @@ use super::{
     placement::{ACTORS, table_index},
     stats::Refusal,
 };
+use crate::sim;
 
 /// [`Sender::try_send_uncounted`] fails if this number of messages is queued.
 pub const UNCOUNTED_MESSAGES_MAX: usize = 32;
@@ -158,6 +159,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
     ///
     /// Also finds a message that has woken nobody, whenever the task runs for another reason. Cancelling loses nothing.
     pub async fn recv(&mut self) -> Option<M> {
+        sim::panic_if_asked(self.stats.name);
         poll_fn(move |cx| {
             self.waker.task.register(cx.waker());
             // Clear the flag before reading the lanes. A message that arrives later then causes a new wake-up.

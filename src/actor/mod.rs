@@ -9,6 +9,7 @@
 //! * statistics of threads ([`threads`]),
 //! * the shell and its thread ([`shell`], [`placement`]), and a shell for simulations ([`stepped`]),
 //! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
+//! * threads for blocking work ([`jobs`]),
 //! * a [`watchdog`] that logs actors that hang.
 //!
 //! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
@@ -19,6 +20,7 @@ pub mod control;
 pub mod fair_queue;
 pub mod gate;
 pub mod inbox;
+pub mod jobs;
 pub mod owner;
 pub mod placement;
 pub mod registry;
@@ -35,11 +37,12 @@ pub mod watchdog;
 pub use fair_queue::Source;
 pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
+pub use jobs::Worker;
 pub use owner::Owner;
 pub use registry::Registry;
 pub use shell::{Actor, spawn_task};
 pub use stats::{Controls, Stats};
-pub use turn::{Environment, NoEffect, Turn, Worker};
+pub use turn::{Environment, NoEffect, Turn};
 
 /// A message of the data lane.
 pub trait Message: Send + Unpin + 'static {

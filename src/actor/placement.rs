@@ -1,12 +1,10 @@
 //! The table of all actors: the task of each actor, its thread, and whether a panic ends the process. The section
 //! Decisions in `src/ARCHITECTURE.md` explains why raft, the log writer and the applier have separate threads.
 
-use std::{
-    sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
-    time::Instant,
-};
+use std::time::Instant;
 
 use super::{Actor, Environment, Inbox, Message, Registry, Sender, shell, threads};
+use crate::sim;
 
 /// Threads that run actors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,9 +136,16 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
     ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..DEFAULT_INFO },
     ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },
+    ActorInfo { kind: "defragmenter", task: "frees the disk space of deleted rows", ..DEFAULT_INFO },
+    ActorInfo {
+        kind: "timeline",
+        task: "lets a quorum confirm which revision belongs to each second",
+        reason_against_pause: Some("the backup would stop, and no other member would take it over"),
+        ..DEFAULT_INFO
+    },
     ActorInfo {
         kind: "backup",
-        task: "compresses all changes for the continuous backup, twice a second",
+        task: "decides who ships the continuous backup, and uploads all changes twice a second",
         thread: Thread::Backup,
         ..DEFAULT_INFO
     },
@@ -213,6 +218,9 @@ impl ActorThreads {
 
     /// Returns the handle of `thread`. Starts the thread if necessary.
     pub fn thread_handle(&mut self, thread: Thread) -> actix_rt::ArbiterHandle {
+        if sim::machine().is_some() {
+            return actix_rt::System::current().arbiter().clone();
+        }
         if let Some((_, arbiter)) = self.running.iter().find(|(t, _)| *t == thread) {
             return arbiter.handle();
         }
@@ -239,16 +247,18 @@ impl ActorThreads {
     }
 }
 
+/// An actor drops this when it has stopped.
+pub type StopSignal = flume::Sender<()>;
+
 /// Sends `stop_message` to an actor and waits until it has stopped. Returns false if it is still running at `deadline`.
-pub fn stop_actor<M, C>(actor: &Sender<M, C>, stop_message: impl FnOnce(SyncSender<()>) -> C, deadline: Instant) -> bool
+pub async fn stop_actor<M, C>(actor: &Sender<M, C>, stop_message: fn(StopSignal) -> C, deadline: Instant) -> bool
 where
     M: Message,
     C: Send + 'static,
 {
-    let (stopped_tx, stopped_rx) = sync_channel(0);
-    actor.control(stop_message(stopped_tx));
-    let remaining = deadline.saturating_duration_since(Instant::now());
-    let has_stopped = stopped_rx.recv_timeout(remaining) != Err(RecvTimeoutError::Timeout);
+    let (signal, stopped) = flume::bounded(0);
+    actor.control(stop_message(signal));
+    let has_stopped = tokio::time::timeout_at(deadline.into(), stopped.recv_async()).await.is_ok();
     if !has_stopped {
         tracing::warn!(
             actor = actor.stats.name,

@@ -21,6 +21,7 @@ use super::{
     timers,
     turn::{Event, Request},
 };
+use crate::sim;
 
 /// The core of an actor.
 pub trait Actor: Sized + Unpin + 'static {
@@ -205,7 +206,10 @@ impl<A: Actor> Running<A> {
     /// Ends the process or, if the actor can be restarted, replaces its core.
     fn on_panic(&mut self, ctx: &mut Context<Self>) {
         let name = self.shell.inbox.stats.name;
-        let Some(make) = &self.make_after_panic else { exit_after_panic(name) };
+        let Some(make) = &self.make_after_panic else {
+            exit_after_panic(name);
+            return ctx.stop();
+        };
         tracing::error!(actor = name, "actor panicked and was restarted; the message that it was handling is lost");
         let _guard = PanicGuard(name);
         self.shell.inbox.stats.count_restart();
@@ -265,6 +269,7 @@ impl<A: Actor> Shell<A> {
         let mut turn = Turn { unix_time, clock_start, ..Turn::new(now) };
         stats.record_turn_start(now);
         if !std::mem::replace(&mut self.has_started, true) {
+            sim::panic_if_asked(stats.name);
             self.core.on_start(&mut turn);
         }
 
@@ -353,7 +358,7 @@ pub async fn exit_on_panic<F: Future>(name: &'static str, task: F) -> F::Output 
     task.await
 }
 
-/// Starts a background task on the current runtime. If the task panics, the process ends. Otherwise the member would go
+/// Starts a task of the kit or a listener on the current runtime. If the task panics, the process ends. Otherwise the member would go
 /// on without the work of this task.
 pub fn spawn_task<F: Future<Output: Send> + Send + 'static>(task: F) -> JoinHandle<F::Output> {
     tokio::spawn(exit_on_panic(type_name::<F>(), task))
@@ -378,7 +383,14 @@ impl Drop for PanicGuard {
     }
 }
 
-fn exit_after_panic(actor: &str) -> ! {
+/// Returns only in the simulation.
+fn exit_after_panic(actor: &str) {
     tracing::error!(actor, "actor panicked; the process exits, so that it acknowledges no further writes");
-    std::process::exit(2)
+    sim::machine().map_or_else(|| std::process::exit(2), |machine| machine.exit(2));
+}
+
+/// Ends the process at once, because the member cannot go on. The caller has logged the reason.
+pub fn exit() -> ! {
+    sim::machine().map_or_else(|| std::process::exit(1), |machine| machine.exit(1));
+    panic::resume_unwind(Box::new("the simulated process has ended"))
 }

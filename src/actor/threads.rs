@@ -2,6 +2,8 @@
 //! Also keeps slow work from slowing down requests: with a lower priority, and with pauses.
 
 use std::{
+    collections::BTreeMap,
+    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -17,6 +19,9 @@ use crate::telemetry::AtomicHistogram;
 
 /// Bounds of the histogram buckets for the time that a task waits for its thread, in seconds.
 const DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+
+/// The unit of the times in `/proc`.
+const MILLIS_PER_TICK: u64 = 10;
 
 /// Niceness of threads for slow work. When all cores are busy, other threads get about ten times as much CPU time.
 const SLOW_WORK_NICENESS: i32 = 10;
@@ -106,10 +111,24 @@ impl ThreadStats {
     }
 }
 
+/// Returns the CPU time of all threads of the process by name, also of those that libraries have started. Empty without
+/// `/proc`. The sum of a name falls when one of its threads ends.
+pub fn cpu_times() -> BTreeMap<String, Duration> {
+    let mut times = BTreeMap::<_, Duration>::new();
+    for task in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let Ok(stat) = fs::read_to_string(task.path().join("stat")) else { continue };
+        // The name is in parentheses, and may contain any character. The times in user and kernel mode are fields 14 and 15.
+        let Some((name, fields)) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')) else { continue };
+        let ticks: u64 = fields.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        *times.entry(name.to_owned()).or_default() += Duration::from_millis(ticks * MILLIS_PER_TICK);
+    }
+    times
+}
+
 /// Names the current thread, and adds it to the registry. Must run within the thread's runtime.
 pub fn observe_thread(registry: &Registry, name: &str) {
     // For `top` and `perf`, on Linux. actix gives all its threads names that begin with the same 15 characters.
-    let _ = std::fs::write("/proc/thread-self/comm", name);
+    let _ = fs::write("/proc/thread-self/comm", name);
     measure_thread(registry, name);
 }
 

@@ -12,16 +12,14 @@
 //! They need no room in the inbox, because the actor has asked for each of them. When a core is restarted after a panic,
 //! the requests of the old core no longer lead to messages.
 
-use std::{
-    panic::resume_unwind,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use tokio::sync::Semaphore;
 
 use super::{Actor, timers::next_multiple};
+
+/// For effects that may still be carried out after a timeout, and whose actor must not go on without their result.
+pub const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The current turn of an actor. The core receives it with each call.
 pub struct Turn<A: Actor> {
@@ -90,7 +88,7 @@ impl<A: Actor> Turn<A> {
 
 /// Carries out the effects of an actor. It makes no decisions.
 pub trait Environment<A: Actor>: 'static {
-    /// Runs on the actor's thread, so it must leave blocking work to a [`Worker`]. A panic counts as one of the actor.
+    /// Runs on the actor's thread, so it must leave blocking work to a [`super::Worker`]. A panic counts as one of the actor.
     fn run(&self, effect: A::Effect) -> impl Future<Output = A::Message>;
 }
 
@@ -100,34 +98,6 @@ pub enum NoEffect {}
 impl<A: Actor<Effect = NoEffect>> Environment<A> for () {
     async fn run(&self, effect: NoEffect) -> A::Message {
         match effect {}
-    }
-}
-
-/// Runs blocking jobs on another thread, one at a time and in order. A job cannot be cancelled once it has begun. So if a
-/// disk hangs, later jobs time out while they wait, and neither overtake the first one nor use more threads.
-#[derive(Clone)]
-pub struct Worker(Arc<Semaphore>);
-
-impl Default for Worker {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(1)))
-    }
-}
-
-impl Worker {
-    /// Passes a panic of the job on to the caller.
-    pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let permit = self.0.clone().acquire_owned().await;
-        let job = move || {
-            let _permit = permit;
-            job()
-        };
-        match tokio::task::spawn_blocking(job).await.map_err(tokio::task::JoinError::try_into_panic) {
-            Ok(result) => result,
-            Err(Ok(panic)) => resume_unwind(panic),
-            // The runtime is shutting down.
-            Err(Err(_)) => std::future::pending().await,
-        }
     }
 }
 

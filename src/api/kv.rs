@@ -55,7 +55,7 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     let (replica, client) = (&handler.node.replica, &handler.client);
     validate::range(&request)?;
     let caller = &caller.with_span("range", || span_attributes::range(&request));
-    replica.metrics.ranges.increment(1);
+    replica.metrics().ranges.increment(1);
     let began = Instant::now();
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
@@ -64,8 +64,8 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     let (read_began, checked_auth_revision) = (Instant::now(), view.auth.revision_if_enabled());
     let read = |view: &View| match request.range_end.is_empty() {
         // A single row is always read on this thread, even if the row is large.
-        true => range::range(&view.kv, &*replica.storage, &request),
-        false => range::range_with_limits(&view.kv, &*replica.storage, long_response::SHORT_READ, &request),
+        true => range::range(&view.kv, &**replica.storage(), &request),
+        false => range::range_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request),
     };
     let short_read = replica.read(view.clone(), read);
     if short_read
@@ -90,8 +90,8 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
         }),
     };
     let ended = Instant::now();
-    replica.metrics.range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
-    replica.metrics.record_request(RequestKind::Range, result.is_ok(), ended - began);
+    replica.metrics().range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
+    replica.metrics().record_request(RequestKind::Range, result.is_ok(), ended - began);
     result
 }
 
@@ -128,7 +128,7 @@ async fn send_whole_range<T: Message + Default + 'static>(
     let (request_clone, replica_clone) = (request.clone(), replica.clone());
     let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
     let read = move |view: &View| {
-        let mut response = range::range(&view.kv, &*replica_clone.storage, &request)?;
+        let mut response = range::range(&view.kv, &**replica_clone.storage(), &request)?;
         response.header = Some(replica_clone.header_of(view));
         Ok((to_message(response), ()))
     };
@@ -149,18 +149,19 @@ async fn read_only_txn(
     let checked_auth_revision = view.auth.revision_if_enabled();
     let complete = |replica: &Replica, view: &View, (mut response, lookups): (TxnResponse, u64)| {
         let revision = response.header.as_ref().map_or(view.kv.revision, |h| h.revision);
-        response.header = Some(replica.header(revision, replica.raft_status.read().term));
+        response.header = Some(replica.header(revision, replica.raft_status().read().term));
         (response, lookups)
     };
-    let read =
-        |view: &View| txn::txn_read_only_with_limits(&view.kv, &*replica.storage, long_response::SHORT_READ, &request);
+    let read = |view: &View| {
+        txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request)
+    };
     let result = match replica.read(view.clone(), read) {
         Err(mvcc::Error::TooLong) => {
             let (request_to_estimate, request_to_read, replica_clone) =
                 (request.clone(), request.clone(), replica.clone());
             let estimate = move |view: &View| txn::estimate_bytes(&view.kv, &request_to_estimate);
             let read = move |view: &View| {
-                let response = txn::txn_read_only(&view.kv, &*replica_clone.storage, &request_to_read)?;
+                let response = txn::txn_read_only(&view.kv, &**replica_clone.storage(), &request_to_read)?;
                 Ok(complete(&replica_clone, view, response))
             };
             let rows = txn::count_visited_keys(&view.kv, &request, u32::MAX.into()) as usize;
@@ -177,12 +178,12 @@ async fn read_only_txn(
             Ok((Response::new(response), lookups))
         }),
     };
-    replica.metrics.record_request(RequestKind::ReadonlyTxn, result.is_ok(), began.elapsed());
+    replica.metrics().record_request(RequestKind::ReadonlyTxn, result.is_ok(), began.elapsed());
     let (response, lookups) = result?;
     // Like etcd, count each compare as a range, and count a transaction only if it has executed more than one compare
     // or range.
-    replica.metrics.ranges.increment(lookups);
-    replica.metrics.txns.increment(u64::from(lookups > 1));
+    replica.metrics().ranges.increment(lookups);
+    replica.metrics().txns.increment(u64::from(lookups > 1));
     Ok(response)
 }
 

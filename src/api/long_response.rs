@@ -171,9 +171,9 @@ pub async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
     let list_permit = enter_lists(replica, caller, rows, 0).await?;
     let (bytes, _) = run_with_permit(list_permit, move || Ok(estimate(&view_to_estimate))).await?;
     caller.count_rows(rows);
-    let timeout = replica.settings.request_timeout;
+    let timeout = replica.settings().request_timeout;
     // Twice the estimated size: the rows and their encoded form are in memory at the same time.
-    let memory = replica.limits.whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
+    let memory = replica.limits().whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
     let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
         Status::resource_exhausted(format!(
             "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"
@@ -190,7 +190,7 @@ pub async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
     };
     let ((message, extra), permit) = run_with_permit(permit, read).await?;
     let (slices, receiver) = mpsc::channel(1);
-    tokio::spawn(send_slices(message, permit, replica.limits.whole_answers.clone(), slices));
+    tokio::spawn(send_slices(message, permit, replica.limits().whole_answers.clone(), slices));
     Ok((response_with_body(T::default(), ReceiverStream::new(receiver)), extra))
 }
 
@@ -248,7 +248,7 @@ async fn send_slices(message: Bytes, permit: Permit, gate: Gate, slices: mpsc::S
 
 /// Waits until the caller may visit `rows` rows, and hold `bytes` bytes of them.
 async fn enter_lists(replica: &Replica, caller: &Caller, rows: usize, bytes: usize) -> Result<Permit, Status> {
-    let permit = replica.limits.lists.enter_from(caller.source(), rows * ROW_COST + bytes).await;
+    let permit = replica.limits().lists.enter_from(caller.source(), rows * ROW_COST + bytes).await;
     Ok(permit.map_err(request::Error::from)?)
 }
 
@@ -280,7 +280,7 @@ struct PieceMemory(Option<Permit>);
 
 impl PieceMemory {
     fn reserve(replica: &Replica) -> Self {
-        Self(replica.limits.answer_pieces.try_enter(PIECE_BYTES))
+        Self(replica.limits().answer_pieces.try_enter(PIECE_BYTES))
     }
 
     fn bytes_max(&self) -> usize {
@@ -316,7 +316,7 @@ impl RangeReader {
     /// Fails if users or roles have changed since the read began, because the caller may have lost its permission
     /// (KV-31). Must be called after the last rows were read.
     fn check_auth_unchanged(&self) -> Result<(), Status> {
-        Ok(self.replica.view.load().auth.check_unchanged(self.checked_auth_revision).map_err(request::Error::from)?)
+        Ok(self.replica.view().load().auth.check_unchanged(self.checked_auth_revision).map_err(request::Error::from)?)
     }
 
     /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and that of the gate `lists`.
@@ -327,8 +327,8 @@ impl RangeReader {
         let read = move || {
             // Reserve the memory only now, so that a request that waits for a thread holds none.
             let memory = PieceMemory::reserve(&replica);
-            let next = |view: &View| cursor.next_chunk(&view.kv, &*replica.storage, keys, memory.bytes_max());
-            let (_, part) = replica.read(replica.view.load_full(), next)?;
+            let next = |view: &View| cursor.next_chunk(&view.kv, &**replica.storage(), keys, memory.bytes_max());
+            let (_, part) = replica.read(replica.view().load_full(), next)?;
             Ok((cursor, part, memory))
         };
         let ((cursor, part, memory), list_permit) = run_with_permit(list_permit, read).await?;
@@ -356,9 +356,9 @@ pub async fn send_in_pieces(
         // Read the length and the first piece from the same view, so that a compaction cannot interrupt a response that
         // has only one piece.
         let first_read = replica_clone.read(view, |view| {
-            let mut cursor = RangeCursor::new(&view.kv, &*replica_clone.storage, &req)?;
+            let mut cursor = RangeCursor::new(&view.kv, &**replica_clone.storage(), &req)?;
             let row_bytes = cursor.encoded_bytes(&view.kv);
-            let first = cursor.next_chunk(&view.kv, &*replica_clone.storage, usize::MAX, memory.bytes_max())?;
+            let first = cursor.next_chunk(&view.kv, &**replica_clone.storage(), usize::MAX, memory.bytes_max())?;
             Ok((cursor, row_bytes, first))
         });
         Ok((first_read?, memory))
@@ -438,7 +438,7 @@ pub fn send_range_stream(
     req: &RangeRequest,
     compress: bool,
 ) -> Result<Response<PlaceholderStream<RangeStreamResponse>>, mvcc::Error> {
-    let cursor = RangeCursor::new(&view.kv, &*replica.storage, req)?;
+    let cursor = RangeCursor::new(&view.kv, &**replica.storage(), req)?;
     let header = replica.header_of(view);
     let (caller, checked_auth_revision) = (caller.clone(), view.auth.revision_if_enabled());
     let range_reader =
@@ -449,7 +449,7 @@ pub fn send_range_stream(
                 return range_reader.check_auth_unchanged().map(|()| None);
             }
             let (part, memory, list_permit) = range_reader.next(keys).await?;
-            let keys = next_part_keys(keys, part.encoded_len(), range_reader.replica.settings.max_request_bytes);
+            let keys = next_part_keys(keys, part.encoded_len(), range_reader.replica.settings().max_request_bytes);
             let message = encode_message(&part_message(part, &range_reader, header))?;
             let is_short = message.len() - MESSAGE_HEAD_BYTES <= SHORT_READ.bytes;
             let message = if compress && is_short { compress_message(&message) } else { message };

@@ -52,7 +52,7 @@ pub struct Handler {
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
-        let owner = Arc::new(node.replica.accounts.owners.of_connection(None, None));
+        let owner = Arc::new(node.replica.accounts().owners.of_connection(None, None));
         Self { node, caller, client, owner }
     }
 
@@ -61,7 +61,7 @@ impl Handler {
         let replica = &self.node.replica;
         // A token that is not readable text is invalid, so it names no user.
         let token = || headers.get(headers::TOKEN).or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok();
-        let token = replica.view.load().auth.is_enabled().then(token).flatten();
+        let token = replica.view().load().auth.is_enabled().then(token).flatten();
         // Each proxy may add a line of its own. Those before the last one can be forged.
         let forwarded_for = || headers.get_all(headers::FORWARDED_FOR).iter().next_back()?.to_str().ok();
         replica.owner(&self.owner, token, self.owner.is_trusted_proxy.then(forwarded_for).flatten())

@@ -65,7 +65,7 @@ const LEARNER_METHODS: [&str; 3] =
 
 impl Routes {
     pub fn new(handler: Handler) -> Self {
-        let receive_bytes_max = status::receive_bytes_max(handler.node.replica.settings.max_request_bytes);
+        let receive_bytes_max = status::receive_bytes_max(handler.node.replica.settings().max_request_bytes);
         macro_rules! service {
             ($server:ident) => {
                 $server::new(handler.clone())
@@ -115,7 +115,7 @@ impl Routes {
         if let Some(reflection) = reflection::find(service) {
             return reflection(request.map(Body::new)).await;
         }
-        let metrics = &self.handler.node.replica.metrics;
+        let metrics = self.handler.node.replica.metrics();
         // `None` if the method does not exist.
         let method_index = metrics.rpcs.method_index(uri.path());
         let span = match &self.handler.node.tracing {
@@ -184,7 +184,7 @@ impl Routes {
         if (!is_stream || is_server_stream) && progress.is_broken.load(Ordering::Relaxed) {
             return response;
         }
-        let (took, expected) = (began.elapsed(), self.handler.node.replica.settings.slow_request_threshold);
+        let (took, expected) = (began.elapsed(), self.handler.node.replica.settings().slow_request_threshold);
         if !is_stream && !expected.is_zero() && took > expected {
             let remote = self.handler.caller.address.map(tracing::field::display);
             // Time spent in each stage, such as `gate`, `raft` and `wal`. Reads on a cluster's only member have no
@@ -221,7 +221,8 @@ impl Routes {
     /// Returns a future that completes when a stream must end: at its deadline or, if the client requires a leader,
     /// after a long time without a leader (W-48).
     fn new_interrupt(&self, deadline: Option<Instant>, needs_leader: bool) -> Option<Interrupt> {
-        let no_leader = needs_leader.then(|| self.handler.node.replica.raft_status.no_leader.clone().notified_owned());
+        let no_leader =
+            needs_leader.then(|| self.handler.node.replica.raft_status().no_leader.clone().notified_owned());
         if deadline.is_none() && no_leader.is_none() {
             return None;
         }
@@ -239,19 +240,19 @@ impl Routes {
     fn check_call(&self, path: &str, method_index: Option<usize>, headers: &HeaderMap) -> Result<(), Status> {
         let replica = &self.handler.node.replica;
         // The clients of a standby need a token for their reads.
-        let is_login_at_standby = || replica.settings.is_standby && path == "/etcdserverpb.Auth/Authenticate";
-        if replica.raft_status.read().is_learner && !LEARNER_METHODS.contains(&path) && !is_login_at_standby() {
+        let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
+        if replica.raft_status().read().is_learner && !LEARNER_METHODS.contains(&path) && !is_login_at_standby() {
             return Err(status::learner_unsupported());
         }
         let version =
             headers.get(headers::CLIENT_API_VERSION).map_or(Ok("unknown"), |v| std::str::from_utf8(v.as_bytes()));
         let Ok(version) = version else { return Err(status::bad_api_version()) };
-        let metrics = &self.handler.node.replica.metrics;
+        let metrics = self.handler.node.replica.metrics();
         if let Some(index) = method_index {
             let is_stream = metrics.rpcs.method_metrics(index).is_stream();
             metrics.calls_by_client_version.count_call(version, is_stream);
         }
-        if needs_leader(headers) && self.handler.node.replica.raft_status.read().leader == 0 {
+        if needs_leader(headers) && self.handler.node.replica.raft_status().read().leader == 0 {
             return Err(status::no_leader());
         }
         Ok(())

@@ -159,9 +159,9 @@ impl RequestReader {
                 // the error of the connection.
                 if std::error::Error::source(&e).is_none() {
                     let labels = [("API", "watch"), ("Type", "receive")];
-                    self.node.replica.metrics.streams_broken.with(&labels).increment(1);
+                    self.node.replica.metrics().streams_broken.with(&labels).increment(1);
                 }
-                self.to_hub.end(status::from_stream_error(e, self.node.replica.settings.max_request_bytes));
+                self.to_hub.end(status::from_stream_error(e, self.node.replica.settings().max_request_bytes));
                 return false;
             }
         };

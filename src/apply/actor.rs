@@ -4,9 +4,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
-        mpsc::SyncSender,
     },
-    thread,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -16,7 +14,11 @@ use super::{
 };
 use crate::{
     actor::{
-        Actor, Inbox, NoEffect, Sender, Turn, gate, placement::ActorThreads, shell::Flow, threads, threads::Pacer,
+        Actor, Inbox, NoEffect, Sender, Turn, gate, jobs,
+        placement::{ActorThreads, StopSignal},
+        shell::Flow,
+        threads,
+        threads::Pacer,
     },
     auth::TokenChange,
     cluster::Members,
@@ -160,7 +162,7 @@ pub fn hash_job_starter(apply: &ApplySender, applied: Arc<AtomicU64>) -> Box<dyn
                 Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
             }
         };
-        if let Err(e) = thread::Builder::new().name("compaction-hash".to_owned()).spawn(run) {
+        if let Err(e) = jobs::start_thread("compaction-hash", run) {
             tracing::warn!("cannot start a thread for the hash of a compaction: {e}; the compaction itself goes on");
         }
     })
@@ -178,7 +180,7 @@ pub struct ApplyActor {
     is_busy: bool,
     entry_timer: EntryTimer,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
-    end_signal: Option<SyncSender<()>>,
+    end_signal: Option<StopSignal>,
 }
 
 /// Measures how long each entry takes to apply. Contains the start time of the current entry.

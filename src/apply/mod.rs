@@ -44,7 +44,7 @@ pub use crate::request::{
 };
 
 use crate::{
-    actor::{Inbox, Message, Sender},
+    actor::{Inbox, Message, Sender, placement::StopSignal},
     mvcc::hash::HashKv,
     request::{CommittedEntry, LoggedRequest},
 };
@@ -82,7 +82,7 @@ pub enum Control {
     Hashed(Option<HashKv>),
     /// Tells the applier to stop. Queued entries are applied after the next start, and their callers get an error. The
     /// applier drops this sender when it has ended, so that the other side can wait for the end.
-    Stop(std::sync::mpsc::SyncSender<()>),
+    Stop(StopSignal),
 }
 
 pub type ApplySender = Sender<CommittedEntries, Control>;

@@ -14,7 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Position, catalog::Object};
-use crate::apply::Link;
+use crate::{
+    apply::Link,
+    sim::{self, Bug},
+};
 
 pub const DIRECTORY: &str = "ancestry";
 
@@ -106,7 +109,7 @@ impl Lineage {
     }
 
     pub fn contains(&self, state: Position) -> bool {
-        self.0.get(&state.epoch).is_some_and(|last| state.index <= *last)
+        self.0.get(&state.epoch).is_some_and(|last| state.index <= *last) || sim::has(Bug::BackupContinuesTwin)
     }
 
     /// Returns whether the state is known to belong to another history, or to a later part of this one.

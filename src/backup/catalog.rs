@@ -77,7 +77,8 @@ impl FromStr for SeriesId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     pub series: SeriesId,
-    /// A base contains the whole state at `to`. Its `from_index` is 0. Both its seconds are the one after it was taken.
+    /// A base contains the whole state at `to`. Its `from_index` is 0. Both its seconds are the one after it was taken,
+    /// except that `from_second` is 0 if no quorum had confirmed the clock of its member.
     pub is_base: bool,
     /// The object contains the changes after this log index.
     pub from_index: u64,
@@ -132,6 +133,11 @@ impl Object {
         self.from_second < second && second <= self.to_second
     }
 
+    /// Returns whether the time in the name of a base is known to be right.
+    pub fn has_confirmed_time(&self) -> bool {
+        self.from_second != 0
+    }
+
     /// Returns the last second that the object covers. A base is taken in the second before the one in its name.
     pub fn last_second(&self) -> u64 {
         self.to_second.saturating_sub(u64::from(self.is_base))
@@ -183,7 +189,8 @@ impl Chain<'_> {
         let start = self.base.to_second;
         let spans =
             self.changes.iter().map(|object| Span { first: start.max(object.from_second + 1), last: object.to_second });
-        let base_alone = self.is_thinned.then_some(Span { first: start, last: start });
+        let base_alone =
+            (self.is_thinned && self.base.has_confirmed_time()).then_some(Span { first: start, last: start });
         merge_spans(spans.filter(|span| span.first <= span.last).chain(base_alone).collect())
     }
 
@@ -422,7 +429,12 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
     // An idle cluster confirms only now and then that nothing has changed.
     let end = newest.last_second();
     let is_after_end = matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second));
-    if is_after_end && newest.plan(goal).is_none() {
+    // Changes are also uploaded while nobody can confirm their time, so they can be much later than the end.
+    let has_later_changes = |object: &Object| {
+        let is_later = matches!(goal, Goal::Second(second) if object.stored_at > second + CLOCK_TOLERANCE_SECONDS);
+        is_later && object.from_index < object.to.index && object.to_second >= end
+    };
+    if is_after_end && newest.plan(goal).is_none() && !newest.changes.iter().any(has_later_changes) {
         goal = Goal::Newest;
     }
     let found = match goal {

@@ -1,13 +1,16 @@
 //! The continuous backup: a copy of the store (a base) now and then, and all changes twice a second.
 //!
 //! ```text
-//! applier ─▶ recorder ─▶ actor `backup` ─▶ queue ─▶ uploader ─▶ target ─▶ replay
+//! applier ─▶ recorder ─▶ actor `backup` ─▶ uploader ─▶ target ─▶ replay
+//! actor `timeline` ────▶ (tick)
 //! ```
 //!
-//! * [`shipper`] decides which member writes the backup, and whether it is late.
-//! * [`recorder`] encodes the applier's batches, and its actor compresses them. They wait in a [`queue`].
-//! * [`uploader`] writes them to the [`target`], which is a directory or a bucket. It also writes bases, and deletes what
-//!   [`thinning`] no longer keeps.
+//! * The actor `timeline` ([`rounds`]) runs the read rounds. After each, it sends a tick to the actor `backup` ([`core`]).
+//! * That actor decides with the [`shipper`] whether this member writes the backup, and whether it is late. It compresses the
+//!   batches of the [`recorder`], keeps them in a [`queue`], and publishes its [`Status`].
+//! * Its [effects](messages::Effect) run in the [`uploader`], which writes to the [`target`]: a directory or a bucket. One upload
+//!   of changes runs at a time, and is repeated until it succeeds. Beside it, a base is checked or written, and what
+//!   [`thinning`] no longer keeps is deleted.
 //! * [`catalog`] has the names of objects, [`object`] their checksums and encryption, [`record`] their content.
 //! * [`ancestry`] tells which objects belong to one history, if several clusters have written to the same place.
 //! * [`replay`] reads the state at a time or revision. The [`timeline`] tells which revision belongs to a time.
@@ -19,12 +22,16 @@ pub mod ancestry;
 pub mod catalog;
 #[cfg(feature = "cloud")]
 mod cloud;
+pub mod core;
+pub mod messages;
 pub mod object;
-mod queue;
+pub mod queue;
 mod record;
 pub mod recorder;
 pub mod replay;
+pub mod rounds;
 pub mod shipper;
+pub mod spill;
 pub mod target;
 #[cfg(test)]
 mod tests;
@@ -33,11 +40,11 @@ pub mod timeline;
 pub mod uploader;
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 
 pub use crate::actor::timers::unix_time;
 use crate::{apply::View, storage, telemetry::logs::timestamp};
@@ -69,13 +76,40 @@ pub struct BackupState {
     pub settings: shipper::BackupSettings,
     /// Also exists without a backup.
     pub timeline: Arc<timeline::Timeline>,
-    pub shipper_state: ArcSwap<shipper::ShipperState>,
+    pub status: ArcSwap<Status>,
+}
+
+/// What the actor `backup` publishes.
+#[derive(Default)]
+pub struct Status {
+    pub state: shipper::ShipperState,
     /// Why the backup is late, if this member ships it.
-    pub problem: ArcSwapOption<String>,
+    pub problem: Option<String>,
     /// The series of another cluster that writes to the same place, if this member ships the backup.
-    pub rival: ArcSwapOption<catalog::SeriesId>,
-    /// Whether another member has reported that it encrypts the backup, and this one has no key.
-    pub lacks_key: AtomicBool,
+    pub rival: Option<catalog::SeriesId>,
+}
+
+/// What the two actors read of their member. Nothing here waits.
+pub trait Host: Send + Unpin {
+    fn rank(&self) -> shipper::Rank;
+    /// Returns the connected members.
+    fn peers(&self) -> Vec<Peer>;
+    fn clock_state(&self) -> timeline::ClockState;
+    /// Returns whether this member has all writes without asking another one.
+    fn is_alone(&self, view: &View) -> bool;
+    /// Returns whether the disk is neither full nor damaged, and no alarm calls this member corrupt.
+    fn is_healthy(&self) -> bool;
+    fn is_store_damaged(&self) -> bool;
+    /// Returns whether another member encrypts the backup, and this one has no key.
+    fn lacks_key(&self) -> bool;
+}
+
+/// Another member, by its last report.
+pub struct Peer {
+    pub rank: shipper::Rank,
+    pub connected_since: Instant,
+    pub runs_actd: bool,
+    pub state: shipper::ShipperState,
 }
 
 impl BackupState {

@@ -1,4 +1,4 @@
-//! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the actor `backup` compresses.
+//! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the [`Compressor`] in the actor `backup`.
 //!
 //! The applier fills the actor's inbox without waking it, because a wake-up would cost more than all other work for a
 //! backup. A tick wakes the actor twice a second. If the inbox is full, batches are dropped, and the uploader reads them
@@ -14,12 +14,13 @@ use std::{
 
 use super::{
     IDLE_SECONDS, Position, current_second,
-    queue::{Changes, Queue},
+    messages::{Message, Tick},
+    queue::{Block, Changes, Queue},
     record::{self, BLOCK_BYTES, Record},
     timeline::{Mark, Timeline},
 };
 use crate::{
-    actor::{Actor, Inbox, Message, NoEffect, Sender, Turn, shell::Flow},
+    actor::{Inbox, Sender},
     apply::{self, LogState, View},
     mvcc::{hash::EPOCH_KEY, store::SCHEDULED_COMPACT_KEY},
     storage::{Bucket, WriteBatch},
@@ -29,37 +30,15 @@ use crate::{
 const INBOX_BATCHES_MAX: usize = 100_000;
 const INBOX_BYTES_MAX: usize = 64 << 20;
 
-pub enum Input {
-    /// A batch that the applier has committed, as encoded records.
-    Batch { from_index: u64, to: Position, records: Vec<u8> },
-    /// Passes everything to the uploader. The store has reached `position`, and contains all changes before `second`.
-    Tick { position: Position, second: u64, is_last: bool },
-}
-
-impl Message for Input {
-    const KINDS: &'static [&'static str] = &["batch", "tick"];
-
-    fn kind(&self) -> usize {
-        usize::from(matches!(self, Self::Tick { .. }))
-    }
-
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Batch { records, .. } => records.len(),
-            Self::Tick { .. } => 0,
-        }
-    }
-}
-
 /// Sends batches and ticks to the actor.
 #[derive(Clone)]
 pub struct BackupSender {
-    pub sender: Sender<Input, ()>,
+    pub sender: Sender<Message, Tick>,
     /// Batches are sent only while this member ships the backup.
     pub is_recording: Arc<AtomicBool>,
 }
 
-pub fn inbox() -> (BackupSender, Inbox<Input, ()>) {
+pub fn inbox() -> (BackupSender, Inbox<Message, Tick>) {
     let (sender, inbox) = Inbox::new("backup", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
     (BackupSender { sender, is_recording: Arc::default() }, inbox)
 }
@@ -89,7 +68,7 @@ impl Recorder {
         }
         let Some((batch, backup)) = batch.zip(self.backup.as_ref()) else { return };
         let records = encode(self.log_state, batch, to);
-        let _ = backup.sender.try_send_later(Input::Batch { from_index: from.index, to, records });
+        let _ = backup.sender.try_send_later(Message::Batch { from_index: from.index, to, records });
         if backup.sender.stats.depth_bytes() >= BLOCK_BYTES {
             backup.sender.wake();
         }
@@ -129,10 +108,10 @@ fn encode(from: LogState, batch: &WriteBatch, to: Position) -> Vec<u8> {
     records
 }
 
-/// The actor `backup`. It joins batches, compresses them, and passes them to the uploader.
+/// Joins batches, and compresses them.
+#[derive(Default)]
 pub struct Compressor {
-    queue: Arc<Queue>,
-    /// The changes that are not passed on yet. Their blocks are still in `records`.
+    /// The changes that are not in the queue yet. Their blocks are still in `records`.
     pending: Changes,
     records: Vec<u8>,
     /// Ticks with other seconds are passed on even without changes.
@@ -140,59 +119,46 @@ pub struct Compressor {
 }
 
 impl Compressor {
-    pub(super) fn new(queue: Arc<Queue>) -> Self {
-        Self { queue, pending: Changes::default(), records: Vec::new(), quiet_seconds: 0..0 }
+    /// Returns whether a block is full, and was added to the queue.
+    pub fn add(&mut self, from_index: u64, to: Position, records: &[u8], queue: &mut Queue) -> bool {
+        if from_index != self.pending.to.index {
+            self.skip_to(Position { index: from_index, ..to }, queue);
+        }
+        self.pending.to = to;
+        self.records.extend_from_slice(records);
+        let is_full = self.records.len() >= BLOCK_BYTES;
+        if is_full {
+            self.flush(queue);
+        }
+        is_full
+    }
+
+    /// Adds everything to the queue. The store has reached `position`, and contains all changes before `second`.
+    pub fn on_tick(&mut self, position: Position, second: u64, is_last: bool, queue: &mut Queue) {
+        if position.index > self.pending.to.index {
+            self.skip_to(position, queue);
+        }
+        (self.pending.second, self.pending.is_last) = (second, is_last);
+        if !self.records.is_empty() || !self.quiet_seconds.contains(&second) || is_last {
+            self.flush(queue);
+        }
     }
 
     /// Continues at `position`. The batches before it were dropped or not recorded.
-    fn skip_to(&mut self, position: Position) {
+    fn skip_to(&mut self, position: Position, queue: &mut Queue) {
         if !self.records.is_empty() {
-            self.flush();
+            self.flush(queue);
         }
         (self.pending.from_index, self.pending.to) = (position.index, position);
         self.quiet_seconds = 0..0;
     }
 
-    fn flush(&mut self) {
+    fn flush(&mut self, queue: &mut Queue) {
         let has_changes = !self.records.is_empty();
-        let blocks = if has_changes { vec![record::compress(&mut self.records)] } else { Vec::new() };
-        self.queue.push(Changes { blocks, ..self.pending.clone() });
+        let block = has_changes.then(|| Block::InMemory(record::compress(&mut self.records).into()));
+        queue.push(Changes { blocks: block.into_iter().collect(), ..self.pending.clone() });
         self.pending.from_index = self.pending.to.index;
         // The second after a change is confirmed at once, so that the change can be restored by its time.
         self.quiet_seconds = self.pending.second..self.pending.second + if has_changes { 1 } else { IDLE_SECONDS };
-    }
-}
-
-impl Actor for Compressor {
-    type Message = Input;
-    type Control = ();
-    type Effect = NoEffect;
-
-    fn on_message(&mut self, input: Input, _: &mut Turn<Self>) {
-        match input {
-            Input::Batch { from_index, to, records } => {
-                if from_index != self.pending.to.index {
-                    self.skip_to(Position { index: from_index, ..to });
-                }
-                self.pending.to = to;
-                self.records.extend_from_slice(&records);
-                if self.records.len() >= BLOCK_BYTES {
-                    self.flush();
-                }
-            }
-            Input::Tick { position, second, is_last } => {
-                if position.index > self.pending.to.index {
-                    self.skip_to(position);
-                }
-                (self.pending.second, self.pending.is_last) = (second, is_last);
-                if !self.records.is_empty() || !self.quiet_seconds.contains(&second) || is_last {
-                    self.flush();
-                }
-            }
-        }
-    }
-
-    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
-        Flow::Continue
     }
 }

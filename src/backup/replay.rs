@@ -15,6 +15,7 @@ use prost::Message;
 use super::{
     Error, Position,
     catalog::{Goal, Object, Plan},
+    format_second,
     object::Reader,
     record::Record,
     target::Target,
@@ -131,7 +132,7 @@ impl HashCheck {
 
 /// Returns the state at the beginning of `second`. A member that was behind tells an older one, so the newest counts.
 fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Error> {
-    let mut newest = plan.objects[0].to;
+    let (base, mut newest) = (plan.objects[0], Position::default());
     for object in &plan.with_marks {
         let mut download = target.download(&[*object], drop);
         let mut reader = Reader::new(target, &mut download, object)?;
@@ -146,7 +147,13 @@ fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Er
         };
         newest = std::cmp::max_by_key(newest, position, |position| position.index);
     }
-    Ok(newest)
+    if newest.revision < base.to.revision && !base.has_confirmed_time() {
+        return Err(Error::Failed(format!(
+            "the backup does not contain {}: its base was taken later, by a member whose clock was not confirmed",
+            format_second(second)
+        )));
+    }
+    Ok(std::cmp::max_by_key(base.to, newest, |position| position.index))
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -22,7 +22,10 @@ use super::{
     current_second,
     object::Key,
 };
-use crate::config::{BackupUrl, secrets::hide_in_urls};
+use crate::{
+    config::{BackupUrl, secrets::hide_in_urls},
+    sim,
+};
 
 /// Larger objects are uploaded in parts of this size. S3 allows 10,000 parts, so a base can have 160 GiB.
 const PART_BYTES: usize = 16 << 20;
@@ -55,6 +58,9 @@ impl Target {
     pub fn new(url: &BackupUrl, key: Option<Key>) -> Result<Self, Error> {
         let invalid = |e| Error::Failed(format!("the path of the backup is invalid: {e}"));
         let key = key.map(Arc::new);
+        if let Some(machine) = sim::machine() {
+            return Ok(Self { store: machine.bucket(), root: Path::default(), directory: None, key });
+        }
         match url {
             BackupUrl::Directory(dir) => Ok(Self {
                 store: Arc::new(LocalFileSystem::new().with_fsync(true)),

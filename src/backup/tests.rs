@@ -1,4 +1,4 @@
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,18 +7,18 @@ use super::{
     ancestry::Ancestry,
     catalog::{self, Goal, Object, Series, SeriesId, Span},
     object::{Key, Reader, Writer},
-    queue::{Changes, Queue},
+    queue::{Block, Changes, Queue},
     record::{self, Record},
-    recorder::{self, Compressor, Input, Recorder},
+    recorder::{self, Compressor, Recorder},
     replay::{Replayed, replay},
     shipper::{Observation, Rank, Shipper, ShipperState},
+    spill::SpillFile,
     target::{Target, without_credentials},
     thinning::{SeriesSummary, find_obsolete, only_own},
     timeline::{ClockState, Mark, Reading, Timeline, TimelineCheck},
     *,
 };
 use crate::{
-    actor::{Actor, Turn},
     config::{BackupUrl, KeepRule},
     mvcc::{Revision, hash::EPOCH_KEY},
     pb::record::KeyValue,
@@ -81,6 +81,21 @@ fn the_second_after_a_base_needs_the_changes_since_the_base() {
     let thinned = [base(5, 11), base(9, 90), changes((9, 9), (89, 95))];
     assert_eq!(read(&thinned), (5, 11, 1));
     assert_eq!(read(&thinned[..1]), (5, 11, 1), "all changes of an old series are deleted");
+}
+
+#[test]
+fn a_base_with_an_unconfirmed_time_offers_no_second_by_itself() {
+    let spans = |base| group(vec![base, changes((5, 5), (20, 20))])[0].spans();
+    assert_eq!(spans(base(5, 11)), [Span { first: 11, last: 11 }]);
+    assert_eq!(spans(Object { from_second: 0, ..base(5, 11) }), []);
+}
+
+#[test]
+fn changes_without_a_time_are_not_restored_for_an_earlier_second() {
+    let without_time = Object { stored_at: 20, ..changes((8, 9), (12, 12)) };
+    let objects = [base(5, 11), changes((5, 8), (10, 12)), without_time];
+    assert!(planned(&objects, Goal::Second(13)).unwrap_err().contains("does not contain"));
+    assert_eq!(planned(&objects, Goal::Second(20)), Ok(vec![5, 8, 9]));
 }
 
 #[test]
@@ -447,6 +462,16 @@ fn a_clock_that_has_jumped_is_not_trusted_until_it_was_compared_again() {
 }
 
 #[test]
+fn the_time_of_the_start_is_not_confirmed_before_the_first_round() {
+    let now = Reading { uptime: Duration::ZERO, second: 100, position: at(1), term: 1, is_alone: false };
+    let timeline = Timeline::default();
+    let mut check = TimelineCheck::new(now, &timeline);
+    assert!(check.needs_round(now) && timeline.confirmed_period(100).is_none());
+    check.on_round(now, now, &timeline);
+    assert_eq!([100, 101].map(|second| timeline.confirmed_period(second).is_some()), [true, false]);
+}
+
+#[test]
 fn a_clock_is_wrong_only_if_no_quorum_can_agree() {
     let state = |seconds: &[Option<u64>]| {
         ClockState::of(&seconds.iter().map(|s| s.map(Duration::from_secs)).collect::<Vec<_>>())
@@ -459,17 +484,21 @@ fn a_clock_is_wrong_only_if_no_quorum_can_agree() {
 #[test]
 fn a_full_queue_drops_changes_and_shows_the_gap() {
     let dir = tempfile::tempdir().unwrap();
-    let queue = Queue::new(dir.path().join("queue"));
+    let (mut queue, mut file) = (Queue::default(), SpillFile::new(dir.path().join("queue")));
     let block = |index: u64| vec![index as u8; 1 << 10];
     for index in 1..=20 {
-        queue.push(Changes { from_index: index - 1, to: at(index), blocks: vec![block(index)], ..Changes::default() });
+        let blocks = vec![Block::InMemory(block(index).into())];
+        queue.push(Changes { from_index: index - 1, to: at(index), blocks, ..Changes::default() });
+        let spilled = queue.blocks_to_spill().and_then(|blocks| file.write(blocks).ok());
+        queue.on_spilled(spilled.unwrap_or_default());
     }
-    // One block fits into memory, and eight into the file.
-    assert_eq!(
-        queue.take(),
-        Changes { from_index: 0, to: at(9), blocks: (1..=9).map(block).collect(), ..Changes::default() }
-    );
-    assert_eq!(queue.take(), Changes { from_index: 20, to: at(20), ..Changes::default() });
+    let mut take = || {
+        let Changes { from_index, to, blocks, .. } = queue.take().unwrap();
+        (from_index, to.index, blocks.iter().map(|block| block.read().unwrap()).collect::<Vec<_>>())
+    };
+    // Eight blocks fit into the file, and six into memory.
+    assert_eq!(take(), (0, 14, (1..=14).map(block).collect()));
+    assert_eq!(take(), (20, 20, Vec::new()));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
@@ -477,19 +506,20 @@ fn a_full_queue_drops_changes_and_shows_the_gap() {
 fn batches_that_were_not_recorded_are_a_gap() {
     let (sender, inbox) = recorder::inbox();
     let mut recorder = Recorder::new(Arc::default(), Some(sender), at(1));
-    let queue = Arc::new(Queue::new("unused".into()));
-    let (mut compressor, mut turn) = (Compressor::new(queue.clone()), Turn::new(Instant::now()));
+    let (mut compressor, mut queue) = (Compressor::default(), Queue::default());
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, "new", "row");
     batch.delete(Bucket::Key, "compacted");
     for (index, batch) in [(2, Some(&batch)), (3, None), (4, Some(&batch)), (5, None)] {
         recorder.record_at(10, at(index), batch);
     }
-    let tick = Input::Tick { position: at(5), second: 10, is_last: false };
-    std::iter::from_fn(|| inbox.try_recv()).chain([tick]).for_each(|input| compressor.on_message(input, &mut turn));
-    let taken = [(); 3].map(|()| queue.take());
+    while let Some(messages::Message::Batch { from_index, to, records }) = inbox.try_recv() {
+        compressor.add(from_index, to, &records, &mut queue);
+    }
+    compressor.on_tick(at(5), 10, false, &mut queue);
+    let taken = [(); 3].map(|()| queue.take().unwrap());
     assert_eq!(taken.each_ref().map(|changes| (changes.from_index, changes.to.index)), [(1, 2), (3, 4), (5, 5)]);
-    let mut records = record::decompress(&taken[0].blocks[0]).unwrap();
+    let mut records = record::decompress(&taken[0].blocks[0].read().unwrap()).unwrap();
     let records: Vec<_> = std::iter::from_fn(|| Record::decode(&mut records)).collect();
     assert_eq!(records, [Record::Put(Bucket::Key, "new".into(), "row".into()), Record::Commit(at(2))]);
 }

@@ -10,7 +10,10 @@ use super::{
     ancestry::{Ancestry, Lineage},
     catalog::Object,
 };
-use crate::config::KeepRule;
+use crate::{
+    config::KeepRule,
+    sim::{self, Bug},
+};
 
 /// What must be known about a series. Its changes are too many to list them each time.
 pub struct SeriesSummary {
@@ -44,6 +47,7 @@ pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Ob
     }
     // All seconds from this base on stay, whatever the clock says.
     let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
+    let intervals = if sim::has(Bug::BackupThinnedByClock) { 0 } else { intervals };
     let Some(limit) = first_of_each_interval(&bases, rule.base_interval()).into_iter().nth_back(intervals) else {
         return all.iter().map(|_| Obsolete::default()).collect();
     };

@@ -10,8 +10,8 @@
 //! 2. The seconds between two rounds are known if the rounds took at most [`ROUND_GAP_MAX`] together with the time between
 //!    them. This is the most that a note can be late. They are also known if nothing was written in between. Otherwise they
 //!    stay unknown, and a new [`Period`] begins.
-//! 3. A step of the clock also begins a new period. No second is known while the clock differs from those of a quorum,
-//!    or after a step until the clocks were compared again.
+//! 3. A step of the clock also begins a new period. No second is known unless a quorum has the same time. So none is known
+//!    after a start or a step, until the clocks were compared.
 //!
 //! The backup and `/revision` offer only known seconds.
 
@@ -46,6 +46,8 @@ struct State {
     periods: imbl::Vector<Period>,
     /// One mark for each second in which the store has changed, in ascending order.
     marks: imbl::Vector<Mark>,
+    /// False until the first read round. The first period begins before the clock was compared with others.
+    is_confirmed: bool,
 }
 
 #[derive(Default)]
@@ -113,8 +115,13 @@ impl Timeline {
     }
 
     /// Returns the last period that has begun in or before `second`.
-    pub fn period_before(&self, second: u64) -> Option<Period> {
+    fn period_before(&self, second: u64) -> Option<Period> {
         self.0.load().periods.iter().rev().find(|period| period.start.second <= second).copied()
+    }
+
+    /// Returns the period that reaches up to `second`, unless nobody has confirmed it.
+    pub fn confirmed_period(&self, second: u64) -> Option<Period> {
+        self.period_before(second).filter(|period| second <= period.last && self.0.load().is_confirmed)
     }
 
     /// Returns the newest second at which the member was known to be up to date.
@@ -219,6 +226,7 @@ impl Reading {
 pub struct TimelineCheck {
     /// The times at the beginning of the last successful round, and the state at its end.
     confirmed: Reading,
+    has_had_round: bool,
     was_clock_wrong: bool,
     /// The last reading that was checked for a step of the clock, and the uptime at the last step.
     last_reading: Reading,
@@ -229,7 +237,7 @@ impl TimelineCheck {
     /// Must be called when the member has joined its cluster. Begins the first period.
     pub fn new(now: Reading, timeline: &Timeline) -> Self {
         timeline.start_period(Mark { second: now.second, position: now.position });
-        Self { confirmed: now, was_clock_wrong: false, last_reading: now, jumped_at: None }
+        Self { confirmed: now, has_had_round: false, was_clock_wrong: false, last_reading: now, jumped_at: None }
     }
 
     /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped and
@@ -243,7 +251,9 @@ impl TimelineCheck {
 
     /// Returns false if a read round would tell nothing new.
     pub fn needs_round(&self, now: Reading) -> bool {
-        self.was_clock_wrong || (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
+        !self.has_had_round
+            || self.was_clock_wrong
+            || (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
     }
 
     /// Returns the uptime up to which the member is known to have all writes.
@@ -262,6 +272,9 @@ impl TimelineCheck {
             timeline.extend_period(began.second);
         } else {
             timeline.start_period(Mark { second: ended.second, position: ended.position });
+        }
+        if !std::mem::replace(&mut self.has_had_round, true) {
+            timeline.change(|state| state.is_confirmed = true);
         }
         (self.confirmed, self.was_clock_wrong) =
             (Reading { uptime: began.uptime, second: began.second, ..ended }, false);

@@ -1,16 +1,10 @@
-//! Writes the backup. One thread uploads the changes in order. Another one writes bases and deletes old objects, so that
-//! changes never wait for a base.
+//! Reads and writes the target for the actor `backup`. All functions block. The [`Uploader`] writes changes, and
+//! [`Wiring::run`] does the slow work.
 
 use std::{
-    io,
-    ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        mpsc::{self, Receiver, SyncSender},
-    },
-    thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    sync::Arc,
+    time::Duration,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,20 +13,18 @@ use super::{
     Error, IDLE_SECONDS, Position,
     ancestry::{Ancestry, Lineage, WrongMember, link_name},
     catalog::{Object, Series, SeriesId},
+    core::BASE_CHECK_SECONDS,
     current_second,
+    messages::{BaseJob, BaseStep},
     object::{Reader, Writer},
-    queue::{Changes, Queue},
+    queue::{Block, Changes},
     record::Record,
-    recorder::Compressor,
     target::Target,
     thinning::{self, SeriesSummary},
     timeline::{ROUND_GAP_MAX, Timeline},
 };
 use crate::{
-    actor::{
-        shell::exit_on_thread_panic,
-        threads::{self, Pacer},
-    },
+    actor::threads::Pacer,
     apply::{APPLIED_INDEX_KEY, Epochs, Link, View, ViewCell},
     config::KeepRule,
     mvcc::{
@@ -41,14 +33,11 @@ use crate::{
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
     pb::etcdserverpb::AlarmType,
+    sim::{self, Bug},
     storage::{self, Bucket, CurrentStore, Storage, fjall::AllRows},
     telemetry::Metrics,
 };
 
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
-/// missing, a new base is written.
-const BASE_CHECK_SECONDS: u64 = 60;
 /// Another cluster is reported for this number of seconds after it has written to the same target.
 const RIVAL_SECONDS: u64 = 2 * BASE_CHECK_SECONDS;
 /// While clients write, reading a base pauses for this time after each millisecond, up to a total.
@@ -74,56 +63,26 @@ pub struct Wiring {
     pub budgets_unless: BudgetsReader,
     /// Returns whether a quorum has the same time as this member.
     pub is_clock_agreed: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Path of the temporary file of the queue.
-    pub queue_file: std::path::PathBuf,
-    pub status: Arc<SharedStatus>,
     pub metrics: Metrics,
 }
 
-/// How far the backup is.
-#[derive(Clone, Debug, Default)]
-pub struct Status {
-    /// The backup contains the changes up to this index. 0 before the first upload of this process.
-    pub uploaded_index: u64,
-    /// Why the last upload of changes has failed.
-    pub changes_error: Option<String>,
-    /// Why the last base has failed, or the deletion of old objects.
-    pub base_error: Option<String>,
-    /// Since when the series has no base, so that it cannot be restored.
-    pub without_base_since: Option<Instant>,
-    /// The series of another cluster that writes to the same target, as of the last check.
-    pub rival: Option<SeriesId>,
-    /// Whether old objects were deleted after the last base.
-    is_thinned: bool,
+/// The result of an upload of changes.
+#[derive(Default)]
+pub struct Uploaded {
+    /// The last changes that this member has uploaded.
+    pub newest: Option<Object>,
+    /// If a new series has begun, the state for its base.
+    pub first_base: Option<Box<StoreState>>,
+    /// Whether it must be checked that the earlier changes are in the target.
+    pub may_have_gap: bool,
 }
 
-#[derive(Debug, Default)]
-pub struct SharedStatus(Mutex<Status>);
-
-impl SharedStatus {
-    pub fn lock(&self) -> MutexGuard<'_, Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Starts the uploader's thread. Returns the actor that fills its queue, and a channel that is closed when the last
-/// changes are uploaded.
-pub fn start(wiring: Wiring) -> io::Result<(Compressor, Receiver<()>)> {
-    let queue = Arc::new(Queue::new(wiring.queue_file.clone()));
-    let compressor = Compressor::new(queue.clone());
-    let (end_signal, ended) = mpsc::sync_channel(0);
-    let uploader = Uploader {
-        member: Arc::new(wiring),
-        newest: None,
-        budgets_version: 0,
-        linked_epoch: 0,
-        base_job: None,
-        seconds_without_base: 0..0,
-        _end_signal: end_signal,
-    };
-    let run = move || uploader.run(&queue);
-    thread::Builder::new().name("backup-changes".to_owned()).spawn(exit_on_thread_panic("backup", run))?;
-    Ok((compressor, ended))
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BaseCheck {
+    Good,
+    /// The bases are too old, or changes after the last one are missing.
+    Outdated,
+    NoBase,
 }
 
 /// Returns the members that a CORRUPT alarm names.
@@ -131,13 +90,7 @@ pub fn corrupt_members(view: &View) -> Vec<u64> {
     view.alarms.list(AlarmType::Corrupt as i32).iter().map(|alarm| alarm.member_id).collect()
 }
 
-/// Turns a panic into an error, so that operators see it. The libraries for buckets panic on some invalid settings.
-fn without_panic(run: impl FnOnce() -> Result<(), Error>) -> Result<(), Error> {
-    catch_unwind(AssertUnwindSafe(run))
-        .unwrap_or_else(|_| Err(Error::Failed("internal error; the log has the reason".to_owned())))
-}
-
-struct Uploader {
+pub struct Uploader {
     member: Arc<Wiring>,
     /// The last changes that this member has uploaded.
     newest: Option<Object>,
@@ -145,67 +98,51 @@ struct Uploader {
     budgets_version: u64,
     /// The last epoch whose links are known to be in the backup.
     linked_epoch: u64,
-    /// The thread that writes a base.
-    base_job: Option<JoinHandle<()>>,
-    /// In these seconds, no base is due.
-    seconds_without_base: Range<u64>,
-    _end_signal: SyncSender<()>,
 }
 
 impl Uploader {
-    fn run(mut self, queue: &Queue) {
-        loop {
-            let changes = queue.take();
-            while let Err(e) = without_panic(|| self.upload(&changes)) {
-                self.member.note_failure(&e);
-                self.budgets_version = 0;
-                if changes.is_last && matches!(e, Error::Key { .. } | Error::Storage(_)) {
-                    return tracing::warn!("cannot complete the backup: {e}");
-                }
-                self.member.status.lock().changes_error = Some(e.to_string());
-                thread::park_timeout(RETRY_PAUSE);
-            }
-            let mut status = self.member.status.lock();
-            (status.uploaded_index, status.changes_error) = (self.newest.map_or(0, |newest| newest.to.index), None);
-            drop(status);
-            if changes.is_last {
-                // Changes are useless without a base.
-                let has_base = self.member.status.lock().without_base_since.is_none();
-                if let Some(job) = self.base_job.filter(|_| !has_base) {
-                    let _ = job.join();
-                }
-                return;
-            }
-            self.check_base();
-        }
+    pub fn new(member: Arc<Wiring>) -> Self {
+        Self { member, newest: None, budgets_version: 0, linked_epoch: 0 }
     }
 
-    fn upload(&mut self, changes: &Changes) -> Result<(), Error> {
+    pub fn upload(&mut self, changes: Changes) -> Result<Uploaded, Error> {
+        let result = self.member.clone().attempt(|| self.try_upload(changes));
+        if result.is_err() {
+            self.budgets_version = 0;
+        }
+        result.map(|uploaded| Uploaded { newest: self.newest, ..uploaded })
+    }
+
+    fn try_upload(&mut self, mut changes: Changes) -> Result<Uploaded, Error> {
+        let blocks: Result<Vec<_>, _> = changes.blocks.iter().map(Block::read).collect();
+        if blocks.is_err() {
+            changes.drop_blocks();
+        }
         let Some(newest) = self.newest.filter(|newest| newest.to.index >= changes.from_index) else {
-            return self.catch_up(changes);
+            return self.catch_up(&changes);
         };
         if changes.to.index < newest.to.index || (changes.to.index, changes.second) == newest.order() {
-            return Ok(());
+            return Ok(Uploaded::default());
         }
         let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
         let (object, mut writer) = self.begin_changes(object, &newest, u64::MAX)?;
-        changes.blocks.iter().try_for_each(|block| writer.add_block(block.clone()))?;
+        blocks.into_iter().flatten().try_for_each(|block| writer.add_block(block))?;
         self.finish_changes(object, writer)?;
         // While a file system is not mounted, writes succeed, but go to the directory below it.
-        if self.member.target.is_directory() && !self.member.target.exists(&newest).unwrap_or(false) {
-            self.seconds_without_base = 0..0;
-        }
-        Ok(())
+        let may_have_gap = self.member.target.is_directory() && !self.member.target.exists(&newest).unwrap_or(false);
+        Ok(Uploaded { may_have_gap, ..Uploaded::default() })
     }
 
     /// Uploads everything that the backup lacks from the store. Starts a new series if that is not possible.
-    fn catch_up(&mut self, changes: &Changes) -> Result<(), Error> {
+    fn catch_up(&mut self, changes: &Changes) -> Result<Uploaded, Error> {
         let member = self.member.clone();
         member.target.create_directory()?;
         let mut same_id = member.target.series_ids()?;
         same_id.retain(|series| series.cluster_id == member.cluster_id);
         let identity = (member.identity)();
-        let is_candidate = |series: &&SeriesId| identity == 0 || [0, identity].contains(&series.identity);
+        let is_candidate = |series: &&SeriesId| {
+            identity == 0 || [0, identity].contains(&series.identity) || sim::has(Bug::BackupContinuesTwin)
+        };
         let mut ends = member.newest_changes(same_id.iter().filter(is_candidate))?;
         let (ancestry, own) = (member.target.ancestry()?, Position::of(&member.view.load()));
         let may_be_ahead = |end: &Object| {
@@ -214,7 +151,7 @@ impl Uploader {
         if ends.iter().any(may_be_ahead) {
             // Either another member is a little ahead, or this member has an old copy of the data.
             if changes.is_last {
-                return Ok(());
+                return Ok(Uploaded::default());
             }
             (member.wait_until_current)().map_err(Error::Failed)?;
         }
@@ -227,7 +164,7 @@ impl Uploader {
             None if has_others => "it is not known whether the cluster's data continues the last series".to_owned(),
             None => "it contains nothing of this cluster yet".to_owned(),
             Some((newest, Ok(head))) => {
-                let state = StoreState::read(&member.storage, newest.to.revision)?;
+                let state = StoreState::read(&member, newest.to.revision)?;
                 match member.check_continues(&newest, head.row_hash, &state) {
                     Ok(()) => return self.continue_series(newest, &head, state, changes.second),
                     Err(reason) => reason.to_owned(),
@@ -239,7 +176,7 @@ impl Uploader {
             Some((_, Err(e))) => return Err(e),
         };
         member.check_may_write_plain_text()?;
-        let state = StoreState::read(&member.storage, 0)?;
+        let state = StoreState::read(&member, 0)?;
         // The new series must sort after the old ones, even if one of them began in this second.
         let start = same_id.iter().map(|series| series.start + 1).fold(current_second(), u64::max);
         let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id, identity };
@@ -248,20 +185,23 @@ impl Uploader {
         let (object, writer) = self.begin_changes(object, &object, u64::MAX)?;
         self.finish_changes(object, writer)?;
         tracing::info!(%series, "started a new series in the backup, because {reason}");
-        member.status.lock().without_base_since.get_or_insert_with(Instant::now);
-        self.start_base_job(move |member| member.write_base(series, state));
-        Ok(())
+        Ok(Uploaded { first_base: Some(Box::new(state)), ..Uploaded::default() })
     }
 
-    fn continue_series(&mut self, newest: Object, head: &Head, state: StoreState, second: u64) -> Result<(), Error> {
+    fn continue_series(
+        &mut self,
+        newest: Object,
+        head: &Head,
+        state: StoreState,
+        second: u64,
+    ) -> Result<Uploaded, Error> {
         let object = Object { from_index: newest.to.index, to: state.position, to_second: second, ..newest };
         let (object, mut writer) = self.begin_changes(object, &newest, head.last_change)?;
         if object.to.index > object.from_index {
             state.write(&mut writer, false, &mut || {})?;
         }
         self.finish_changes(object, writer)?;
-        self.seconds_without_base = 0..0;
-        Ok(())
+        Ok(Uploaded { may_have_gap: true, ..Uploaded::default() })
     }
 
     /// Completes the name of the object with the changes after `previous`, and writes its first records. `last_change`
@@ -274,7 +214,7 @@ impl Uploader {
     ) -> Result<(Object, Writer), Error> {
         let member = &self.member;
         // The times of changes before the member's current period are unknown. After a restart, there may be none.
-        let known_from = match member.timeline.period_before(object.to_second) {
+        let known_from = match member.timeline.confirmed_period(object.to_second) {
             Some(period) if self.newest.is_none() && period.start.position.revision <= previous.to.revision => {
                 last_change.min(period.start.second)
             }
@@ -312,63 +252,56 @@ impl Uploader {
         self.newest = Some(object);
         Ok(())
     }
-
-    /// Writes a base at the beginning of each interval, and then deletes old objects.
-    fn check_base(&mut self) {
-        let (now, interval) = (current_second(), self.member.rule.base_interval());
-        // A base is named after the time at which it is taken, so the member must not be behind.
-        let is_current = self.member.timeline.last_second().abs_diff(now) <= ROUND_GAP_MAX.as_secs();
-        let is_due = is_current
-            && !self.seconds_without_base.contains(&now)
-            && self.base_job.as_ref().is_none_or(JoinHandle::is_finished)
-            && self.member.storage.damage().is_none();
-        let Some(newest @ Object { series, .. }) = self.newest.filter(|_| is_due) else { return };
-        let interval_start = now - now % interval;
-        self.seconds_without_base = now..(now + BASE_CHECK_SECONDS).min(interval_start + interval);
-        self.start_base_job(move |member| {
-            let mut bases = member.target.list(&format!("{series}/bases"))?;
-            // This also replaces links that were lost while the target was not mounted.
-            let mut ancestry = member.upload_links()?;
-            member.mark_corrupt_members(series, &mut ancestry)?;
-            let own = member.own_lineage(&ancestry);
-            let is_usable = |object: &Object| !own.excludes(object.to) && !ancestry.is_suspect(object);
-            bases.retain(is_usable);
-            let mut status = member.status.lock();
-            status.without_base_since =
-                bases.is_empty().then(|| status.without_base_since.unwrap_or_else(Instant::now));
-            drop(status);
-            // The second of a base is the one after it was taken.
-            let has_base = bases.iter().any(|base| base.to_second > interval_start && base.to_second <= now + interval);
-            if !has_base || !member.is_restorable(&newest, &bases, is_usable)? {
-                member.write_base(series, StoreState::read(&member.storage, 0)?)?;
-            }
-            if (member.is_clock_agreed)() && !member.status.lock().is_thinned {
-                member.delete_old_objects(series)?;
-                member.status.lock().is_thinned = true;
-            }
-            let rival = member.find_rival(series)?;
-            member.status.lock().rival = rival;
-            Ok(())
-        });
-    }
-
-    fn start_base_job(&mut self, job: impl FnOnce(&Wiring) -> Result<(), Error> + Send + 'static) {
-        let member = self.member.clone();
-        let run = move || {
-            threads::lower_priority();
-            let error = without_panic(|| job(&member)).err().inspect(|e| member.note_failure(e));
-            // A damaged store is a problem of its own, and says nothing about the target.
-            member.status.lock().base_error =
-                error.filter(|_| member.storage.damage().is_none()).map(|e| e.to_string());
-        };
-        match thread::Builder::new().name("backup-base".to_owned()).spawn(run) {
-            Ok(job) => self.base_job = Some(job),
-            Err(e) => self.member.status.lock().base_error = Some(format!("cannot start a thread: {e}")),
-        }
-    }
 }
 
 impl Wiring {
+    pub fn run(&self, job: BaseJob) -> Result<BaseStep, Error> {
+        self.attempt(|| match job {
+            BaseJob::Check { newest, since } => Ok(BaseStep::Checked(newest.series, self.check_base(&newest, since)?)),
+            BaseJob::WriteFirstBase(series, state) => {
+                self.write_base(series, *state).map(|()| BaseStep::FirstBaseWritten)
+            }
+            BaseJob::WriteBase(series) => {
+                self.write_base(series, StoreState::read(self, 0)?).map(|()| BaseStep::BaseWritten(series))
+            }
+            BaseJob::DeleteOldObjects(series) => {
+                self.delete_old_objects(series).map(|()| BaseStep::OldObjectsDeleted(series))
+            }
+            BaseJob::FindRival(series) => self.find_rival(series).map(BaseStep::RivalFound),
+        })
+    }
+
+    /// Counts failures. Turns a panic into an error, so that operators see it: the libraries for buckets panic on some invalid
+    /// settings.
+    fn attempt<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        let panicked = |_| Err(Error::Failed("internal error; the log has the reason".to_owned()));
+        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked).inspect_err(|error| {
+            self.metrics.backup_failures.increment(1);
+            if let Error::Storage(error) = error {
+                self.storage.note_error(error);
+            }
+        })
+    }
+
+    fn check_base(&self, newest: &Object, since: u64) -> Result<BaseCheck, Error> {
+        let mut bases = self.target.list(&format!("{}/bases", newest.series))?;
+        // This also replaces links that were lost while the target was not mounted.
+        let mut ancestry = self.upload_links()?;
+        self.mark_corrupt_members(newest.series, &mut ancestry)?;
+        let own = self.own_lineage(&ancestry);
+        let is_usable = |object: &Object| !own.excludes(object.to) && !ancestry.is_suspect(object);
+        bases.retain(is_usable);
+        // The second of a base is the one after it was taken.
+        let recent = since + 1..=current_second() + self.rule.base_interval();
+        let is_good = bases.iter().any(|base| recent.contains(&base.to_second))
+            && (sim::has(Bug::BackupGapIgnored) || self.is_restorable(newest, &bases, is_usable)?);
+        Ok(match is_good {
+            true => BaseCheck::Good,
+            false if bases.is_empty() => BaseCheck::NoBase,
+            false => BaseCheck::Outdated,
+        })
+    }
+
     /// Returns the newest changes of each of these series.
     fn newest_changes<'a>(&self, all: impl IntoIterator<Item = &'a SeriesId>) -> Result<Vec<Object>, Error> {
         all.into_iter().filter_map(|series| self.target.newest_changes(*series).transpose()).collect()
@@ -420,13 +353,6 @@ impl Wiring {
         }
         let own = self.own_lineage(&self.target.ancestry()?);
         Ok(recent.iter().find(|object| own.is_known() && own.excludes(object.to)).map(|object| object.series))
-    }
-
-    fn note_failure(&self, error: &Error) {
-        self.metrics.backup_failures.increment(1);
-        if let Error::Storage(error) = error {
-            self.storage.note_error(error);
-        }
     }
 
     /// Fails if this member has no key, and the backup has an encrypted series.
@@ -482,7 +408,9 @@ impl Wiring {
     fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
         let own_hash = self.row_hash(newest.to.revision).ok().flatten();
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
-        if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
+        if sim::has(Bug::BackupContinuesTwin) && !is_ahead {
+            Ok(())
+        } else if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
             Err("the cluster's data does not continue the last series; it was restored or created again")
         } else if state.compact_revision > newest.to.revision {
             Err("the changes since the last series are compacted")
@@ -497,7 +425,7 @@ impl Wiring {
             series,
             is_base: true,
             to,
-            from_second: second,
+            from_second: if state.is_second_confirmed { second } else { 0 },
             to_second: second,
             member_id,
             ..Object::default()
@@ -511,9 +439,6 @@ impl Wiring {
         state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
         let bytes = writer.finish()?;
         self.metrics.backup_bytes.increment(bytes);
-        let mut status = self.status.lock();
-        (status.without_base_since, status.is_thinned) = (None, false);
-        drop(status);
         tracing::info!(revision = to.revision, bytes, "wrote a base of the backup");
         Ok(())
     }
@@ -575,18 +500,19 @@ struct Head {
 }
 
 /// The rows of the store at one moment.
-struct StoreState {
+pub struct StoreState {
     rows: AllRows,
     position: Position,
     compact_revision: i64,
     /// The second in which the rows were taken.
     second: u64,
+    is_second_confirmed: bool,
 }
 
 impl StoreState {
     /// Takes the rows of keys after the revision `after`, and all rows of the other buckets.
-    fn read(storage: &CurrentStore, after: i64) -> Result<Self, Error> {
-        let rows = storage.load().all_rows(&Revision::new(after + 1, 0).to_row_key(false))?;
+    fn read(member: &Wiring, after: i64) -> Result<Self, Error> {
+        let rows = member.storage.load().all_rows(&Revision::new(after + 1, 0).to_row_key(false))?;
         let revision_of =
             |key: Option<&[u8]>| key.and_then(Revision::from_row_key).map_or(0, |(revision, _)| revision.main);
         let meta = |key| rows.meta.get(key).map(|value| &value[..]);
@@ -595,7 +521,11 @@ impl StoreState {
         let index = index.ok_or_else(|| storage::Error::Fatal("the store has no applied index".to_owned()))?;
         let revision = revision_of(rows.last_key.as_deref()).max(compact_revision).max(1);
         let epoch = Epochs::decode(meta(EPOCH_KEY), None, index).current().epoch;
-        Ok(Self { rows, position: Position { index, revision, epoch }, compact_revision, second: current_second() })
+        let (position, second) = (Position { index, revision, epoch }, current_second());
+        // The others may not have noticed a step of the clock yet, but the timeline has.
+        let has_jumped = member.timeline.last_second().abs_diff(second) > ROUND_GAP_MAX.as_secs();
+        let is_second_confirmed = !has_jumped && (member.is_clock_agreed)() || sim::has(Bug::BaseTrustsOwnClock);
+        Ok(Self { rows, position, compact_revision, second, is_second_confirmed })
     }
 
     fn write(self, writer: &mut Writer, is_base: bool, on_row: &mut dyn FnMut()) -> Result<(), Error> {

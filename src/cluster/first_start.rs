@@ -14,6 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Member, identity::Identity};
+use crate::sim::{self, Bug};
 
 /// The word of a member without data that it knows no reason against creating the cluster with this id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -223,7 +224,11 @@ impl FirstStart {
         if same_id().any(|cluster| cluster.has_served(member_id)) {
             return None;
         }
-        same_id().map(|cluster| cluster.identity.clone()).find(|identity| identity.founders.contains(&self.token))
+        let has_own_token = |Identity { founders, .. }: &Identity| match founders.is_empty() {
+            true => sim::has(Bug::EmptyMemberJoinsRestore),
+            false => founders.contains(&self.token) || sim::has(Bug::OutdatedAnswerGivesOldId),
+        };
+        same_id().map(|cluster| cluster.identity.clone()).find(has_own_token)
     }
 }
 

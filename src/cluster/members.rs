@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Version, ids, json, repair::Replacement};
 use crate::{
     pb::{etcdserverpb, membershippb, raftpb},
+    sim::{self, Bug},
     storage::{self, Bucket, RowVisitor, Snapshot, Storage, WriteBatch},
 };
 
@@ -245,6 +246,9 @@ impl Members {
             return Err(Refusal::Removed);
         }
         match change {
+            Change::AddWithLimit { learner, .. } if sim::has(Bug::OwnLearnerLimit) => {
+                self.check(&Change::Add(learner.clone()), learners_max)
+            }
             Change::AddWithLimit { learner, learners_max } => self.check(&Change::Add(learner.clone()), *learners_max),
             Change::Add(_) if self.get(id).is_some() => Err(Refusal::Exists),
             Change::Add(member) if self.is_any_url_used(&member.peer_urls, None) => Err(Refusal::PeerUrlExists),

@@ -23,7 +23,7 @@ use crate::{
         Gate, Stats,
         control::{self, SettingChange},
         placement,
-        threads::ThreadStats,
+        threads::{self, ThreadStats},
     },
     api::Handler,
     cluster::{Member, ids::hex},
@@ -99,7 +99,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
                 tokio::time::timeout(AUTHORIZATION_TIMEOUT, authorized_client(handler, request, false)).await;
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
             overview["may_change"] = json!(may_change);
-            if may_change || serves_clients && !node.replica.view.load().auth.is_enabled() {
+            if may_change || serves_clients && !node.replica.view().load().auth.is_enabled() {
                 overview["budgets"] = budgets_json(node);
             }
             // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
@@ -107,8 +107,8 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let may_resume = serves_clients
                 && authorized_client(handler, request, true).now_or_never().is_some_and(|found| found.is_ok());
             overview["may_resume"] = json!(may_resume);
-            overview["shows_keys"] = json!(serves_clients && node.replica.settings.gateway);
-            overview["needs_login"] = json!(serves_clients && node.replica.view.load().auth.is_enabled());
+            overview["shows_keys"] = json!(serves_clients && node.replica.settings().gateway);
+            overview["needs_login"] = json!(serves_clients && node.replica.view().load().auth.is_enabled());
             Ok(overview)
         }
         ["", "actors", name] => {
@@ -120,7 +120,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
         }
         ["", name @ ("budgets" | "causes")] => {
             // Prefixes are names of keys.
-            if node.replica.view.load().auth.is_enabled() {
+            if node.replica.view().load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
             Ok(if name == "budgets" { budgets_json(node) } else { json!(node.keys_behind_problems()) })
@@ -161,7 +161,7 @@ where
         ["", "budgets"] => {
             let change = parse::<BudgetChange>(&body)?;
             tracing::info!(?change, author = authorized_client, "changing budgets");
-            handler.node.replica.accounts.change_budgets(change).await.map_err(|e| (StatusCode::BAD_REQUEST, e))?;
+            handler.node.replica.accounts().change_budgets(change).await.map_err(|e| (StatusCode::BAD_REQUEST, e))?;
             handler.node.replica.audit_administration(&caller, &audited);
             return Ok(budgets_json(&handler.node));
         }
@@ -181,15 +181,15 @@ where
 
 /// Returns all budgets, with the current use of those of prefixes.
 fn budgets_json(node: &Node) -> Value {
-    let (budgets, view) = (node.replica.accounts.budgets.current(), node.replica.view.load());
+    let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
     let prefix_json = |(prefix, budget): (&String, &PrefixBudget)| {
         let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
         let used = json!({ "keys": sum.live_keys, "bytes": sum.stored_bytes() });
         (prefix.clone(), json!({ "budget": budget, "used": used }))
     };
     let is_etcd = |member: &&Member| {
-        let is_self = member.id == node.replica.settings.member_id;
-        !is_self && node.replica.member_connections.report(member.id).release.is_none()
+        let is_self = member.id == node.replica.settings().member_id;
+        !is_self && node.replica.member_connections().report(member.id).release.is_none()
     };
     json!({
         "version": budgets.version,
@@ -216,7 +216,7 @@ pub async fn authorized_client(handler: &Handler, request: &Request<()>, only_re
         // This check prevents DNS rebinding, an attack in which the host name of a malicious site resolves to this
         // machine. The request then contains the name of that site and not a loopback name.
         && is_loopback_name(&allow_lists::host_name(request));
-    let is_auth_enabled = handler.node.replica.view.load().auth.is_enabled();
+    let is_auth_enabled = handler.node.replica.view().load().auth.is_enabled();
     if is_auth_enabled && !(only_resumes && is_local) {
         let caller = handler.http_caller(request.headers());
         handler
@@ -254,10 +254,10 @@ impl StatusReport<'_> {
         let node = self.node;
         let mut actors = node.registry.actors();
         actors.sort_by_key(|actor| (placement::table_index(actor.name), actor.name));
-        let (raft, view) = (node.replica.raft_status.read(), node.replica.view.load());
+        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
         let load = &self.health.load;
         let members = view.members.iter().map(|member| {
-            let is_self = member.id == node.replica.settings.member_id;
+            let is_self = member.id == node.replica.settings().member_id;
             let matched = load.matched_index(member.id);
             json!({
                 "id": hex(member.id),
@@ -277,11 +277,11 @@ impl StatusReport<'_> {
         let applied_per_second =
             self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
         let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
-        let writes = write_count(&node.replica.metrics.stages.write_totals());
-        let own_member = view.members.get(node.replica.settings.member_id);
+        let writes = write_count(&node.replica.metrics().stages.write_totals());
+        let own_member = view.members.get(node.replica.settings().member_id);
         json!({
             "member": {
-                "id": hex(node.replica.settings.member_id),
+                "id": hex(node.replica.settings().member_id),
                 "name": own_member.map(|member| member.name.as_str()),
                 "version": ETCD_VERSION,
                 "leader": hex(raft.leader),
@@ -310,6 +310,7 @@ impl StatusReport<'_> {
             "clients_waiting": load.waiting.get(CLIENTS),
             "actors": actors.iter().map(|actor| self.actor_json(actor)).collect::<Vec<_>>(),
             "threads": node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect::<Vec<_>>(),
+            "thread_cpu_seconds": threads::cpu_times().into_iter().map(|(name, time)| (name, json!(time.as_secs_f64()))).collect::<Value>(),
             "gates": node.registry.gates().iter().map(gate_json).collect::<Vec<_>>(),
             "owners": self.owners(),
         })
@@ -317,7 +318,7 @@ impl StatusReport<'_> {
 
     /// Returns the owners with the highest rates of each kind, those with most time in the applier first.
     fn owners(&self) -> Vec<Value> {
-        let reports = self.node.replica.accounts.owners.reports(self.now);
+        let reports = self.node.replica.accounts().owners.reports(self.now);
         let mut found: Vec<&owners::Report> = Vec::new();
         for rank in owners::RANKS {
             for owner in owners::highest(&reports, |owner| rank(&owner.per_second), OWNERS_PER_RANK) {
@@ -350,7 +351,7 @@ impl StatusReport<'_> {
     /// Returns the average time that writes have spent in each stage since `self.earlier`, in seconds.
     fn average_stage_times(&self) -> Value {
         let earlier_totals = self.earlier.map(|earlier| earlier.stages).unwrap_or_default();
-        let totals = self.node.replica.metrics.stages.write_totals().into_iter().zip(earlier_totals);
+        let totals = self.node.replica.metrics().stages.write_totals().into_iter().zip(earlier_totals);
         let average = |((count, time), (count_before, time_before)): ((u64, Duration), (u64, Duration))| {
             (time.saturating_sub(time_before)).as_secs_f64() / (count - count_before).max(1) as f64
         };
@@ -421,14 +422,14 @@ impl StatusReport<'_> {
     /// Returns a few values from the actor's state that help to diagnose problems.
     fn actor_state(&self, name: &str) -> Value {
         let node = self.node;
-        let (raft, view) = (node.replica.raft_status.read(), node.replica.view.load());
+        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
         match name.split_once('-').map_or(name, |(kind, _)| kind) {
             "raft" => json!({
                 "term": raft.term,
                 "leader": hex(raft.leader),
                 "last_index": raft.last_index,
                 "commit": raft.commit,
-                "proposals_pending": node.replica.raft_status.proposals_pending.load(std::sync::atomic::Ordering::Relaxed),
+                "proposals_pending": node.replica.raft_status().proposals_pending.load(std::sync::atomic::Ordering::Relaxed),
             }),
             "wal" => json!({ "last_index": raft.last_index }),
             "apply" => json!({

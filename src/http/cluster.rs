@@ -68,8 +68,8 @@ pub struct ClusterStatus {
 
 /// Returns the state of this member.
 pub fn own_status(node: &Node) -> MemberStatus {
-    let (settings, view) = (&node.replica.settings, node.replica.view.load());
-    let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status.read());
+    let (settings, view) = (node.replica.settings(), node.replica.view().load());
+    let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
     let health = node.health();
     let unlisted = Member { id: settings.member_id, ..Member::default() };
     MemberStatus {
@@ -85,7 +85,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
         problems: health.problems.clone(),
         last_index: raft.last_index,
         last_term: raft.last_term,
-        identity: Some(node.replica.peer_client.identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
+        identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
         ..listed_status(node, own.unwrap_or(&unlisted))
     }
 }
@@ -93,7 +93,7 @@ pub fn own_status(node: &Node) -> MemberStatus {
 /// Returns what this member knows about `member` without asking it.
 fn listed_status(node: &Node, member: &Member) -> MemberStatus {
     let role = match member.id {
-        id if id == node.replica.raft_status.read().leader => "leader",
+        id if id == node.replica.raft_status().read().leader => "leader",
         _ if node.replica.is_standby(member) => "standby",
         _ if member.is_learner => "learner",
         _ => "follower",
@@ -122,9 +122,9 @@ pub async fn respond(node: &Node) -> Response {
 
 /// Returns a [`ClusterStatus`] as JSON.
 async fn ask_all_members(node: &Node) -> String {
-    let view = node.replica.view.load_full();
+    let view = node.replica.view().load_full();
     let members = view.members.iter().map(|member| async {
-        if member.id == node.replica.settings.member_id {
+        if member.id == node.replica.settings().member_id {
             MemberStatus { is_self: true, ..own_status(node) }
         } else {
             ask_member(node, member).await
@@ -141,17 +141,16 @@ async fn ask_all_members(node: &Node) -> String {
 
 async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
     let listed = listed_status(node, member);
-    let mut error = "it has no peer URL".to_owned();
-    for url in &member.peer_urls {
-        match node.replica.peer_client.status::<MemberStatus>(url, MEMBER_TIMEOUT).await {
-            // The other member may see another leader, for example if it is cut off.
-            Ok(status) if status.id == listed.id => return status,
-            Ok(_) => error = format!("{url}: another member has this URL"),
-            Err(client::Error::Unsupported { .. }) => {
-                return MemberStatus { answers: true, version: "etcd".to_owned(), ..listed };
-            }
-            Err(e) => error = e.to_string(),
-        }
+    let id = &listed.id;
+    let ask = |url| async move {
+        let status: MemberStatus = node.replica.peer_client().status(url, MEMBER_TIMEOUT).await?;
+        let reason = "another member has this URL".to_owned();
+        if status.id == *id { Ok(status) } else { Err(client::Error::NoValidResponse { url: url.to_owned(), reason }) }
+    };
+    match client::ask_member(&member.peer_urls, ask).await {
+        // The other member may see another leader, for example if it is cut off.
+        Ok(status) => status,
+        Err(client::Error::Unsupported { .. }) => MemberStatus { answers: true, version: "etcd".to_owned(), ..listed },
+        Err(e) => MemberStatus { error: Some(e.to_string()), ..listed },
     }
-    MemberStatus { error: Some(error), ..listed }
 }

@@ -10,16 +10,14 @@ use crate::{
 };
 
 pub async fn vars(node: &Node) -> Response {
-    let (inspection_tx, inspection_rx) = tokio::sync::oneshot::channel();
-    node.replica.raft.control(raft::Control::Inspect(inspection_tx));
     let descriptor_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(0);
     let mut vars = vec![
         ("cmdline", json!(secrets::command_line())),
         ("file_descriptor_limit", json!(descriptor_limit)),
         ("memstats", json!({ "Sys": resident_bytes() })),
     ];
-    if let Ok(raft) = inspection_rx.await {
-        vars.push(("raft.status", raft_status_json(&raft, node.replica.view.load().applied_index)));
+    if let Ok(raft) = node.replica.inspect_raft().await {
+        vars.push(("raft.status", raft_status_json(&raft, node.replica.view().load().applied_index)));
     }
     // One variable per line, as in Go.
     let lines: Vec<String> = vars.iter().map(|(name, value)| format!("{}: {value}", json!(name))).collect();

@@ -18,7 +18,7 @@ pub async fn health(handler: &Handler, query: &str) -> Response {
     let excluded = query_values(query, "exclude");
     let serializable = query_values(query, "serializable").iter().any(|v| v == "true");
     let reason = find_problem(handler, &excluded, serializable).await;
-    let metrics = &handler.node.replica.metrics;
+    let metrics = handler.node.replica.metrics();
     match reason {
         None => {
             metrics.health_ok.increment(1);
@@ -34,7 +34,7 @@ pub async fn health(handler: &Handler, query: &str) -> Response {
 
 async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializable: bool) -> Option<String> {
     let node = &handler.node;
-    for alarm in node.replica.view.load().alarms.list(AlarmType::None as i32) {
+    for alarm in node.replica.view().load().alarms.list(AlarmType::None as i32) {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !excluded_alarms.iter().any(|e| e == name) {
             return Some(format!("ALARM {name}"));
@@ -43,7 +43,7 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
     if serializable {
         return None;
     }
-    if node.replica.raft_status.read().leader == 0 {
+    if node.replica.raft_status().read().leader == 0 {
         return Some("RAFT NO LEADER".to_owned());
     }
     if !node.has_joined.initialized() {
@@ -93,7 +93,7 @@ pub async fn run_checks(handler: &Handler, path: &str, query: &str) -> Response 
     for check in selected {
         let result = run_check(handler, check).await;
         let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-        let (metrics, labels) = (&handler.node.replica.metrics, [("type", endpoint), ("name", check)]);
+        let (metrics, labels) = (handler.node.replica.metrics(), [("type", endpoint), ("name", check)]);
         metrics.check_results.with(&labels).set(u8::from(result.is_ok()));
         let status = if result.is_ok() { "success" } else { "error" };
         metrics.checks.with(&[labels[0], labels[1], ("status", status)]).increment(1);
@@ -133,14 +133,14 @@ fn problem_lines(problems: &[Problem]) -> String {
 async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
     let node = &handler.node;
     match check {
-        "data_corruption" if node.replica.view.load().alarms.is_active(AlarmType::Corrupt) => {
+        "data_corruption" if node.replica.view().load().alarms.is_active(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
             Ok(_) => Ok(()),
             Err(e) => Err(format!("etcdserver: {e}")),
         },
-        "non_learner" if node.replica.raft_status.read().is_learner => Err("not supported for learner".to_owned()),
+        "non_learner" if node.replica.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
         // The check has passed. `serializable_read` always passes, because it only reads memory.
         _ => Ok(()),
     }

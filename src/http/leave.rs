@@ -26,13 +26,13 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
         Err(reason) => return refused(StatusCode::FORBIDDEN, reason),
     };
     let replica = &handler.node.replica;
-    if replica.raft_status.read().is_only_member {
+    if replica.raft_status().read().is_only_member {
         let text = "this is the only member of its cluster; stop it instead";
         return refused(StatusCode::CONFLICT, text.to_owned());
     }
     tracing::info!(client, "leaving the cluster, as a client requested");
     let clients = handler.client.all();
-    let drain = async || clients.drain(replica.settings.request_timeout, || replica.has_proposals()).await;
+    let drain = async || clients.drain(replica.settings().request_timeout, || replica.has_proposals()).await;
     // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
     let disconnected = async {
         match request.extensions().get::<Connection>() {

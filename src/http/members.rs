@@ -84,11 +84,11 @@ impl MemberEndpoints {
                 ok("application/json", status)
             }
             BUDGETS_PATH => {
-                let budgets = serde_json::to_string(&**self.node.replica.accounts.budgets.current());
+                let budgets = serde_json::to_string(&**self.node.replica.accounts().budgets.current());
                 ok("application/json", budgets.expect("texts and numbers always encode"))
             }
             REPLACEMENTS_PATH => {
-                let view = self.node.replica.view.load();
+                let view = self.node.replica.view().load();
                 let replacements = serde_json::to_string(&view.members.replacements().collect::<Vec<_>>());
                 ok("application/json", replacements.expect("texts and numbers always encode"))
             }
@@ -116,9 +116,9 @@ impl MemberEndpoints {
     /// Returns whether a caller without a certificate may see the names of users and prefixes.
     fn may_see_names(&self, headers: &HeaderMap) -> bool {
         let replica = &self.node.replica;
-        let is_member = |secret: &HeaderValue| replica.member_connections.is_secret_of_member(secret.as_bytes());
+        let is_member = |secret: &HeaderValue| replica.member_connections().is_secret_of_member(secret.as_bytes());
         // Before this member has caught up, it may not know that authentication is enabled.
-        self.node.has_joined.initialized() && !replica.view.load().auth.is_enabled()
+        self.node.has_joined.initialized() && !replica.view().load().auth.is_enabled()
             || headers.get(header::AUTHORIZATION).is_some_and(is_member)
     }
 
@@ -131,7 +131,7 @@ impl MemberEndpoints {
     }
 
     fn members(&self) -> Response {
-        self.with_cluster_id(ok("application/json", members_json_line(self.node.replica.view.load().members.iter())))
+        self.with_cluster_id(ok("application/json", members_json_line(self.node.replica.view().load().members.iter())))
     }
 
     async fn downgrade_enabled(&self) -> Response {
@@ -145,7 +145,7 @@ impl MemberEndpoints {
     }
 
     async fn hash_kv(&self, headers: &HeaderMap, body: &[u8]) -> Response {
-        let own_cluster_id = ids::hex(self.node.replica.settings.cluster_id);
+        let own_cluster_id = ids::hex(self.node.replica.settings().cluster_id);
         let requested_cluster_id = headers.get(CLUSTER_ID_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
         if !requested_cluster_id.is_empty() && requested_cluster_id != own_cluster_id.as_bytes() {
             return text_error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
@@ -155,7 +155,7 @@ impl MemberEndpoints {
         };
         let hashed = match slowly {
             true => self.node.maintenance.hash_kv_slowly(revision).await,
-            false => self.node.maintenance.hash_kv_at(&self.node.replica.limits.member_hashes, revision).await,
+            false => self.node.maintenance.hash_kv_at(&self.node.replica.limits().member_hashes, revision).await,
         };
         match hashed {
             Ok((view, hash_kv)) => {
@@ -261,7 +261,7 @@ impl MemberEndpoints {
 
     /// Adds the cluster id as a header. As in etcd, most responses have it, but not all.
     fn with_cluster_id(&self, mut response: Response) -> Response {
-        let id = ids::hex(self.node.replica.settings.cluster_id);
+        let id = ids::hex(self.node.replica.settings().cluster_id);
         response.headers_mut().insert(CLUSTER_ID_HEADER, HeaderValue::try_from(id).expect("hexadecimal digits"));
         response
     }

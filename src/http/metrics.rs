@@ -11,7 +11,10 @@ use http::{HeaderValue, header};
 
 use crate::{
     accounts::owners::{self, Totals},
-    actor::placement::{self, InboxLimit},
+    actor::{
+        placement::{self, InboxLimit},
+        threads,
+    },
     api::Handler,
     cluster::ids::hex,
     config::{ACTD_BUILD, ACTD_COMMIT, ACTD_VERSION, ActorState, ETCD_VERSION},
@@ -36,7 +39,7 @@ pub fn render(handler: &Handler, gzip: bool) -> Response {
     update_owner_metrics(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
-    let metrics = &handler.node.replica.metrics;
+    let metrics = handler.node.replica.metrics();
     let text = sort_metrics(&(metrics.render() + &readings.render()));
     metrics.scrapes.with(&[("code", "200")]).increment(1);
     let body = if gzip { compress(text.as_bytes()) } else { text.into_bytes() };
@@ -68,8 +71,8 @@ fn compress(text: &[u8]) -> Vec<u8> {
 
 fn update_member_metrics(readings: &Readings, handler: &Handler) {
     let node = &handler.node;
-    let (raft, status) = (node.replica.raft_status.read(), &node.replica.raft_status);
-    let view = node.replica.view.load();
+    let (raft, status) = (node.replica.raft_status().read(), node.replica.raft_status());
+    let view = node.replica.view().load();
     readings.has_leader.set(u8::from(raft.leader != 0));
     readings.is_leader.set(u8::from(raft.is_leader));
     readings.is_learner.set(u8::from(raft.is_learner));
@@ -79,8 +82,8 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.proposals_committed.set(raft.commit as f64);
     readings.proposals_pending.set(status.proposals_pending.load(Relaxed) as f64);
     readings.proposals_failed.absolute(status.proposals_failed.load(Relaxed));
-    readings.quota_bytes.set(node.replica.settings.quota_bytes.unwrap_or(0) as f64);
-    let id = hex(node.replica.settings.member_id);
+    readings.quota_bytes.set(node.replica.settings().quota_bytes.unwrap_or(0) as f64);
+    let id = hex(node.replica.settings().member_id);
     readings.server_id.with(&[("server_id", &id)]).set(1);
     readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
     readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
@@ -96,7 +99,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         readings.alarms.with(&[("server_id", &hex(alarm.member_id)), ("alarm_type", kind)]).set(1);
     }
-    for (name, stage, is_enabled) in &node.replica.settings.features {
+    for (name, stage, is_enabled) in &node.replica.settings().features {
         readings.features.with(&[("name", name), ("stage", stage)]).set(u8::from(*is_enabled));
     }
     for member in view.members.iter() {
@@ -110,7 +113,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
 /// Updates the metrics of the v2 API. The counters of reads and watches count only the requests that this member has
 /// served.
 fn update_v2_metrics(readings: &Readings, node: &Node) {
-    let (view, local_counts) = (node.replica.view.load(), &node.v2.counts);
+    let (view, local_counts) = (node.replica.view().load(), &node.v2.counts);
     let recursive_reads = local_counts.recursive_gets.load(Relaxed);
     let all_reads = local_counts.gets.load(Relaxed) + local_counts.gets_failed.load(Relaxed);
     readings.v2_reads.with(&[("action", "get")]).absolute(all_reads.saturating_sub(recursive_reads));
@@ -125,14 +128,14 @@ fn update_v2_metrics(readings: &Readings, node: &Node) {
 
 fn update_store_metrics(readings: &Readings, handler: &Handler) {
     let node = &handler.node;
-    let view = node.replica.view.load();
+    let view = node.replica.view().load();
     let kv = &view.kv;
     readings.keys.set(kv.index.count(crate::mvcc::KeyRange::ALL, kv.revision) as f64);
     readings.revision.set(kv.revision as f64);
     readings.compact_revision.set(kv.compact_revision as f64);
     readings.store_bytes.set(view.store_bytes() as f64);
     readings.store_bytes_in_use.set((kv.sizes.in_use + view.v2.bytes()) as f64);
-    readings.store_blocked.with(&[]).add(0, node.replica.storage.load().blocked_time());
+    readings.store_blocked.with(&[]).add(0, node.replica.storage().load().blocked_time());
 }
 
 /// Adds the difference between two reports of a watch hub to the metrics of watches.
@@ -200,6 +203,9 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         readings.thread_busy.with(&labels).add(0, thread.busy_time());
         readings.thread_stalls.add_existing(&labels, &thread.delays);
     }
+    for (name, time) in threads::cpu_times() {
+        readings.thread_cpu.with(&[("thread", &name)]).add(0, time);
+    }
 }
 
 /// Updates the metrics that show where requests wait.
@@ -220,7 +226,7 @@ fn update_load_metrics(readings: &Readings, handler: &Handler) {
 
 /// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
 fn update_owner_metrics(readings: &Readings, node: &Node) {
-    let reports = node.replica.accounts.owners.reports(Instant::now());
+    let reports = node.replica.accounts().owners.reports(Instant::now());
     let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
     for owner in highest(|totals| totals.requests) {
         readings.owner_requests.with(&[("owner", &owner.name)]).absolute(owner.totals.requests as u64);
@@ -244,11 +250,12 @@ fn update_owner_metrics(readings: &Readings, node: &Node) {
 }
 
 fn update_memory_metrics(readings: &Readings, node: &Node) {
-    let storage = node.replica.storage.load();
+    let storage = node.replica.storage().load();
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
-    let responses = node.replica.limits.answer_pieces.byte_usage().0 + node.replica.limits.whole_answers.byte_usage().0;
+    let responses =
+        node.replica.limits().answer_pieces.byte_usage().0 + node.replica.limits().whole_answers.byte_usage().0;
     for (part, bytes) in [
-        ("key_index", node.replica.view.load().kv.index.memory_bytes() as f64),
+        ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),
         ("store", storage.engine_memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
@@ -317,7 +324,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (node, _inbox) = test_node(dir.path());
         let handler = Handler::new(Arc::new(node), Caller::client(1), Client::unlimited());
-        let storage = handler.node.replica.storage.load();
+        let storage = handler.node.replica.storage().load();
         let locked = storage.lock_engine();
         let (status_tx, status_rx) = mpsc::channel();
         let scrape = thread::spawn(move || status_tx.send(render(&handler, false).status()));

@@ -66,16 +66,18 @@ pub async fn respond(
     if let Some(rejection) = allow_lists.reject_host(&request) {
         return rejection.map(Body::new);
     }
-    let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.replica.settings.gateway);
+    let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.replica.settings().gateway);
     let mut response = match gateway_path {
         _ if request.method() == Method::OPTIONS => http::Response::default(),
         // The gateway ignores the user name in a client certificate. Reject the request, because the client may expect
         // to be authenticated by its certificate.
-        Some(_) if handler.caller.certificate_name.is_some() && handler.node.replica.view.load().auth.is_enabled() => {
+        Some(_)
+            if handler.caller.certificate_name.is_some() && handler.node.replica.view().load().auth.is_enabled() =>
+        {
             web::text_error(StatusCode::BAD_REQUEST, CERTIFICATE_NAME_IGNORED).map(Body::new)
         }
         Some(path) => gateway::respond(routes, &path, &mut request, body).await,
-        None if handler.node.replica.settings.v2_api && v2::handles_path(request.uri().path()) => {
+        None if handler.node.replica.settings().v2_api && v2::handles_path(request.uri().path()) => {
             v2::respond(handler, &request, body).await
         }
         None if request.uri().path() == leave::PATH => leave::respond(handler, &request).await.map(Body::new),
@@ -95,7 +97,7 @@ async fn route(handler: &Handler, endpoints: ServedEndpoints, request: &Request<
     // A metrics listener serves only metrics, the history, health checks and the dashboard.
     let serves_all = endpoints != ServedEndpoints::Metrics;
     if serves_all
-        && handler.node.replica.settings.profiles
+        && handler.node.replica.settings().profiles
         && let Some(path) = path.strip_prefix("/debug/pprof/")
     {
         return pprof::respond(&handler.node, path, request, body).await;
@@ -157,7 +159,7 @@ fn dashboard_page() -> Response {
 
 /// Handles `/version`. Client and peer listeners give the same response.
 pub fn version(node: &Node) -> Response {
-    let members = &node.replica.view.load().members;
+    let members = &node.replica.view().load().members;
     let version_or =
         |version: Option<Version>, unknown: &str| version.map_or_else(|| unknown.to_owned(), |v| v.to_string());
     let reported = node.members.reported_release();

@@ -218,13 +218,13 @@ fn run(
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
         threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
-        let (metrics, reported_stats) = (node.replica.metrics.clone(), Cell::new(watch::HubStats::default()));
+        let (metrics, reported_stats) = (node.replica.metrics().clone(), Cell::new(watch::HubStats::default()));
         let hub = watch::run(
             parts.hub_config,
             index as u64,
             parts.hub,
-            node.replica.view.clone(),
-            node.replica.storage.clone(),
+            node.replica.view().clone(),
+            node.replica.storage().clone(),
             move |stats| metrics::update_watch_metrics(&metrics, &reported_stats.replace(*stats), stats),
         );
         // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
@@ -236,7 +236,7 @@ fn run(
                 handler.caller.address = address;
                 handler.caller.connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
                 handler.client = client.clone();
-                let owners = &handler.node.replica.accounts.owners;
+                let owners = &handler.node.replica.accounts().owners;
                 handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
                 handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             });
@@ -305,7 +305,7 @@ async fn serve_socket(
     let name = stream.identity().map(|identity| identity.common_name.as_str()).filter(|name| !name.is_empty());
     let routes = match name {
         Some(name) => routes.for_client(|handler| {
-            let owners = &handler.node.replica.accounts.owners;
+            let owners = &handler.node.replica.accounts().owners;
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), Some(name)));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             handler.caller.certificate_name = common_name_is_user.then(|| name.into());

@@ -52,7 +52,7 @@ where
         .map(Body::new);
     };
     if response.status() != StatusCode::METHOD_NOT_ALLOWED {
-        let id = HeaderValue::from_str(&hex(handler.node.replica.settings.cluster_id))
+        let id = HeaderValue::from_str(&hex(handler.node.replica.settings().cluster_id))
             .expect("hexadecimal digits are valid in a header");
         response.headers_mut().insert(CLUSTER_ID_HEADER, id);
     }
@@ -85,7 +85,7 @@ fn redirect_to_path(request: &Request<()>, path: &str) -> Response {
 
 /// Fails if authentication is enabled and the request does not come from a user with the role `root`.
 async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
-    if !handler.node.replica.view.load().auth.is_enabled() {
+    if !handler.node.replica.view().load().auth.is_enabled() {
         return Ok(());
     }
     let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or(())?;

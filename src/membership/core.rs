@@ -13,7 +13,7 @@ use tokio::sync::SetOnce;
 
 use super::{Control, Effect, Message, ReleaseCheck, V2Admission, identity::Survey};
 use crate::{
-    actor::{Actor, Turn, shell::Flow},
+    actor::{Actor, Turn, shell::Flow, turn::NO_TIMEOUT},
     apply::ViewCell,
     cluster::{
         Change, Member, Version,
@@ -26,8 +26,6 @@ use crate::{
 
 /// The calls within an effect have shorter timeouts of their own, unless the election timeout is very long.
 pub(super) const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
-/// For effects that may still be carried out after a timeout, and whose job must not go on without their result.
-pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

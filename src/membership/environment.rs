@@ -10,10 +10,9 @@ use futures_util::future::join_all;
 
 use super::{Core, Effect, Message, identity_file::OwnIdentity, recovery_file};
 use crate::{
-    actor::{Environment, Worker, placement::stop_actor},
+    actor::{Environment, Worker},
     node::{Caller, Node},
     pb::membershippb::DowngradeInfoSetRequest,
-    raft,
 };
 
 /// Time limit for a call to a former member. It ends before the next call is due.
@@ -35,14 +34,11 @@ impl Environment<Core> for Effects {
         // waits for its own, so the number of threads is limited.
         let worker = Worker::default();
         match effect {
-            Effect::StopRaft => {
-                let raft = replica.raft.clone();
-                let stop = move || stop_actor(&raft, raft::Control::Stop, Instant::now() + STOP_TIMEOUT);
-                Message::RaftStopped(worker.run(stop).await)
-            }
+            Effect::StopRaft => Message::RaftStopped(replica.stop_raft(Instant::now() + STOP_TIMEOUT).await),
             Effect::CallFormerMembers { urls, caller } => {
-                let cluster_id = replica.settings.cluster_id;
-                let calls = urls.iter().map(|url| replica.peer_client.announce(url, cluster_id, &caller, CALL_TIMEOUT));
+                let cluster_id = replica.settings().cluster_id;
+                let calls =
+                    urls.iter().map(|url| replica.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT));
                 let answers = join_all(calls).await;
                 Message::FormerMembersCalled(urls.into_iter().zip(answers).collect())
             }
@@ -57,7 +53,7 @@ impl Environment<Core> for Effects {
                 Message::IdentitySaved
             }
             Effect::AcceptRecoveryRequest { last_index } => {
-                let (dir, member_id) = (self.member_dir.clone(), replica.settings.member_id);
+                let (dir, member_id) = (self.member_dir.clone(), replica.settings().member_id);
                 let is_accepted = worker.run(move || recovery_file::accept(&dir, member_id, last_index)).await;
                 Message::RecoveryRequestChecked(is_accepted.map_err(|e| e.to_string()))
             }
@@ -66,13 +62,13 @@ impl Environment<Core> for Effects {
                 Message::V2Support(join_all(asked).await.into_iter().flatten().collect())
             }
             Effect::InspectLeader => {
-                Message::LeaderInspected(members.inspect_raft().await.map(|raft| raft.idle_leader()))
+                Message::LeaderInspected(replica.inspect_raft().await.map(|raft| raft.idle_leader()))
             }
             Effect::ChangeMembers { term, change } => {
                 Message::MembersChanged(members.change_as_leader(term, change).await)
             }
             Effect::AskForPromotion { url, request } => {
-                let answer = replica.peer_client.join(&url, &request, PROMOTION_TIMEOUT).await;
+                let answer = replica.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
                 Message::PromotionAnswered(answer.map(drop).map_err(|e| e.to_string()))
             }
             Effect::AskForReleases(check) => Message::Releases(check, members.reported_releases().await),

@@ -3,18 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    Core, Effect, Message, State,
-    core::{EFFECT_TIMEOUT, NO_TIMEOUT},
-};
+use super::{Core, Effect, Message, State, core::EFFECT_TIMEOUT};
 use crate::{
-    actor::{Turn, timers::QUIET_INTERVAL},
+    actor::{Turn, timers::QUIET_INTERVAL, turn::NO_TIMEOUT},
     cluster::{
         Members,
         first_start::RunningCluster,
         identity::{Identity, RecoveryPoint},
     },
     peer::{MemberReport, client::Error, identity::Contact},
+    sim::{self, Bug},
 };
 
 /// What the leader of `term` has learned before it chooses an identity for a cluster without one.
@@ -53,7 +51,7 @@ impl Core {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
         // The term of a committed entry is known here only when it is applied. It is at most that of the last entry.
         let term = if view.applied_index >= raft.commit { view.applied_term } else { raft.last_term };
-        point.contains(raft.commit.max(view.applied_index), term)
+        point.contains(raft.commit.max(view.applied_index), term) || sim::has(Bug::RecoveryOverridesNewerData)
     }
 
     pub(super) fn report_split_regularly(&mut self, turn: &mut Turn<Self>) {

@@ -50,7 +50,7 @@ struct Fixture {
 impl Fixture {
     fn new(is_learner: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let view = View::clone(&test_node(dir.path()).0.replica.view.load());
+        let view = View::clone(&test_node(dir.path()).0.replica.view().load());
         let view = ViewCell::new(View { applied_index: 10, applied_term: 2, ..view });
         let (connected_tx, connected) = flume::unbounded();
         let v2_admission = V2Admission::new(view.clone(), 1, move |members| {

@@ -3,12 +3,9 @@
 
 use std::time::Duration;
 
-use super::{
-    Core, Effect, Message, State,
-    core::{EFFECT_TIMEOUT, NO_TIMEOUT},
-};
+use super::{Core, Effect, Message, State, core::EFFECT_TIMEOUT};
 use crate::{
-    actor::Turn,
+    actor::{Turn, turn::NO_TIMEOUT},
     cluster::{
         Change, Member, ids,
         repair::{Connection, Leader},

@@ -84,13 +84,13 @@ impl Run {
     fn new(free_bytes: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ((node, raft_inbox), now) = (test_node(dir.path()), Instant::now());
-        let (replica, handle) = (&node.replica, node.replica.monitor.clone());
+        let (replica, handle) = (&node.replica, node.replica.raft_and_monitor().1.clone());
         let wiring = Wiring {
             member_id: 1,
             quota_bytes: None,
-            view: replica.view.clone(),
-            raft: replica.raft.clone(),
-            raft_status: replica.raft_status.clone(),
+            view: replica.view().clone(),
+            raft: replica.raft_and_monitor().0.clone(),
+            raft_status: replica.raft_status().clone(),
             handle: handle.clone(),
         };
         let world = Rc::new(RefCell::new(World { free_bytes, ..World::default() }));

@@ -89,17 +89,11 @@ impl Replica {
         if member.id == self.settings.member_id {
             return self.authors_of(caller, revisions.clone()).await.map_err(|e| e.to_string());
         }
-        let mut reason = "it has no peer URL".to_owned();
-        for url in &member.peer_urls {
-            match self.peer_client.authors(url, self.member_connections.own_secret(), revisions, MEMBER_TIMEOUT).await {
-                Ok(authors) => return Ok(authors),
-                Err(client::Error::Unsupported { .. }) => {
-                    return Err("it runs etcd, which does not record this".to_owned());
-                }
-                Err(e) => reason = e.to_string(),
-            }
-        }
-        Err(reason)
+        let ask = |url| self.peer_client.authors(url, self.member_connections.own_secret(), revisions, MEMBER_TIMEOUT);
+        client::ask_member(&member.peer_urls, ask).await.map_err(|e| match e {
+            client::Error::Unsupported { .. } => "it runs etcd, which does not record this".to_owned(),
+            e => e.to_string(),
+        })
     }
 }
 

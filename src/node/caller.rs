@@ -47,7 +47,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// This member itself. Used for its background tasks, and for forwarded calls that another member has already
+    /// This member itself. Used for its actors, and for forwarded calls that another member has already
     /// checked. Responses are delivered to the main runtime.
     pub const MEMBER: Caller = Caller {
         runtime_number: 0,

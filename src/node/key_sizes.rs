@@ -2,6 +2,7 @@
 
 use super::{Caller, Error, Keys};
 use crate::{
+    actor::jobs,
     client::prefix_end,
     mvcc::{
         index::Summary,
@@ -21,6 +22,6 @@ impl Keys {
             let index = &view.kv.index;
             (prefix_sizes::prefix_summary(index, &prefix), prefix_sizes::children(index, &prefix))
         };
-        tokio::task::spawn_blocking(measure).await.map_err(|e| Error::Storage(e.to_string()))
+        jobs::run_in_pool(measure).await.map_err(|e| Error::Storage(e.to_string()))
     }
 }

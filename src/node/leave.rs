@@ -11,6 +11,7 @@ use crate::{
     cluster::{Refusal, ids},
     peer::MemberReport,
     raft, request,
+    sim::{self, Bug},
     telemetry::logs::LogRateLimiter,
 };
 
@@ -84,7 +85,9 @@ impl Membership {
         loop {
             // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
             self.replica.linearizable_view(&self.short_call()).await?;
-            self.check_removal(settings.member_id, &self.current_reports().await)?;
+            if !sim::has(Bug::LeaveWithoutQuorum) {
+                self.check_removal(settings.member_id, &self.current_reports().await)?;
+            }
             if !self.replica.raft_status.read().is_leader {
                 return Ok(());
             }

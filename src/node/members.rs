@@ -29,7 +29,7 @@ use crate::{
         ResponseHeader,
     },
     peer::{MemberReport, client},
-    raft, request,
+    request,
     telemetry::problems::{DISK_HANGS, WRITES_PAUSED},
 };
 
@@ -166,7 +166,7 @@ impl Membership {
 
     async fn promote_learner_here(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
         self.replica.require_root(caller).await?;
-        let progress = self.inspect_raft().await?.progress;
+        let progress = self.replica.inspect_raft().await?.progress;
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
         let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
@@ -177,12 +177,6 @@ impl Membership {
         }
         self.check_reconfig(|voters| voters.may_promote())?;
         self.replica.change_members(caller, Change::Promote(id)).await
-    }
-
-    pub async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
-        let (answer, inspected) = tokio::sync::oneshot::channel();
-        self.replica.raft.control(raft::Control::Inspect(answer));
-        Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
     }
 
     /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was started
@@ -268,11 +262,8 @@ impl Membership {
     pub async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
-        let asked = others.map(|member| async move {
-            let reports = member.peer_urls.iter().map(|url| self.replica.peer_client.report(url, REPORT_TIMEOUT));
-            Some((member.id, join_all(reports).await.into_iter().flatten().next()?))
-        });
-        join_all(asked).await.into_iter().flatten().collect()
+        let others: Vec<_> = others.collect();
+        self.replica.peer_client.reports(&others, REPORT_TIMEOUT).await
     }
 
     /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does nothing

@@ -1,9 +1,9 @@
-//! The operations of a member for clients, other members and background tasks.
+//! The operations of a member for clients, other members and its own actors.
 //!
 //! [`Node`] has a part for each service: keys, leases, members, users, maintenance, and so on. Each operation checks its
 //! request, proposes it or reads from a view, and returns the same response as etcd. All parts use the [`Replica`], which
 //! identifies callers, proposes requests and selects views. Each call has a [`Caller`]. gRPC handlers, HTTP endpoints,
-//! background tasks and tests all call these operations, so the rules for requests exist only once.
+//! actors and tests all call these operations, so the rules for requests exist only once.
 //!
 //! Dropping the future of a call cancels it. A request that is already in the log still takes effect.
 //!
@@ -39,7 +39,10 @@ pub mod validate;
 mod versions;
 mod watches;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
 
 use tokio::sync::SetOnce;
 
@@ -58,8 +61,20 @@ pub use v2::V2Keys;
 pub use watches::Watches;
 
 use crate::{
-    actor::Registry, apply::ApplySender, lease::actor::LeaseSender, snapshot::Snapshotter, storage::Defragmenter,
-    telemetry::Tracing, watch,
+    accounts::Accounts,
+    actor::Registry,
+    apply::{ApplySender, ViewCell},
+    auth::Logins,
+    backup::BackupState,
+    cluster::ids::RequestIds,
+    lease::actor::LeaseSender,
+    monitor,
+    peer::{MemberConnections, client::Client},
+    raft::{self, RaftSender},
+    snapshot::Snapshotter,
+    storage::{CurrentStore, Defragmenter},
+    telemetry::{Metrics, Tracing},
+    watch,
 };
 
 /// The operations of this member, by service. There is one node per process.
@@ -87,23 +102,63 @@ pub struct Node {
     pub has_joined: SetOnce<()>,
 }
 
-/// The actors and tools that single parts of a node use.
+/// The senders and published values of a member. They are created before its actors, so that these can start in any order.
+/// Each actor gets only those that it needs.
+#[derive(Clone)]
+pub struct Handles {
+    pub settings: Settings,
+    pub view: ViewCell,
+    pub storage: Arc<CurrentStore>,
+    pub raft: RaftSender,
+    pub raft_status: Arc<raft::Status>,
+    pub leases: LeaseSender,
+    pub snapshotter: Snapshotter,
+    pub monitor: Arc<monitor::Handle>,
+    pub backup: Arc<BackupState>,
+    pub logins: Arc<Logins>,
+    /// Whether this member stops or leaves its cluster.
+    pub is_stopping: Arc<AtomicBool>,
+    /// Set when this member has been removed from its cluster.
+    pub removed: Arc<SetOnce<()>>,
+    pub registry: Registry,
+    pub metrics: Metrics,
+}
+
+/// What a node needs besides the [`Handles`].
 pub struct Wiring {
     pub apply: ApplySender,
-    pub leases: LeaseSender,
     /// The watch hub of each RPC runtime.
     pub hubs: Vec<watch::HubClient>,
-    pub snapshotter: Snapshotter,
+    pub accounts: Arc<Accounts>,
+    pub member_connections: Arc<dyn MemberConnections>,
+    pub peer_client: Client,
     pub defragmenter: Defragmenter,
-    pub registry: Registry,
+    pub limits: Limits,
+    pub request_ids: RequestIds,
     pub tracing: Option<Tracing>,
-    pub removed: Arc<SetOnce<()>>,
 }
 
 impl Node {
-    pub fn new(replica: Replica, wiring: Wiring) -> Self {
-        let Wiring { apply, leases, hubs, snapshotter, defragmenter, registry, tracing, removed } = wiring;
-        let replica = Arc::new(replica);
+    pub fn new(handles: Handles, wiring: Wiring) -> Self {
+        let Handles { leases, snapshotter, removed, registry, .. } = handles;
+        let Wiring { apply, hubs, defragmenter, tracing, .. } = wiring;
+        let replica = Arc::new(Replica {
+            settings: handles.settings,
+            view: handles.view,
+            storage: handles.storage,
+            raft: handles.raft,
+            raft_status: handles.raft_status,
+            backup: handles.backup,
+            logins: handles.logins,
+            monitor: handles.monitor,
+            is_stopping: handles.is_stopping,
+            metrics: handles.metrics,
+            limits: wiring.limits,
+            accounts: wiring.accounts,
+            member_connections: wiring.member_connections,
+            peer_client: wiring.peer_client,
+            request_ids: wiring.request_ids,
+        });
         let keys = Keys { replica: replica.clone() };
         let leases = Arc::new(Leases::new(replica.clone(), leases));
         let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });

@@ -9,9 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::Limits;
+use super::{Error, Limits};
 use crate::{
     accounts::Accounts,
+    actor::placement::stop_actor,
     apply::{View, ViewCell},
     auth::Logins,
     backup::BackupState,
@@ -25,6 +26,7 @@ use crate::{
     pb::etcdserverpb::ResponseHeader,
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
+    request,
     storage::CurrentStore,
     telemetry::Metrics,
 };
@@ -66,30 +68,92 @@ pub struct Settings {
     pub features: Vec<(&'static str, &'static str, bool)>,
 }
 
+/// Only `node` can send to raft. Other modules propose, read and authorize through the methods.
 pub struct Replica {
-    pub settings: Settings,
+    pub(super) settings: Settings,
     /// The newest applied state.
-    pub view: ViewCell,
-    pub storage: Arc<CurrentStore>,
-    pub raft: RaftSender,
-    pub raft_status: Arc<raft::Status>,
-    pub limits: Limits,
-    pub accounts: Arc<Accounts>,
-    pub backup: Arc<BackupState>,
+    pub(super) view: ViewCell,
+    pub(super) storage: Arc<CurrentStore>,
+    pub(super) raft: RaftSender,
+    pub(super) raft_status: Arc<raft::Status>,
+    pub(super) limits: Limits,
+    pub(super) accounts: Arc<Accounts>,
+    pub(super) backup: Arc<BackupState>,
     /// The connections to other members.
-    pub member_connections: Arc<dyn MemberConnections>,
+    pub(super) member_connections: Arc<dyn MemberConnections>,
     /// Sends requests to other members.
-    pub peer_client: Client,
+    pub(super) peer_client: Client,
     /// Checks passwords and tokens, and remembers the results.
-    pub logins: Arc<Logins>,
-    pub request_ids: RequestIds,
-    pub monitor: Arc<monitor::Handle>,
+    pub(super) logins: Arc<Logins>,
+    pub(super) request_ids: RequestIds,
+    pub(super) monitor: Arc<monitor::Handle>,
     /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
-    pub is_stopping: Arc<AtomicBool>,
-    pub metrics: Metrics,
+    pub(super) is_stopping: Arc<AtomicBool>,
+    pub(super) metrics: Metrics,
 }
 
 impl Replica {
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub fn view(&self) -> &ViewCell {
+        &self.view
+    }
+
+    pub fn storage(&self) -> &Arc<CurrentStore> {
+        &self.storage
+    }
+
+    pub fn raft_status(&self) -> &Arc<raft::Status> {
+        &self.raft_status
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    pub fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
+    }
+
+    pub fn backup(&self) -> &Arc<BackupState> {
+        &self.backup
+    }
+
+    pub fn member_connections(&self) -> &Arc<dyn MemberConnections> {
+        &self.member_connections
+    }
+
+    pub fn peer_client(&self) -> &Client {
+        &self.peer_client
+    }
+
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    #[cfg(test)]
+    pub fn raft_and_monitor(&self) -> (&RaftSender, &Arc<monitor::Handle>) {
+        (&self.raft, &self.monitor)
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.monitor.health().is_disk_full
+    }
+
+    /// Returns a copy of raft's state. Fails if raft has stopped.
+    pub async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
+        let (answer, inspected) = tokio::sync::oneshot::channel();
+        self.raft.control(raft::Control::Inspect(answer));
+        Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
+    }
+
+    /// Returns false if raft still runs at `deadline`.
+    pub async fn stop_raft(&self, deadline: Instant) -> bool {
+        stop_actor(&self.raft, raft::Control::Stop, deadline).await
+    }
+
     /// Creates a response header with the ids of this member and its cluster. If `revision` is 0, the header has no
     /// revision.
     pub fn header(&self, revision: i64, term: u64) -> ResponseHeader {

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Limits, Node, Replica, Settings, Wiring};
+use super::{Handles, Limits, Node, Settings, Wiring};
 use crate::{
     accounts::{Accounts, owners::Owners},
     actor::{Inbox, Registry},
@@ -45,8 +45,8 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
     let (raft, inbox) = Inbox::new("raft", 10, 1 << 20);
     let registry = Registry::default();
     let tokens = TokenProvider::new("simple", Duration::from_secs(300), Instant::now(), |_| unreachable!()).unwrap();
-    let defragmenter = Defragmenter::start(storage.clone()).unwrap();
-    let replica = Replica {
+    let defragmenter = Defragmenter::new().0;
+    let handles = Handles {
         settings: Settings {
             cluster_id: 1,
             member_id: 1,
@@ -73,26 +73,26 @@ pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
         storage,
         raft,
         raft_status: Arc::default(),
-        limits: Limits::new(&registry, usize::MAX),
-        accounts: Arc::new(Accounts::new(Owners::default(), Arc::default(), None).0),
         backup: Arc::default(),
-        member_connections: Arc::new(NoConnections),
-        peer_client: Client::default(),
         metrics: Metrics::default(),
         monitor: Arc::default(),
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
-        request_ids: RequestIds::new(1, 1),
+        leases: Inbox::new("leases", 1, 1).0,
+        snapshotter: Snapshotter::new().0,
+        removed: Arc::default(),
+        registry: registry.clone(),
     };
     let wiring = Wiring {
         apply: Inbox::new("apply", 1, 1).0,
-        leases: Inbox::new("leases", 1, 1).0,
         hubs: vec![watch::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
-        snapshotter: Snapshotter::new().0,
+        accounts: Arc::new(Accounts::new(Owners::default(), Arc::default(), None).0),
+        member_connections: Arc::new(NoConnections),
+        peer_client: Client::default(),
         defragmenter,
-        registry,
+        limits: Limits::new(&registry, usize::MAX),
+        request_ids: RequestIds::new(1, 1),
         tracing: None,
-        removed: Arc::default(),
     };
-    (Node::new(replica, wiring), inbox)
+    (Node::new(handles, wiring), inbox)
 }

@@ -7,7 +7,7 @@ use aws_lc_rs::rand;
 use super::{Caller, Error, Replica, members::unix_secs};
 use crate::{
     accounts::audit::{Event, Kind},
-    actor::threads,
+    actor::{jobs, threads},
     auth::{self, Auth, PASSWORD_BYTES_MAX, ROOT, TokenProvider, User, random_letters},
     cluster::Version,
     pb::{
@@ -119,7 +119,7 @@ impl Users {
             TokenProvider::Jwt(jwt) => jwt.issue(&name, &auth, unix_secs()),
             _ => Err(auth::Error::LoginFailed),
         };
-        Ok(tokio::task::spawn_blocking(issue).await.map_err(|e| Error::Storage(e.to_string()))??)
+        Ok(jobs::run_in_pool(issue).await.map_err(|e| Error::Storage(e.to_string()))??)
     }
 
     /// Creates a simple token and replicates it to all members. Returns `None` if users or roles have changed since the

@@ -11,6 +11,7 @@ use std::{
 use super::{Caller, Error, Replica};
 use crate::{
     cluster::{Member, ids::hex},
+    peer::client::ask_member,
     request,
     v2::{self, ErrorCode, Event, Request},
 };
@@ -115,11 +116,7 @@ impl V2Keys {
 
     /// Returns whether a member can apply requests for v2 keys, or `None` if it does not answer.
     pub async fn is_supported_by(&self, member: &Member) -> Option<bool> {
-        for url in &member.peer_urls {
-            if let Ok(supported) = self.replica.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT).await {
-                return Some(supported);
-            }
-        }
-        None
+        let ask = |url| self.replica.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT);
+        ask_member(&member.peer_urls, ask).await.ok()
     }
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use super::{Error, Membership};
 use crate::{
     cluster::{Version, bootstrap, upgrade},
-    peer::client::Versions,
+    peer::client::{Versions, ask_member},
 };
 
 /// Timeout of a request to one member.
@@ -33,13 +33,8 @@ impl Membership {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| member.id != self.replica.settings.member_id);
         let releases = others.map(async |member| {
-            // Use the first URL that responds.
-            for url in &member.peer_urls {
-                if let Ok(versions) = self.replica.peer_client.versions(url, REQUEST_TIMEOUT).await {
-                    return select(&versions).parse().ok().map(Version::cluster_version);
-                }
-            }
-            None
+            let ask = |url| self.replica.peer_client.versions(url, REQUEST_TIMEOUT);
+            select(&ask_member(&member.peer_urls, ask).await.ok()?).parse().ok().map(Version::cluster_version)
         });
         let mut releases = join_all(releases).await;
         releases.insert(0, Some(own_release.cluster_version()));

@@ -5,12 +5,13 @@
 //! until their timeout. Raft messages use separate connections.
 
 use std::{
-    collections::{BTreeSet, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_util::future::{join_all, select_ok};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
@@ -62,6 +63,21 @@ pub enum Error {
     /// No usable response: the connection failed, the timeout expired, the body was invalid, or the member has failed.
     #[error("{url}: {reason}")]
     NoValidResponse { url: String, reason: String },
+}
+
+/// Calls a member at its URLs, one after another, until it responds. Otherwise returns the last error.
+pub async fn ask_member<'a, T, F>(urls: &'a [String], call: impl Fn(&'a str) -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let mut error = no_valid_response("", "it has no peer URL");
+    for url in urls {
+        match call(url).await {
+            Err(e @ (Error::NoValidResponse { .. } | Error::OtherCluster { .. })) => error = e,
+            response => return response,
+        }
+    }
+    Err(error)
 }
 
 /// The response of another member to `GET /version`.
@@ -223,6 +239,17 @@ impl Client {
     pub async fn report(&self, url: &str, timeout: Duration) -> Result<MemberReport, Error> {
         let (headers, _) = self.call(url, get(probe::PATH), timeout).await?;
         Ok(probe::report_in(&headers))
+    }
+
+    /// Asks all `members` for their reports at the same time, at all their URLs. So this ends after `timeout`. The result lacks
+    /// the members that have not responded.
+    pub async fn reports(&self, members: &[&Member], timeout: Duration) -> BTreeMap<u64, MemberReport> {
+        let mut asked = Vec::new();
+        for Member { id, peer_urls, .. } in members.iter().filter(|member| !member.peer_urls.is_empty()) {
+            let calls: Vec<_> = peer_urls.iter().map(|url| Box::pin(self.report(url, timeout))).collect();
+            asked.push(async move { Some((*id, select_ok(calls).await.ok()?.0)) });
+        }
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Returns who has made these changes, as far as the member knows. Members that run etcd do not note it. `secret`

@@ -19,14 +19,14 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpSocket, TcpStream, UnixStream},
     runtime::Handle,
-    sync::oneshot,
     task::JoinSet,
     time::{Instant, Sleep, sleep, timeout},
 };
 
 use crate::{
+    actor::jobs,
     config::Url,
-    names,
+    names, sim,
     tls::{self, Connector},
     web::AnySocket,
 };
@@ -98,6 +98,9 @@ async fn open_socket(
     write_timeout: Option<Duration>,
 ) -> io::Result<AnySocket> {
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "dial: i/o timeout");
+    if let Some(machine) = sim::machine() {
+        return Ok(Box::new(timeout(connect_timeout, machine.connect(url.authority())).await.map_err(timed_out)??));
+    }
     if url.is_unix_socket() {
         let connecting = UnixStream::connect(url.socket_path());
         return Ok(Box::new(timeout(connect_timeout, connecting).await.map_err(timed_out)??));
@@ -114,12 +117,8 @@ async fn resolve(host_port: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host_port.parse() {
         return Ok(vec![address]);
     }
-    let (host_port, (addresses_tx, addresses_rx)) = (host_port.to_owned(), oneshot::channel());
-    let lookup = move || {
-        let _ = addresses_tx.send(names::resolve_blocking(&host_port));
-    };
-    std::thread::Builder::new().name("resolve-name".to_owned()).spawn(lookup)?;
-    addresses_rx.await.map_err(io::Error::other)?
+    let host_port = host_port.to_owned();
+    jobs::run_on_thread("resolve-name", move || names::resolve_blocking(&host_port)).await?
 }
 
 async fn connect_from(source_ip: Option<IpAddr>, host_port: &str) -> io::Result<TcpStream> {

@@ -34,6 +34,7 @@ use crate::{
     actor::shell::exit_on_panic,
     cluster::ids::hex,
     config::Url,
+    sim,
     tls::Acceptor,
     web::{
         self, AnySocket, HEAD_BYTES_MAX, HEADERS_MAX,
@@ -62,6 +63,13 @@ type UsesTls = bool;
 enum Socket {
     Tcp(std::net::TcpListener),
     Unix(std::os::unix::net::UnixListener),
+    Simulated(flume::Receiver<Box<dyn sim::Connection>>),
+}
+
+/// A socket that belongs to a runtime.
+pub(super) enum PeerListener {
+    Real(Listener),
+    Simulated(flume::Receiver<Box<dyn sim::Connection>>),
 }
 
 impl Socket {
@@ -69,14 +77,16 @@ impl Socket {
         match self {
             Socket::Tcp(l) => l.try_clone().map(Socket::Tcp),
             Socket::Unix(l) => l.try_clone().map(Socket::Unix),
+            Socket::Simulated(connections) => Ok(Socket::Simulated(connections.clone())),
         }
     }
 
     /// Must be called on a tokio runtime.
-    fn into_listener(self) -> io::Result<Listener> {
+    fn into_listener(self) -> io::Result<PeerListener> {
         match self {
-            Socket::Tcp(l) => TcpListener::from_std(l).map(Listener::Tcp),
-            Socket::Unix(l) => UnixListener::from_std(l).map(Listener::Unix),
+            Socket::Tcp(l) => TcpListener::from_std(l).map(Listener::Tcp).map(PeerListener::Real),
+            Socket::Unix(l) => UnixListener::from_std(l).map(Listener::Unix).map(PeerListener::Real),
+            Socket::Simulated(connections) => Ok(PeerListener::Simulated(connections)),
         }
     }
 }
@@ -90,9 +100,12 @@ impl BoundSockets {
     pub async fn bind(urls: &[Url], reuse_port: bool) -> io::Result<Self> {
         let mut sockets = Vec::new();
         for url in urls {
-            let socket = match listen(url, reuse_port).await? {
-                Listener::Tcp(l) => Socket::Tcp(l.into_std()?),
-                Listener::Unix(l) => Socket::Unix(l.into_std()?),
+            let socket = match sim::machine() {
+                Some(machine) => Socket::Simulated(machine.listen(url.authority())),
+                None => match listen(url, reuse_port).await? {
+                    Listener::Tcp(l) => Socket::Tcp(l.into_std()?),
+                    Listener::Unix(l) => Socket::Unix(l.into_std()?),
+                },
             };
             sockets.push((socket, url.is_secure()));
         }
@@ -111,7 +124,7 @@ impl BoundSockets {
             .iter()
             .filter_map(|(socket, _)| match socket {
                 Socket::Tcp(listener) => listener.local_addr().ok(),
-                Socket::Unix(_) => None,
+                Socket::Unix(_) | Socket::Simulated(_) => None,
             })
             .collect()
     }
@@ -186,16 +199,19 @@ async fn accept_connections(socket: Socket, service: PeerPortService, clients: C
     }
 }
 
-pub(super) async fn accept(listener: &Listener) -> (AnySocket, Option<SocketAddr>) {
+pub(super) async fn accept(listener: &PeerListener) -> (AnySocket, Option<SocketAddr>) {
     accept_next(|| async {
         match listener {
-            Listener::Tcp(l) => {
+            PeerListener::Real(Listener::Tcp(l)) => {
                 let (socket, remote_address) = l.accept().await?;
                 socket.set_nodelay(true)?;
                 detect_dead_connection(&socket, Some(STREAM_IO_TIMEOUT));
                 Ok((Box::new(socket) as AnySocket, Some(remote_address)))
             }
-            Listener::Unix(l) => Ok((Box::new(l.accept().await?.0) as AnySocket, None)),
+            PeerListener::Real(Listener::Unix(l)) => Ok((Box::new(l.accept().await?.0) as AnySocket, None)),
+            PeerListener::Simulated(connections) => {
+                Ok((Box::new(connections.recv_async().await.map_err(io::Error::other)?) as AnySocket, None))
+            }
         }
     })
     .await

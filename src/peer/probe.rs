@@ -84,9 +84,15 @@ impl Prober {
         ticks.tick().await;
         let mut clocks_differed = false;
         let mut settings_differed = false;
+        let mut has_connected = false;
         loop {
-            ticks.tick().await;
-            if self.metrics.answers_at_url() {
+            // The first probe does not wait for its tick, because the backup offers no times until the clocks are compared.
+            let is_regular = tokio::select! {
+                _ = ticks.tick() => true,
+                _ = self.metrics.status.has_connected.wait(), if !has_connected => false,
+            };
+            has_connected |= !is_regular;
+            if is_regular && self.metrics.answers_at_url() {
                 let is_dialled = self.shared.accepted_streams.load(Relaxed) > 0;
                 self.shared.wrong_address.set(!is_dialled && !self.reaches_itself().await);
             }

@@ -10,6 +10,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use metrics::{Counter, Gauge};
+use tokio::sync::SetOnce;
 
 use crate::config::Url;
 
@@ -20,13 +21,21 @@ pub struct ConnectionStatus {
     /// Time at which the member connected: nanoseconds since `created_at`, plus one. 0 means that the member is
     /// disconnected.
     connected_at_nanos: AtomicU64,
+    /// Set when the member connects for the first time.
+    pub has_connected: SetOnce<()>,
     active: Gauge,
     disconnects: Counter,
 }
 
 impl ConnectionStatus {
     pub fn new(active: Gauge, disconnects: Counter) -> Self {
-        Self { created_at: Instant::now(), connected_at_nanos: 0.into(), active, disconnects }
+        Self {
+            created_at: Instant::now(),
+            connected_at_nanos: 0.into(),
+            has_connected: SetOnce::new(),
+            active,
+            disconnects,
+        }
     }
 
     /// Must be called when a stream to the member was opened or a message was delivered.
@@ -34,6 +43,7 @@ impl ConnectionStatus {
         let now = self.created_at.elapsed().as_nanos() as u64 + 1;
         if self.connected_at_nanos.compare_exchange(0, now, Relaxed, Relaxed).is_ok() {
             self.active.increment(1);
+            let _ = self.has_connected.set(());
         }
     }
 

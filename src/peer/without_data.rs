@@ -8,11 +8,14 @@ use hyper::{body, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 
-use super::{listener::accept, wire};
+use super::{
+    listener::{PeerListener, accept},
+    wire,
+};
 use crate::{
     cluster::first_start::Consent,
     tls::Acceptor,
-    web::{self, AnySocket, Response, listen::Listener},
+    web::{self, AnySocket, Response},
 };
 
 /// The text of all responses.
@@ -56,7 +59,7 @@ impl WithoutData {
         self.calls_rx.drain()
     }
 
-    pub(super) fn serve(&mut self, listener: Listener, acceptor: Option<Arc<Acceptor>>) {
+    pub(super) fn serve(&mut self, listener: PeerListener, acceptor: Option<Arc<Acceptor>>) {
         let (consent, calls) = (self.consent.clone(), self.calls_tx.clone());
         self.tasks.spawn(async move {
             let mut connections = JoinSet::new();

@@ -4,7 +4,6 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
-        mpsc::SyncSender,
     },
     time::{Duration, Instant},
 };
@@ -14,7 +13,12 @@ use super::{
     clock::Clock, write_times::WriteTimes,
 };
 use crate::{
-    actor::{Actor, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow, timers::QUIET_INTERVAL},
+    actor::{
+        Actor, NoEffect, Sender, Turn,
+        placement::{ActorThreads, StopSignal},
+        shell::Flow,
+        timers::QUIET_INTERVAL,
+    },
     apply,
     pb::raftpb,
     request::AnswerQueues,
@@ -58,7 +62,7 @@ pub struct RaftActor {
     was_candidate: bool,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that raft sends no
     /// more messages to the log writer and the applier, and can stop them, too.
-    stopped_tx: Option<SyncSender<()>>,
+    stopped_tx: Option<StopSignal>,
     /// The time at which this leader sends its commit index to the followers, unless it has sent the index with new
     /// entries by then.
     send_commit_at: Option<Instant>,

@@ -94,7 +94,7 @@ pub use crate::{
 };
 
 use crate::{
-    actor::{Inbox, Message, Permit, Sender},
+    actor::{Inbox, Message, Permit, Sender, placement::StopSignal},
     apply,
     cluster::repair,
     pb::raftpb,
@@ -191,7 +191,7 @@ pub enum Control {
     Inspect(tokio::sync::oneshot::Sender<Inspection>),
     /// Stops the raft actor. Before it stops, it rejects all pending requests and hands over its last log writes and
     /// messages. The channel closes when the actor has stopped.
-    Stop(std::sync::mpsc::SyncSender<()>),
+    Stop(StopSignal),
 }
 
 /// A copy of raft's state, for the debug endpoint and for membership calls.

@@ -3,7 +3,6 @@
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
-    mpsc,
 };
 use std::time::{Duration, Instant};
 
@@ -479,10 +478,10 @@ fn raft_ticks_while_it_is_paused() {
 #[test]
 fn stop_channel_closes_when_the_actor_is_dropped() {
     let SingleMember { mut raft, raft_tx, wal: _wal, apply: _apply } = single_member(3, 300);
-    let (stopped_tx, stopped_rx) = mpsc::sync_channel(1);
+    let (stopped_tx, stopped_rx) = flume::bounded(1);
     raft_tx.control(Control::Stop(stopped_tx));
     raft.turn(Instant::now());
-    assert_eq!(stopped_rx.try_recv(), Err(mpsc::TryRecvError::Empty), "the other actors would stop too early");
+    assert_eq!(stopped_rx.try_recv(), Err(flume::TryRecvError::Empty), "the other actors would stop too early");
     drop(raft);
-    assert_eq!(stopped_rx.try_recv(), Err(mpsc::TryRecvError::Disconnected));
+    assert_eq!(stopped_rx.try_recv(), Err(flume::TryRecvError::Disconnected));
 }

@@ -29,11 +29,12 @@ use crate::{
     membership::json_file,
     peer::{
         BoundSockets,
-        client::{Client, Error, JoinRequest},
+        client::{Client, Error, JoinRequest, ask_member},
         identity,
         without_data::WithoutData,
     },
     request,
+    sim::{self, Bug},
 };
 
 /// Time limit per URL for asking another member whether the cluster runs.
@@ -187,7 +188,7 @@ async fn ask_all(
     // A call of a cluster with another id counts only if it was meant for this address, and not for an outdated name.
     let is_own = |authority: &str| config.initial_advertise_peer_urls.iter().any(|url| url.authority() == authority);
     let calls = port.take_calls().filter(|call| call.cluster_id == survey.cluster_id || is_own(&call.authority));
-    let calls: Vec<_> = calls.collect();
+    let calls: Vec<_> = calls.filter(|_| !sim::has(Bug::CallersIgnored)).collect();
     let callers = calls.iter().map(|call| (&call.peer_urls, call.cluster_id));
     let listed = survey.running().flat_map(|view| view.members.iter().map(|m| (&m.peer_urls, view.cluster_id)));
     let urls = callers.chain(listed).flat_map(|(urls, cluster_id)| urls.iter().map(move |url| (url, cluster_id)));
@@ -217,14 +218,14 @@ enum Attempt {
 
 /// Asks the member with these URLs whether the cluster runs.
 async fn ask(client: &Client, urls: &[String]) -> Answer {
-    for url in urls {
-        match client.members(url, ASK_TIMEOUT).await {
-            Ok(cluster) => return Answer::Running(cluster),
-            Err(Error::NoData { consent, .. }) => return Answer::NoData(consent),
-            Err(e) => tracing::debug!("cannot ask another member: {e}"),
+    match ask_member(urls, |url| client.members(url, ASK_TIMEOUT)).await {
+        Ok(cluster) => Answer::Running(cluster),
+        Err(Error::NoData { consent, .. }) => Answer::NoData(consent),
+        Err(e) => {
+            tracing::debug!("cannot ask another member: {e}");
+            Answer::None
         }
     }
-    Answer::None
 }
 
 /// Returns the view of the member at `url` after it has reached a quorum.

@@ -1,47 +1,38 @@
-//! Starts the continuous backup, decides twice a second whether this member ships it, and completes it at the stop.
+//! Starts the actors `timeline` and `backup`, and carries out their effects. The design is in [`crate::backup`].
 
 use std::{
+    cell::Cell,
     path::Path,
-    sync::{
-        Arc,
-        atomic::Ordering::Relaxed,
-        mpsc::{Receiver, RecvTimeoutError},
-    },
-    time::Duration,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, anyhow, bail};
-use futures_util::{
-    StreamExt,
-    future::{join, join_all},
-    stream::FuturesUnordered,
-};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::timeline::{TimelineChecker, clock_state};
 use crate::{
-    actor::{Inbox, placement::ActorThreads, spawn_task},
+    actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time},
+    apply::View,
     backup::{
-        Position,
+        Error, Host, Peer,
+        core::{self, Core, REPORT_TIMEOUT},
+        messages::{Effect, Message, Tick},
         object::Key,
-        recorder::{self, BackupSender, Input},
-        shipper::{BackupSettings, DELAY_MAX, Observation, Rank, Shipper, ShipperState},
+        recorder::{self, BackupSender},
+        rounds::{self, ROUND_TIMEOUT, ReadRound, Rounds},
+        shipper::{BackupSettings, Rank},
+        spill::SpillFile,
         target::Target,
         timeline::ClockState,
-        uploader::{self, SharedStatus},
+        uploader::{self, Uploader},
     },
     cluster::Member,
     config::{Config, KeepRule},
-    node::{Caller, Node, Replica},
+    node::{Caller, Replica},
+    peer::dial::run_on,
     storage::layout::RESTORE_DIR,
 };
 
-/// If all members are lost, the backup lacks the changes of this time, and of the time that their upload takes.
-const TICK_INTERVAL: Duration = Duration::from_millis(500);
-/// A member that has just connected has not sent its report yet.
-const FIRST_REPORT_DELAY: Duration = Duration::from_secs(6);
-/// A member that does not say within this time whether it ships counts as unable.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for uploading the last changes when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -51,13 +42,7 @@ pub struct PreparedBackup {
     rule: KeepRule,
     pub settings: BackupSettings,
     pub sender: BackupSender,
-    inbox: Inbox<Input, ()>,
-}
-
-pub struct RunningBackup {
-    sender: BackupSender,
-    ticker: tokio::task::JoinHandle<()>,
-    uploader_end: Receiver<()>,
+    inbox: Inbox<Message, Tick>,
 }
 
 /// Fails if a restore into the data directory has begun and not ended. The member would start with an empty store.
@@ -86,169 +71,186 @@ impl PreparedBackup {
         Ok(Some(Self { target, rule, settings, sender, inbox }))
     }
 
-    /// Must be called when the member has joined its cluster.
-    pub fn start(
-        self,
-        actor_threads: &mut ActorThreads,
-        config: &Config,
-        node: &Node,
-        checker: TimelineChecker,
-    ) -> anyhow::Result<RunningBackup> {
-        let (replica, status) = (&node.replica, Arc::<SharedStatus>::default());
-        let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
-        let (budgets, clock_reader) = (replica.accounts.budgets.clone(), replica.clone());
-        let wiring = uploader::Wiring {
-            target: self.target,
-            rule: self.rule,
-            cluster_id: replica.settings.cluster_id,
-            member_id: replica.settings.member_id,
-            identity: Box::new({
-                let replica = replica.clone();
-                move || replica.peer_client.identity().random
-            }),
-            storage: replica.storage.clone(),
-            view: replica.view.clone(),
-            timeline: replica.backup.timeline.clone(),
-            wait_until_current: Box::new(move || {
-                let view = runtime.block_on(reader.linearizable_view(&Caller::MEMBER));
-                view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
-            }),
-            budgets_unless: Box::new(move |version| {
-                let current = budgets.current();
-                let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
-                (current.version != version).then(|| (current.version, to_json()))
-            }),
-            is_clock_agreed: Box::new(move || clock_state(&clock_reader) == ClockState::Agreed),
-            queue_file: config.member_path().join("backup-queue"),
-            status: status.clone(),
-            metrics: replica.metrics.clone(),
+    fn start(self, actor_threads: &mut ActorThreads, config: &Config, replica: &Arc<Replica>) -> anyhow::Result<()> {
+        let wiring = core::Wiring {
+            host: Box::new(replica.clone()),
+            view: replica.view().clone(),
+            state: replica.backup().clone(),
+            own: self.sender,
+            base_interval: self.rule.base_interval(),
         };
-        let (compressor, uploader_end) = uploader::start(wiring).context("cannot start a thread for the backup")?;
-        actor_threads.start(self.inbox, (), move || compressor);
-        let ticker = spawn_task(tick(replica.clone(), self.sender.clone(), status, checker));
-        Ok(RunningBackup { sender: self.sender, ticker, uploader_end })
+        let member = Arc::new(uploader_wiring(self.target, self.rule, replica));
+        let effects = Effects {
+            replica: replica.clone(),
+            uploader: Cell::new(Some(Uploader::new(member.clone()))),
+            member,
+            upload_worker: Worker::with_thread("backup-changes").context("cannot start a thread for the backup")?,
+            spill_file: Cell::new(SpillFile::new(config.member_path().join("backup-queue"))),
+        };
+        let core = Core::new(wiring, Instant::now());
+        actor_threads.start(self.inbox, effects, move || core);
+        Ok(())
     }
 }
 
-impl RunningBackup {
-    /// Uploads what the backup lacks. Every member does this, because it may have acknowledged writes that the shipping
-    /// member has not received. Must be called after the applier has stopped. Blocks.
-    pub fn finish(self, replica: &Replica) {
-        self.ticker.abort();
-        if replica.backup.lacks_key.load(Relaxed) {
-            return;
-        }
-        let (position, second) = (Position::of(&replica.view.load()), replica.backup.timeline.last_second());
-        let _ = self.sender.sender.send_unlimited(Input::Tick { position, second, is_last: true });
-        if self.uploader_end.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            tracing::warn!(
-                "cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start does it"
-            );
-        }
+/// Must be called when the member has joined its cluster. Returns `None` if there is no continuous backup.
+pub fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    replica: &Arc<Replica>,
+    backup: Option<PreparedBackup>,
+) -> anyhow::Result<Option<BackupSender>> {
+    let (sender, host) = (backup.as_ref().map(|backup| backup.sender.clone()), Box::new(replica.clone()));
+    let wiring =
+        rounds::Wiring { host, view: replica.view().clone(), state: replica.backup().clone(), backup: sender.clone() };
+    let rounds = Rounds::new(wiring, Instant::now(), unix_time());
+    backup.map(|backup| backup.start(actor_threads, config, replica)).transpose()?;
+    actor_threads.start(Inbox::new("timeline", 1, usize::MAX).1, replica.clone(), move || rounds);
+    Ok(sender)
+}
+
+/// Uploads what the backup lacks. Must be called after the applier has stopped.
+pub async fn finish(backup: BackupSender) {
+    let (signal, finished) = flume::bounded(0);
+    let _ = backup.sender.send_unlimited(Message::Finish(signal));
+    if tokio::time::timeout(STOP_TIMEOUT, finished.recv_async()).await.is_err() {
+        tracing::warn!("cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start does it");
     }
 }
 
-fn ticks(period: Duration) -> tokio::time::Interval {
-    let mut ticks = tokio::time::interval(period);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    ticks
+fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> uploader::Wiring {
+    let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
+    let (budgets, identified, clock) = (replica.accounts().budgets.clone(), replica.clone(), replica.clone());
+    uploader::Wiring {
+        target,
+        rule,
+        cluster_id: replica.settings().cluster_id,
+        member_id: replica.settings().member_id,
+        identity: Box::new(move || identified.peer_client().identity().random),
+        storage: replica.storage().clone(),
+        view: replica.view().clone(),
+        timeline: replica.backup().timeline.clone(),
+        wait_until_current: Box::new(move || {
+            let reader = reader.clone();
+            let read = async move { reader.linearizable_view(&Caller::MEMBER).await.map_err(|e| e.to_string()) };
+            let view = jobs::block_on(run_on(&runtime, read)).unwrap_or_else(|e| Err(e.to_string()));
+            view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
+        }),
+        budgets_unless: Box::new(move |version| {
+            let current = budgets.current();
+            let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
+            (current.version != version).then(|| (current.version, to_json()))
+        }),
+        is_clock_agreed: Box::new(move || clock.clock_state() == ClockState::Agreed),
+        metrics: replica.metrics().clone(),
+    }
 }
 
-async fn tick(replica: Arc<Replica>, backup: BackupSender, status: Arc<SharedStatus>, mut checker: TimelineChecker) {
-    let (mut ticks, began, mut shipper) = (ticks(TICK_INTERVAL), checker.began, Shipper::default());
-    loop {
-        ticks.tick().await;
-        let others = other_members(&replica, began.elapsed(), shipper.needs_fresh_reports(began.elapsed()));
-        let (is_current, others) = join(checker.confirm(), others).await;
-        let status = status.lock().clone();
-        let now = Observation {
-            uptime: began.elapsed(),
-            rank: rank(&replica, replica.settings.member_id),
-            others,
-            is_current,
-            confirmed_at: checker.check.confirmed_at(),
-            is_healthy: !replica.monitor.health().is_disk_full
-                && replica.storage.damage().is_none()
-                && !uploader::corrupt_members(&replica.view.load()).contains(&replica.settings.member_id),
-            lacks_key: lacks_key(&replica),
-            applied_index: replica.view.load().applied_index,
-            uploaded_index: status.uploaded_index,
-            has_failed: status.changes_error.is_some(),
-        };
-        replica.backup.lacks_key.store(now.lacks_key, Relaxed);
-        replica.backup.shipper_state.store(Arc::new(shipper.update(&now)));
-        if backup.is_recording.swap(shipper.is_shipping, Relaxed) != shipper.is_shipping {
-            match shipper.is_shipping {
-                true => tracing::info!(url = replica.backup.url, "this member ships the backup"),
-                false => tracing::info!("another member ships the backup from now on"),
+/// The uploader and the file move to a thread for each job, and come back. The actor starts only one such job at a time.
+struct Effects {
+    replica: Arc<Replica>,
+    member: Arc<uploader::Wiring>,
+    uploader: Cell<Option<Uploader>>,
+    upload_worker: Worker,
+    spill_file: Cell<SpillFile>,
+}
+
+impl Environment<Core> for Effects {
+    async fn run(&self, effect: Effect) -> Message {
+        match effect {
+            Effect::AskForStates(ids) => {
+                let members = self.replica.view().load().members.clone();
+                let asked: Vec<_> = ids.into_iter().filter_map(|id| members.get(id)).collect();
+                let reports = self.replica.peer_client().reports(&asked, REPORT_TIMEOUT).await;
+                Message::States(reports.into_iter().map(|(id, report)| (id, report.backup)).collect())
+            }
+            Effect::Spill(blocks) => {
+                let mut file = self.spill_file.take();
+                let (spilled, file) = Worker::default().run(move || (file.write(blocks).ok(), file)).await;
+                self.spill_file.set(file);
+                Message::Spilled(spilled)
+            }
+            Effect::Upload(changes) => {
+                let mut uploader = self.uploader.take().expect("one upload runs at a time");
+                let (result, uploader) = self.upload_worker.run(move || (uploader.upload(changes), uploader)).await;
+                self.uploader.set(Some(uploader));
+                Message::Uploaded(result)
+            }
+            Effect::Base(job) => {
+                let member = self.member.clone();
+                let run = move || {
+                    threads::lower_priority();
+                    member.run(job)
+                };
+                let result = jobs::run_on_thread("backup-base", run).await;
+                Message::BaseStep(result.unwrap_or_else(|e| Err(Error::Failed(format!("cannot start a thread: {e}")))))
             }
         }
-        replica.backup.rival.store(status.rival.filter(|_| shipper.is_shipping).map(Arc::new));
-        let problem = shipper.is_shipping.then(|| problem(&replica, &shipper, is_current, status));
-        replica.backup.problem.store(problem.flatten().map(Arc::new));
-        if shipper.is_shipping {
-            let (second, position) = (replica.backup.timeline.last_second(), Position::of(&replica.view.load()));
-            let _ = backup.sender.try_send_later(Input::Tick { position, second, is_last: false });
-            backup.sender.wake();
-        }
     }
 }
 
-/// Returns what is wrong with the backup of a member that ships it.
-fn problem(replica: &Replica, shipper: &Shipper, is_current: bool, status: uploader::Status) -> Option<String> {
-    if let Some(seconds) = shipper.delay.map(|delay| delay.as_secs()) {
-        return Some(match status.changes_error.as_deref() {
-            None if clock_state(replica) == ClockState::Wrong => {
-                format!("it has no times for {seconds} s, because the clock of this member differs from the others")
-            }
-            None if !is_current => format!("for {seconds} s, no quorum has confirmed that this member has all writes"),
-            error => format!("nothing was written for {seconds} s: {}", error.unwrap_or("the target is slow")),
-        });
+impl Environment<Rounds> for Arc<Replica> {
+    async fn run(&self, ReadRound: ReadRound) -> rounds::Message {
+        rounds::Message::RoundEnded(self.catches_up_within(ROUND_TIMEOUT).await)
     }
-    if let Some(error) = status.base_error {
-        return Some(format!("cannot write a base or delete old objects: {error}"));
+}
+
+impl Host for Arc<Replica> {
+    fn rank(&self) -> Rank {
+        rank(self, self.settings().member_id)
     }
-    let time = status.without_base_since.map(|since| since.elapsed()).filter(|time| *time >= DELAY_MAX)?;
-    Some(format!("its first base is not complete after {} s", time.as_secs()))
+
+    fn peers(&self) -> Vec<Peer> {
+        let peer = |member: &Member| {
+            let (connected_since, report) =
+                (self.connected_since(member.id)?, self.member_connections().report(member.id));
+            Some(Peer {
+                rank: rank(self, member.id),
+                connected_since,
+                runs_actd: report.release.is_some(),
+                state: report.backup,
+            })
+        };
+        self.view()
+            .load()
+            .members
+            .iter()
+            .filter(|member| member.id != self.settings().member_id)
+            .filter_map(peer)
+            .collect()
+    }
+
+    fn clock_state(&self) -> ClockState {
+        let difference = |id| match id == self.settings().member_id {
+            true => Some(Duration::ZERO),
+            false => self.connected_since(id).and(self.member_connections().latency(id).clock_difference),
+        };
+        let view = self.view().load();
+        let voters = view.members.iter().filter(|member| !member.is_learner);
+        ClockState::of(&voters.map(|member| difference(member.id)).collect::<Vec<_>>())
+    }
+
+    fn is_alone(&self, view: &View) -> bool {
+        self.raft_status().can_skip_read_round(view.applied_term, view.applied_index)
+    }
+
+    fn is_healthy(&self) -> bool {
+        let is_corrupt = uploader::corrupt_members(&self.view().load()).contains(&self.settings().member_id);
+        !self.is_disk_full() && !self.is_store_damaged() && !is_corrupt
+    }
+
+    fn is_store_damaged(&self) -> bool {
+        self.storage().damage().is_some()
+    }
+
+    fn lacks_key(&self) -> bool {
+        let settings_of = |member: &Member| self.member_connections().report(member.id).backup_settings;
+        self.backup().settings.key_hash.is_none()
+            && self.view().load().members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some())
+    }
 }
 
 fn rank(replica: &Replica, member_id: u64) -> Rank {
-    let is_voter = replica.view.load().members.get(member_id).is_some_and(|member| !member.is_learner);
-    Rank { is_leader: member_id == replica.raft_status.read().leader, is_voter, member_id }
-}
-
-/// Returns the connected members and their states. With `asks_better`, asks those with a better rank now.
-async fn other_members(replica: &Replica, uptime: Duration, asks_better: bool) -> Vec<(Rank, ShipperState)> {
-    let (view, own) = (replica.view.load_full(), rank(replica, replica.settings.member_id));
-    let states = view.members.iter().filter(|member| member.id != own.member_id).map(|member| async move {
-        let (rank, report) = (rank(replica, member.id), replica.member_connections.report(member.id));
-        let state = match replica.connected_since(member.id)?.elapsed() < FIRST_REPORT_DELAY {
-            // Otherwise all members of a new cluster would write a base.
-            true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
-            true => ShipperState::Unable,
-            false if asks_better && rank < own && report.release.is_some() => ask_for_state(replica, member).await,
-            false => report.backup,
-        };
-        Some((rank, state))
-    });
-    join_all(states.collect::<Vec<_>>()).await.into_iter().flatten().collect()
-}
-
-async fn ask_for_state(replica: &Replica, member: &Member) -> ShipperState {
-    let mut calls = FuturesUnordered::new();
-    for url in &member.peer_urls {
-        calls.push(replica.peer_client.report(url, REPORT_TIMEOUT));
-    }
-    while let Some(answer) = calls.next().await {
-        if let Ok(report) = answer {
-            return report.backup;
-        }
-    }
-    ShipperState::Unable
-}
-
-fn lacks_key(replica: &Replica) -> bool {
-    let settings_of = |member: &Member| replica.member_connections.report(member.id).backup_settings;
-    replica.backup.settings.key_hash.is_none()
-        && replica.view.load().members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some())
+    let is_voter = replica.view().load().members.get(member_id).is_some_and(|member| !member.is_learner);
+    Rank { is_leader: member_id == replica.raft_status().read().leader, is_voter, member_id }
 }

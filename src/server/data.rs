@@ -1,11 +1,12 @@
 //! Opens the data directory: checks that the log and the store match, and recovers the state that raft starts with.
 
-use std::{fs, os::unix::fs::DirBuilderExt, panic::resume_unwind, sync::Arc, thread};
+use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
 
 use anyhow::{Context, bail};
 use prost::Message;
 
 use crate::{
+    actor::jobs,
     apply,
     cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex},
     config::{Config, ETCD_VERSION},
@@ -234,14 +235,10 @@ fn read_in_parallel(
     if !stores.has_only_current()? {
         return Ok((ReadLog::new(options)?, None, None));
     }
-    thread::scope(|scope| {
-        let log = scope.spawn(|| ReadLog::new(options));
-        let index = scope.spawn(|| saved_index::load(&mut stores.open_saved_index()?).ok());
-        let store = stores.open_current(store_options);
-        let log = log.join().unwrap_or_else(|panic| resume_unwind(panic));
-        let index = index.join().unwrap_or_else(|panic| resume_unwind(panic));
-        Ok((log?, Some(store?), index))
-    })
+    let read_index = || saved_index::load(&mut stores.open_saved_index()?).ok();
+    let (log, (index, store)) =
+        jobs::join(|| ReadLog::new(options), || jobs::join(read_index, || stores.open_current(store_options)));
+    Ok((log?, Some(store?), index))
 }
 
 /// Returns the index and the term of the last entry.

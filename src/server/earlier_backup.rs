@@ -2,14 +2,12 @@
 //! members have lost their data. Its cluster id does not matter, because a restore changes it, and so does another number of
 //! pods in Kubernetes.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
 use crate::{
+    actor::jobs,
     backup::{self, catalog::SeriesId, target::Target},
     cluster::first_start::Backup,
     config::Config,
@@ -38,12 +36,12 @@ impl EarlierBackup {
             // Names are not encrypted, so no key is needed.
             let target = Target::new(url, None)?;
             let read = move || {
-                while results_tx.send(series_with_data(&target)).is_ok() {
-                    thread::park_timeout(READ_INTERVAL);
+                while jobs::block_on(results_tx.send_async(series_with_data(&target))).is_ok() {
+                    jobs::sleep(READ_INTERVAL);
                 }
             };
             // The libraries for buckets panic on some invalid settings. The backup then counts as unreachable.
-            thread::Builder::new().name("backup-check".to_owned()).spawn(read).context("cannot start a thread")?;
+            jobs::start_thread("backup-check", read).context("cannot start a thread")?;
         }
         let (error, abandoned) = ("no response".to_owned(), config.backup_abandoned.clone());
         Ok(Self { results, series: url.is_none().then(Vec::new), error, abandoned, began: Instant::now() })

@@ -22,7 +22,10 @@ use crate::{
     config::{Config, Url},
     names,
     pb::raftpb::{Entry, HardState},
-    peer::{BoundSockets, client::Client},
+    peer::{
+        BoundSockets,
+        client::{Client, ask_member},
+    },
     telemetry::logs::LogRateLimiter,
     wal::{self, Wal},
 };
@@ -242,19 +245,13 @@ pub async fn check_versions(client: &Client, own_id: u64, members: &[Member]) ->
     let mut cluster_versions = Vec::new();
     let mut downgrading = None;
     for member in members.iter().filter(|member| member.id != own_id) {
-        for url in &member.peer_urls {
-            match client.versions(url, FETCH_TIMEOUT).await {
-                Ok(versions) => {
-                    cluster_versions.extend(versions.cluster.parse::<Version>());
-                    break;
-                }
-                Err(e) => tracing::warn!("cannot get a member's version: {e}"),
-            }
+        match ask_member(&member.peer_urls, |url| client.versions(url, FETCH_TIMEOUT)).await {
+            Ok(versions) => cluster_versions.extend(versions.cluster.parse::<Version>()),
+            Err(e) => tracing::warn!("cannot get a member's version: {e}"),
         }
-        for url in &member.peer_urls {
-            if downgrading.is_none() {
-                downgrading = client.downgrade_enabled(url, DOWNGRADE_QUERY_TIMEOUT).await.ok();
-            }
+        if downgrading.is_none() {
+            let ask = |url| client.downgrade_enabled(url, DOWNGRADE_QUERY_TIMEOUT);
+            downgrading = ask_member(&member.peer_urls, ask).await.ok();
         }
     }
     let own_release = Version::own();

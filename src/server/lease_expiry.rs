@@ -27,7 +27,7 @@ struct NodeHost(Arc<Node>);
 
 impl Host for NodeHost {
     fn leases(&self) -> LeaseSet {
-        self.0.replica.view.load().leases.clone()
+        self.0.replica.view().load().leases.clone()
     }
 
     fn backlog(&self) -> Option<Backlog> {
@@ -35,11 +35,11 @@ impl Host for NodeHost {
     }
 
     fn leading_term(&self) -> Option<u64> {
-        self.0.replica.raft_status.leading_term(&self.0.replica.view)
+        self.0.replica.raft_status().leading_term(self.0.replica.view())
     }
 
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {
-        self.0.replica.raft_status.clone().leadership_change(self.0.replica.view.clone(), known).boxed_local()
+        self.0.replica.raft_status().clone().leadership_change(self.0.replica.view().clone(), known).boxed_local()
     }
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
@@ -50,7 +50,7 @@ impl Host for NodeHost {
     }
 
     fn record_revocation_delay(&mut self, delay: Duration) {
-        self.0.replica.metrics.lease_expiry_delays.with(&[]).record(delay);
+        self.0.replica.metrics().lease_expiry_delays.with(&[]).record(delay);
     }
 }
 
@@ -63,7 +63,7 @@ impl Environment<LeaseActor<NodeHost>> for Arc<Node> {
 
 async fn revoke(node: &Node, id: i64, term: u64) {
     match node.replica.propose_as_leader(term, LeaseRevokeRequest { id }).await {
-        Ok(_) => node.replica.metrics.leases_expired.increment(1),
+        Ok(_) => node.replica.metrics().leases_expired.increment(1),
         // The lease no longer exists. The applier sends no notice after a failed revocation, so tell the expirer here
         // that the lease is gone.
         Err(Error::Request(request::Error::LeaseNotFound)) => {

@@ -13,7 +13,7 @@ use crate::{
         Control, Core, Effects, MembershipInbox, MembershipSender, Settings, State, V2Admission, Wiring,
         identity_file::OwnIdentity,
     },
-    node::Node,
+    node::{Handles, Node},
     peer::identity::random,
 };
 
@@ -27,17 +27,17 @@ impl RunningMembership {
         actor_threads: &mut ActorThreads,
         (sender, inbox): (MembershipSender, MembershipInbox),
         config: &Config,
-        node: &Arc<Node>,
+        (handles, node): (&Handles, &Arc<Node>),
         identity: OwnIdentity,
         v2_admission: Arc<V2Admission>,
     ) -> Self {
-        let (replica, monitor, final_state) = (&node.replica, node.replica.monitor.clone(), Arc::new(SetOnce::new()));
+        let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
         let has_joined = config.standby || config.initial_cluster_state != "new";
         let initial = join::initial_cluster(config).ok().filter(|_| has_joined);
         let settings = Settings {
-            cluster_id: replica.settings.cluster_id,
-            member_id: replica.settings.member_id,
-            is_standby: replica.settings.is_standby,
+            cluster_id: replica.settings().cluster_id,
+            member_id: replica.settings().member_id,
+            is_standby: replica.settings().is_standby,
             joins_by_itself: config.joins_by_itself(),
             initial_urls: initial.iter().flat_map(InitialCluster::urls).map(str::to_owned).collect(),
             spare_identity: random(),
@@ -46,12 +46,12 @@ impl RunningMembership {
         let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
         let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
         let wiring = Wiring {
-            view: replica.view.clone(),
-            raft_status: replica.raft_status.clone(),
-            connections: replica.member_connections.clone(),
+            view: replica.view().clone(),
+            raft_status: replica.raft_status().clone(),
+            connections: replica.member_connections().clone(),
             identity: identity.current.clone(),
             v2_admission,
-            is_leaving: replica.is_stopping.clone(),
+            is_leaving: handles.is_stopping.clone(),
             removed: node.removed.clone(),
             final_state: final_state.clone(),
             report_split: Box::new(move |split| monitor.set_split(split)),

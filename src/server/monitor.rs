@@ -19,23 +19,27 @@ use crate::{
         problems::{MemberObservation, Observation},
     },
     mvcc::growth,
-    node::{Caller, Node},
+    node::{Caller, Handles, Node},
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
     peer::MemberReport,
-    raft,
     telemetry::refusals,
 };
 
 /// Starts the monitor. When this returns, the disk guard is in effect. The caller must save the history once more at the stop.
-pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) -> Arc<HistoryFile> {
+pub fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    handles: &Handles,
+    node: &Arc<Node>,
+) -> Arc<HistoryFile> {
     let replica = &node.replica;
     let wiring = Wiring {
-        member_id: replica.settings.member_id,
-        quota_bytes: replica.settings.quota_bytes,
-        view: replica.view.clone(),
-        raft: replica.raft.clone(),
-        raft_status: replica.raft_status.clone(),
-        handle: replica.monitor.clone(),
+        member_id: replica.settings().member_id,
+        quota_bytes: replica.settings().quota_bytes,
+        view: replica.view().clone(),
+        raft: handles.raft.clone(),
+        raft_status: replica.raft_status().clone(),
+        handle: handles.monitor.clone(),
     };
     let (history_file, history) =
         HistoryFile::open(&config.member_path().join("history"), unix_time().as_secs() as i64);
@@ -92,9 +96,7 @@ impl Environment<Monitor> for Effects {
                     .iter()
                     .filter(|thread| !watchdog::measures(thread))
                     .for_each(ThreadStats::measure_delay);
-                let (answer, inspected) = tokio::sync::oneshot::channel();
-                replica.raft.control(raft::Control::Inspect(answer));
-                Message::RaftInspected(inspected.await.ok())
+                Message::RaftInspected(replica.inspect_raft().await.ok())
             }
             Effect::SampleLoad => Message::LoadSampled(Some(sample_load(node))),
             Effect::Observe => Message::Observed(Box::new(observe(node))),
@@ -108,7 +110,7 @@ impl Environment<Monitor> for Effects {
             }
             Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
             Effect::TidyMetrics => {
-                let metrics = replica.metrics.clone();
+                let metrics = replica.metrics().clone();
                 workers.computing.run(move || metrics.run_upkeep()).await;
                 Message::NoResult
             }
@@ -118,11 +120,11 @@ impl Environment<Monitor> for Effects {
                 Message::HistorySaved(workers.history.run(move || file.save(&history)).await)
             }
             Effect::MeasurePrefixes => {
-                let view = replica.view.clone();
+                let view = replica.view().clone();
                 Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
             }
             Effect::RaiseSpaceAlarm => {
-                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings.member_id);
+                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
                 let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
                 Message::AlarmRaised(replica.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
             }
@@ -131,7 +133,7 @@ impl Environment<Monitor> for Effects {
 }
 
 fn sample_load(node: &Node) -> Sample {
-    let (limits, hubs) = (&node.replica.limits, &node.watches.hubs);
+    let (limits, hubs) = (node.replica.limits(), &node.watches.hubs);
     limits.proposal_window.adapt();
     let unread = limits.answer_pieces.slot_usage().0 + limits.whole_answers.slot_usage().0;
     let blocked_watchers: usize = hubs.iter().map(|hub| hub.blocked_watchers()).sum();
@@ -150,15 +152,15 @@ fn copy_counters(node: &Node) -> EarlierCounters {
         copied_at: now,
         actors: registry.actors().iter().map(|actor| (actor.name, Work::of(&actor.snapshot(now), registry))).collect(),
         threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
-        stages: replica.metrics.stages.write_totals(),
+        stages: replica.metrics().stages.write_totals(),
         calls: node.traffic.calls(),
-        log_syncs: replica.metrics.wal_sync_times.with(&[]).counts(),
-        applied_index: replica.view.load().applied_index,
+        log_syncs: replica.metrics().wal_sync_times.with(&[]).counts(),
+        applied_index: replica.view().load().applied_index,
     }
 }
 
 fn measure_period(node: &Node, last: &Period) -> Period {
-    let metrics = &node.replica.metrics;
+    let metrics = node.replica.metrics();
     let (reads, writes) = (metrics.read_times.counts(), metrics.write_times.counts());
     Period {
         calls: node.traffic.calls(),
@@ -173,12 +175,12 @@ fn measure_period(node: &Node, last: &Period) -> Period {
 /// The core adds the fields that are left out here.
 fn observe(node: &Node) -> Observation {
     let (now, replica) = (Instant::now(), &node.replica);
-    let view = replica.view.load();
+    let view = replica.view().load();
     let members = view.members.iter().map(|member| {
-        let is_self = member.id == replica.settings.member_id;
+        let is_self = member.id == replica.settings().member_id;
         let report = match is_self {
             true => MemberReport::new(false, Vec::new(), 0),
-            false => replica.member_connections.report(member.id),
+            false => replica.member_connections().report(member.id),
         };
         MemberObservation {
             id: member.id,
@@ -190,26 +192,29 @@ fn observe(node: &Node) -> Observation {
             is_standby: replica.is_standby(member),
             is_connected: is_self || replica.connected_since(member.id).is_some(),
             matched: None,
-            wrong_urls: replica.member_connections.has_wrong_address(member.id).then(|| member.peer_urls.join(" and ")),
-            revision_difference: replica.view.revisions.difference(&report.revisions),
+            wrong_urls: replica
+                .member_connections()
+                .has_wrong_address(member.id)
+                .then(|| member.peer_urls.join(" and ")),
+            revision_difference: replica.view().revisions.difference(&report.revisions),
             release: report.release,
             is_disk_full: report.is_disk_full,
             problems: report.problems,
             backup_difference: report
                 .backup_settings
-                .filter(|_| !replica.backup.url.is_empty())
-                .and_then(|other| replica.backup.settings.difference(other)),
+                .filter(|_| !replica.backup().url.is_empty())
+                .and_then(|other| replica.backup().settings.difference(other)),
         }
     });
     let actors = node.registry.actors();
     let log_turn = actors.iter().find(|actor| actor.name == "wal").and_then(|actor| actor.current_turn(now));
-    let syncs = &replica.metrics.wal_sync_times.with(&[]);
-    let owners = replica.accounts.owners.reports(now);
+    let syncs = &replica.metrics().wal_sync_times.with(&[]);
+    let owners = replica.accounts().owners.reports(now);
     let shows_keys = !view.auth.is_enabled();
     Observation {
         members: members.collect(),
         successor: replica.successor(|_| ()),
-        store_damage: replica.storage.damage().as_deref().cloned(),
+        store_damage: replica.storage().damage().as_deref().cloned(),
         main_writer: owners::main_writer(&owners),
         heavy_writes: owners::heavy_writes(&owners),
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
@@ -218,8 +223,8 @@ fn observe(node: &Node) -> Observation {
         log_write_time: log_turn.map_or(Duration::ZERO, |(_, time)| time),
         store_sync_time: node.snapshotter.checkpoint_time(now),
         refusals: refusals::counts(),
-        backup_rival: replica.backup.rival.load().as_deref().map(ToString::to_string),
-        backup_problem: replica.backup.problem.load().as_deref().cloned(),
+        backup_rival: replica.backup().status.load().rival.map(|series| series.to_string()),
+        backup_problem: replica.backup().status.load().problem.clone(),
         ..Observation::default()
     }
 }

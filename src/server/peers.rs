@@ -113,7 +113,7 @@ impl PeerEvents for RaftForwarder {
                 "cannot continue: this data directory is a copy, and the original member is connected to the cluster; \
                  to add a member, start it with an empty data directory"
             );
-            std::process::exit(1);
+            crate::actor::shell::exit();
         }
     }
 }
@@ -122,7 +122,7 @@ impl PeerEvents for RaftForwarder {
 mod tests {
     use super::*;
     use crate::{
-        node::{Node, Replica, test_support::test_node},
+        node::{Node, test_support::test_node},
         pb::raftpb::Entry,
     };
 
@@ -132,7 +132,7 @@ mod tests {
 
     fn raft_forwarder(node: &Node) -> RaftForwarder {
         let Node { replica, removed, registry, .. } = node;
-        let Replica { raft, raft_status, view, .. } = &**replica;
+        let (raft, raft_status, view) = (replica.raft_and_monitor().0, replica.raft_status(), replica.view());
         let raft_forwarder = RaftForwarder::new(
             raft.clone(),
             raft_status.clone(),

@@ -1,16 +1,19 @@
 //! Starts the actors that process a write: raft, the log writer, the applier, and the connections to other members.
 
-use std::sync::{Arc, atomic::Ordering};
-
-use super::{
-    data::OpenedData,
-    wiring::{self, SharedState},
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
 };
+
+use super::{data::OpenedData, wiring};
 use crate::{
+    accounts::budgets::PublishedBudgets,
     actor::placement::ActorThreads,
     apply::{self, AnswerQueues, ApplySender},
+    backup::recorder::BackupSender,
     config::Config,
-    membership::{MembershipSender, V2Admission},
+    membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
+    node::Handles,
     pb::raftpb::MessageType,
     peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
@@ -21,12 +24,15 @@ use crate::{
     watch,
 };
 
-/// What the actors need in addition to the configuration, the shared state and the opened data.
+/// What the actors need in addition to the configuration, the handles and the opened data.
 pub struct Pipeline {
-    pub raft_inbox: RaftInbox,
     pub answer_queues: AnswerQueues,
-    /// The applier reports changes to these watch hubs.
-    pub hubs: Vec<watch::PublishedViewSender>,
+    pub identity: OwnIdentity,
+    pub budgets: Arc<PublishedBudgets>,
+    /// `None` if there is no continuous backup.
+    pub backup: Option<BackupSender>,
+    /// Index of the newest entry whose effects are visible.
+    pub applied: Arc<AtomicU64>,
     /// Options for opening the store that the leader sends if this member is far behind.
     pub store_options: fjall::Options,
     /// TLS for connections to other members.
@@ -45,25 +51,29 @@ pub struct StartedPipeline {
 }
 
 impl Pipeline {
+    /// The applier reports changes to the watch `hubs`.
     pub fn start(
-        self,
+        &self,
         config: &Config,
         actor_threads: &mut ActorThreads,
-        shared: &SharedState,
+        handles: &Handles,
         opened: OpenedData,
+        raft_inbox: RaftInbox,
+        hubs: Vec<watch::PublishedViewSender>,
     ) -> anyhow::Result<StartedPipeline> {
-        let Self { raft_inbox, answer_queues, hubs, store_options, tls, membership } = self;
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, initial_members, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
-        let transport = wiring::transport(config, actor_threads, shared, &stores, tls, membership);
+        let transport = wiring::transport(config, actor_threads, handles, &stores, self);
         let peers = transport.clone();
         let admission =
-            Arc::new(V2Admission::new(shared.view.clone(), ids.member, move |members| peers.set_members(members)));
-        let log_writer = wiring::log_writer(config, log, shared);
-        let wal = wal::writer::start(actor_threads, &shared.raft, log_writer, raft::notifier(&shared.raft));
-        let install = transfer::installer(shared.storage.clone(), stores.clone(), store_options, apply_settings);
-        let apply = apply::start(actor_threads, &shared.raft, apply_core, |apply| {
-            wiring::applier_wiring(config, shared, apply, admission.clone(), answer_queues.clone(), hubs, install)
+            Arc::new(V2Admission::new(handles.view.clone(), ids.member, move |members| peers.set_members(members)));
+        let log_bytes = Arc::<AtomicU64>::default();
+        let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
+        let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, raft::notifier(&handles.raft));
+        let install =
+            transfer::installer(handles.storage.clone(), stores.clone(), self.store_options.clone(), apply_settings);
+        let apply = apply::start(actor_threads, &handles.raft, apply_core, |apply| {
+            wiring::applier_wiring(config, handles, apply, admission.clone(), self, hubs, install)
         });
         admission.set_members(&members);
         // At its first start, this member needs these addresses until it has applied the member list from the log.
@@ -71,8 +81,8 @@ impl Pipeline {
         for member in &initial_members {
             transport.add_unlisted_peer(member.id, &member.peer_urls);
         }
-        let (outgoing, status) = (transport.clone(), shared.raft_status.clone());
-        let (connections, view) = (transport.clone(), shared.view.clone());
+        let (outgoing, status) = (transport.clone(), handles.raft_status.clone());
+        let (connections, view) = (transport.clone(), handles.view.clone());
         let raft_wiring = raft::Wiring {
             wal: wal.clone(),
             apply: apply.clone(),
@@ -81,16 +91,16 @@ impl Pipeline {
                 status.appends_sent.fetch_add(appends as u64, Ordering::Relaxed);
                 outgoing.send(messages);
             }),
-            answer_queues,
-            status: shared.raft_status.clone(),
-            applied: shared.applied.clone(),
+            answer_queues: self.answer_queues.clone(),
+            status: handles.raft_status.clone(),
+            applied: self.applied.clone(),
             clock: wiring::raft_clock(config),
             count_connected: Box::new(move || {
                 view.load().members.iter().filter(|member| connections.connected_since(member.id).is_some()).count()
             }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let checkpoints = wiring::checkpoints(config, shared, stores);
+        let checkpoints = wiring::checkpoints(config, handles, stores, log_bytes);
         Ok(StartedPipeline { wal, apply, transport, admission, checkpoints })
     }
 }

@@ -28,7 +28,7 @@ pub async fn enable_authentication(node: &Node, config: &Config) -> anyhow::Resu
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read the password of root in {path}"))?;
     let password = text.trim_end_matches(['\r', '\n']);
     ensure!(!password.is_empty(), "the file {path} (--auth-root-password-file) contains no password");
-    while !node.replica.view.load().auth.is_enabled() {
+    while !node.replica.view().load().auth.is_enabled() {
         match create_root_and_enable(node, password).await {
             Ok(()) => tracing::info!("authentication is enabled"),
             Err(Error::Request(request::Error::Stopped)) => break,

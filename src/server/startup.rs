@@ -22,7 +22,7 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
     }
     let threshold_bytes = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
     let freeable_bytes =
-        node.replica.storage.load().table_bytes().saturating_sub(node.replica.view.load().kv.sizes.in_use);
+        node.replica.storage().load().table_bytes().saturating_sub(node.replica.view().load().kv.sizes.in_use);
     if freeable_bytes >= threshold_bytes {
         tracing::info!(freeable_bytes, threshold_bytes, "defragmenting the store in the background");
         node.maintenance.defragmenter.request();
@@ -34,12 +34,12 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
 /// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
 /// start, these are the first entries that this member adds to the log.
 pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
-    let member = node.replica.settings.member_id;
+    let member = node.replica.settings().member_id;
     let urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
     let attempt = || async {
         // Wait for a leader, and until all committed entries are applied, because they contain the member list.
-        let raft = node.replica.raft_status.until(|now| now.leader != 0).await;
-        node.replica.view.until(|view| view.applied_index >= raft.commit && view.members.get(member).is_some()).await;
+        let raft = node.replica.raft_status().until(|now| now.leader != 0).await;
+        node.replica.view().until(|view| view.applied_index >= raft.commit && view.members.get(member).is_some()).await;
         let oldest_release = node.members.oldest_release().await;
         node.replica
             .propose_readable_by(oldest_release, None, bootstrap::publish_request(member, &config.name, &urls))
@@ -62,7 +62,7 @@ pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow:
             },
         }
     }
-    if let Some(term) = node.replica.raft_status.term_if_only_member() {
+    if let Some(term) = node.replica.raft_status().term_if_only_member() {
         // A single member does not need the versions of others. It sets the cluster version before it serves clients,
         // so that every client sees this version.
         if let Err(e) = node.members.update_cluster_version(term).await {

@@ -17,7 +17,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
-    let actor = Expirer { view: node.replica.view.clone(), raft_status: node.replica.raft_status.clone() };
+    let actor = Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
     let (_, inbox) = Inbox::new("v2", 1, usize::MAX);
     actor_threads.start(inbox, node.clone(), move || actor);
 }

@@ -1,21 +1,22 @@
-//! Creates the inputs of each actor from the configuration and the shared state.
+//! Creates the inputs of each actor from the configuration and the [`Handles`].
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::{Context, anyhow};
 use aws_lc_rs::rand;
-use tokio::sync::SetOnce;
 
 use super::{
     backup::PreparedBackup,
     data::{self, Ids, OpenedData},
-    peers, standby,
+    peers,
+    pipeline::Pipeline,
+    standby,
 };
 use crate::{
     accounts::{self, Accounts, budgets::PublishedBudgets},
@@ -23,29 +24,24 @@ use crate::{
         Inbox, Registry,
         placement::{ActorThreads, Thread},
     },
-    apply::{self, AnswerQueues, ApplySender, ViewCell},
+    apply::{self, ApplySender, ViewCell},
     auth::{Logins, TokenProvider},
-    backup::{
-        BackupState, Position,
-        recorder::{BackupSender, Recorder},
-    },
+    backup::{BackupState, Position, recorder::Recorder},
     cluster::ids::RequestIds,
     config::Config,
     http::{members::MemberEndpoints, runtime},
     lease::{self, Expirer, actor::LeaseSender},
-    membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
-    monitor,
+    membership::V2Admission,
     node::{
-        self, Limits, Node, Replica,
+        self, Handles, Limits, Node,
         limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},
     },
     peer::{self, MemberReport, Transport, client::Client},
     raft::{self, RaftInbox, RaftSender, Recovered},
     request::AnswerReceiver,
     snapshot::{Snapshotter, StoreTransfers, actor::StoreForIndex, checkpoints},
-    storage::{CurrentStore, Defragmenter, Storage, StoreDir},
+    storage::{Defragmenter, Storage, StoreDir},
     telemetry::{Metrics, Tracing, spans},
-    tls::Connector,
     wal::{self, Wal},
     watch,
     web::memory::client_memory_max,
@@ -62,70 +58,58 @@ const APPLY_LAG_MAX: u64 = 5_000;
 /// limit is higher, so that revocations are still accepted when other proposals are refused.
 const REVOKE_LAG_MAX: u64 = 10_000;
 
-/// State and senders that several actors share.
-pub struct SharedState {
-    pub ids: Ids,
-    pub identity: OwnIdentity,
-    pub registry: Registry,
-    pub metrics: Metrics,
-    pub storage: Arc<CurrentStore>,
-    pub view: ViewCell,
-    /// Index of the newest entry whose effects are visible.
-    pub applied: Arc<AtomicU64>,
-    /// Number of bytes written to the write-ahead log since the process started.
-    pub log_bytes: Arc<AtomicU64>,
-    pub raft: RaftSender,
-    pub raft_status: Arc<raft::Status>,
-    pub leases: LeaseSender,
-    pub snapshotter: Snapshotter,
-    /// Set when this member has been removed from its cluster.
-    pub removed: Arc<SetOnce<()>>,
-    pub monitor: Arc<monitor::Handle>,
-    /// Whether this member stops or leaves its cluster.
-    pub is_stopping: Arc<AtomicBool>,
-    pub budgets: Arc<PublishedBudgets>,
-    pub logins: Arc<Logins>,
-    pub backup: Arc<BackupState>,
-    /// `None` if there is no continuous backup.
-    pub backup_sender: Option<BackupSender>,
+pub fn handles(
+    config: &Config,
+    opened: &OpenedData,
+    (raft, leases, snapshotter): (RaftSender, LeaseSender, Snapshotter),
+    logins: Arc<Logins>,
+    backup: Option<&PreparedBackup>,
+) -> Handles {
+    Handles {
+        settings: node_settings(config, opened.ids),
+        view: ViewCell::new(opened.apply_core.view()),
+        storage: opened.storage.clone(),
+        raft,
+        raft_status: Arc::new(raft::Status::new(Duration::from_millis(config.heartbeat_interval_ms))),
+        leases,
+        snapshotter,
+        monitor: Arc::default(),
+        backup: Arc::new(BackupState {
+            url: config.backup_url.clone(),
+            target: backup.map(|backup| backup.target.clone()),
+            settings: backup.map(|backup| backup.settings).unwrap_or_default(),
+            ..BackupState::default()
+        }),
+        logins,
+        is_stopping: Arc::default(),
+        removed: Arc::default(),
+        registry: Registry::default(),
+        metrics: Metrics::new(config.metrics == "extensive"),
+    }
 }
 
-impl SharedState {
-    pub fn new(
-        config: &Config,
-        opened: &OpenedData,
-        raft: RaftSender,
-        leases: LeaseSender,
-        snapshotter: Snapshotter,
-        logins: Arc<Logins>,
-        backup: Option<&PreparedBackup>,
-    ) -> Self {
-        Self {
-            ids: opened.ids,
-            identity: OwnIdentity::new(config, opened.identity.clone()),
-            registry: Registry::default(),
-            metrics: Metrics::new(config.metrics == "extensive"),
-            storage: opened.storage.clone(),
-            view: ViewCell::new(opened.apply_core.view()),
-            applied: Arc::new(AtomicU64::new(opened.apply_core.applied_index())),
-            log_bytes: Arc::default(),
-            raft,
-            raft_status: Arc::new(raft::Status::new(Duration::from_millis(config.heartbeat_interval_ms))),
-            leases,
-            snapshotter,
-            removed: Arc::default(),
-            monitor: Arc::default(),
-            is_stopping: Arc::default(),
-            budgets: Arc::default(),
-            logins,
-            backup: Arc::new(BackupState {
-                url: config.backup_url.clone(),
-                target: backup.map(|backup| backup.target.clone()),
-                settings: backup.map(|backup| backup.settings).unwrap_or_default(),
-                ..BackupState::default()
-            }),
-            backup_sender: backup.map(|backup| backup.sender.clone()),
-        }
+fn node_settings(config: &Config, ids: Ids) -> node::Settings {
+    node::Settings {
+        cluster_id: ids.cluster,
+        member_id: ids.member,
+        max_request_bytes: config.max_request_bytes as usize,
+        max_txn_ops: config.max_txn_ops as usize,
+        max_txn_keys: config.max_txn_keys,
+        quota_bytes: config.quota(),
+        configured_quota_bytes: config.quota_backend_bytes,
+        request_timeout: request_timeout(config),
+        min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
+        persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
+        strict_reconfig_check: config.strict_reconfig_check,
+        max_learners: config.learners_max(),
+        is_standby: standby::is_standby(config),
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        slow_request_threshold: config.slow_request_threshold(),
+        gateway: config.enable_grpc_gateway,
+        v2_api: config.enable_v2,
+        profiles: config.enable_pprof || config.log_level == "debug",
+        fast_lease_keep_alive: config.feature_gates.enabled("FastLeaseKeepAlive"),
+        features: config.feature_gates.states().map(|(gate, open)| (gate.name, gate.stage.name(), open)).collect(),
     }
 }
 
@@ -182,8 +166,7 @@ pub fn raft_clock(config: &Config) -> raft::ClockSettings {
     }
 }
 
-pub fn log_writer(config: &Config, log: Wal, shared: &SharedState) -> wal::Writer {
-    let (metrics, log_bytes) = (shared.metrics.clone(), shared.log_bytes.clone());
+pub fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
     let sync_times = metrics.wal_sync_times.with(&[]);
     let on_write: wal::writer::WriteCallback = Arc::new(move |appended| {
         log_bytes.fetch_add(appended.bytes, Ordering::Relaxed);
@@ -202,30 +185,34 @@ pub fn log_writer(config: &Config, log: Wal, shared: &SharedState) -> wal::Write
 pub fn transport(
     config: &Config,
     actor_threads: &mut ActorThreads,
-    shared: &SharedState,
+    handles: &Handles,
     stores: &Arc<StoreDir>,
-    tls: Option<Connector>,
-    contacts: MembershipSender,
+    pipeline: &Pipeline,
 ) -> Arc<Transport> {
-    let SharedState { raft, raft_status, view, removed, registry, .. } = shared;
-    let raft_forwarder =
-        peers::RaftForwarder::new(raft.clone(), raft_status.clone(), view.clone(), removed.clone(), contacts, registry);
+    let Handles { raft, raft_status, view, removed, registry, .. } = handles;
+    let raft_forwarder = peers::RaftForwarder::new(
+        raft.clone(),
+        raft_status.clone(),
+        view.clone(),
+        removed.clone(),
+        pipeline.membership.clone(),
+        registry,
+    );
     let imported_bytes = Arc::new(AtomicU64::new(0));
-    let monitor = shared.monitor.clone();
+    let monitor = handles.monitor.clone();
     let databases = StoreTransfers {
         imported_bytes: imported_bytes.clone(),
-        snapshotter: shared.snapshotter.clone(),
+        snapshotter: handles.snapshotter.clone(),
         raft: raft.clone(),
         view: view.clone(),
-        metrics: shared.metrics.clone(),
+        metrics: handles.metrics.clone(),
         is_disk_full: Arc::new(move || monitor.health().is_disk_full),
         dir: stores.clone(),
         incoming_file: config.member_path().join("incoming.db"),
-        runtime: tokio::runtime::Handle::current(),
     };
-    let monitor = shared.monitor.clone();
-    let (budgets, backup, view) = (shared.budgets.clone(), shared.backup.clone(), view.clone());
-    let (is_standby, is_stopping) = (standby::is_standby(config), shared.is_stopping.clone());
+    let monitor = handles.monitor.clone();
+    let (budgets, backup, view) = (pipeline.budgets.clone(), handles.backup.clone(), view.clone());
+    let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
     let learners_max = Some(config.learners_max());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
@@ -235,15 +222,15 @@ pub fn transport(
                 MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
-            let (backup, backup_settings) = (**backup.shipper_state.load(), Some(backup.settings));
+            let (backup, backup_settings) = (backup.status.load().state, Some(backup.settings));
             MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, ..report }
         }),
-        cluster_id: shared.ids.cluster,
-        member_id: shared.ids.member,
-        identity: shared.identity.current.clone(),
+        cluster_id: handles.settings.cluster_id,
+        member_id: handles.settings.member_id,
+        identity: pipeline.identity.current.clone(),
         own_peer_urls: config.initial_advertise_peer_urls.clone(),
         local_address: config.local_address(),
-        tls,
+        tls: pipeline.tls.clone(),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
         // As in etcd, each member uses its own values for entries without a mark. See `apply::Settings`.
         common_settings: format!(
@@ -256,40 +243,40 @@ pub fn transport(
         arbiter: actor_threads.thread_handle(Thread::Raft),
         background_runtime: tokio::runtime::Handle::current(),
         registry: registry.clone(),
-        metrics: shared.metrics.clone(),
+        metrics: handles.metrics.clone(),
     })
 }
 
 /// Creates the inputs of the applier. `install` switches to a store that the leader has sent.
 pub fn applier_wiring(
     config: &Config,
-    shared: &SharedState,
+    handles: &Handles,
     apply: &ApplySender,
     admission: Arc<V2Admission>,
-    answer_queues: AnswerQueues,
+    pipeline: &Pipeline,
     hubs: Vec<watch::PublishedViewSender>,
     install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
 ) -> apply::Wiring {
-    let (leases, monitor) = (shared.leases.clone(), shared.monitor.clone());
-    let (logins, identity) = (shared.logins.clone(), shared.identity.clone());
-    let (removed, member_id) = (shared.removed.clone(), shared.ids.member);
+    let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
+    let (logins, identity) = (handles.logins.clone(), pipeline.identity.clone());
+    let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
     apply::Wiring {
-        notify_raft: raft::notifier(&shared.raft),
-        answer_queues,
-        view: shared.view.clone(),
-        applied: shared.applied.clone(),
+        notify_raft: raft::notifier(&handles.raft),
+        answer_queues: pipeline.answer_queues.clone(),
+        view: handles.view.clone(),
+        applied: pipeline.applied.clone(),
         hubs: hubs.into_iter().map(|hub| Box::new(hub) as Box<dyn apply::Hub>).collect(),
         recorder: Box::new(Recorder::new(
-            shared.backup.timeline.clone(),
-            shared.backup_sender.clone(),
-            Position::of(&shared.view.load()),
+            handles.backup.timeline.clone(),
+            pipeline.backup.clone(),
+            Position::of(&handles.view.load()),
         )),
         send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
         request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
         change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
-        metrics: shared.metrics.clone(),
+        metrics: handles.metrics.clone(),
         install,
-        start_hash_job: apply::hash_job_starter(apply, shared.applied.clone()),
+        start_hash_job: apply::hash_job_starter(apply, pipeline.applied.clone()),
         slow_apply_threshold: config.warning_apply_duration.to_std(),
         clean_up: apply::CleanUpSettings { keys: config.compaction_batch(), pause: config.compaction_pause() },
         on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
@@ -302,11 +289,16 @@ pub fn applier_wiring(
     }
 }
 
-pub fn checkpoints(config: &Config, shared: &SharedState, stores: Arc<StoreDir>) -> checkpoints::Wiring {
-    let view = shared.view.clone();
+pub fn checkpoints(
+    config: &Config,
+    handles: &Handles,
+    stores: Arc<StoreDir>,
+    log_bytes: Arc<AtomicU64>,
+) -> checkpoints::Wiring {
+    let view = handles.view.clone();
     checkpoints::Wiring {
-        storage: shared.storage.clone(),
-        raft: shared.raft.clone(),
+        storage: handles.storage.clone(),
+        raft: handles.raft.clone(),
         progress: Box::new(move || data::progress(&view.load())),
         record_progress: Box::new(move |progress| {
             if let Err(e) = stores.record_progress(progress) {
@@ -314,8 +306,8 @@ pub fn checkpoints(config: &Config, shared: &SharedState, stores: Arc<StoreDir>)
             }
         }),
         entries_per_checkpoint: config.snapshot_count,
-        log_bytes: shared.log_bytes.clone(),
-        metrics: shared.metrics.clone(),
+        log_bytes,
+        metrics: handles.metrics.clone(),
     }
 }
 
@@ -323,7 +315,7 @@ pub fn checkpoints(config: &Config, shared: &SharedState, stores: Arc<StoreDir>)
 pub fn store_for_index(node: Arc<Node>) -> StoreForIndex {
     Box::new(move || {
         let may_save = node.has_joined.initialized() && !node.health().is_space_short();
-        may_save.then(|| node.replica.storage.load() as Arc<dyn Storage>)
+        may_save.then(|| node.replica.storage().load() as Arc<dyn Storage>)
     })
 }
 
@@ -340,65 +332,26 @@ fn request_timeout(config: &Config) -> Duration {
 
 pub fn node(
     config: &Config,
-    shared: &SharedState,
-    apply: ApplySender,
-    hubs: Vec<watch::HubClient>,
+    actor_threads: &mut ActorThreads,
+    handles: &Handles,
+    (apply, hubs): (ApplySender, Vec<watch::HubClient>),
     member_connections: Arc<Transport>,
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
-    let settings = node::Settings {
-        cluster_id: shared.ids.cluster,
-        member_id: shared.ids.member,
-        max_request_bytes: config.max_request_bytes as usize,
-        max_txn_ops: config.max_txn_ops as usize,
-        max_txn_keys: config.max_txn_keys,
-        quota_bytes: config.quota(),
-        configured_quota_bytes: config.quota_backend_bytes,
-        request_timeout: request_timeout(config),
-        min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
-        persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
-        strict_reconfig_check: config.strict_reconfig_check,
-        max_learners: config.learners_max(),
-        is_standby: standby::is_standby(config),
-        election_timeout: Duration::from_millis(config.election_timeout_ms),
-        slow_request_threshold: config.slow_request_threshold(),
-        gateway: config.enable_grpc_gateway,
-        v2_api: config.enable_v2,
-        profiles: config.enable_pprof || config.log_level == "debug",
-        fast_lease_keep_alive: config.feature_gates.enabled("FastLeaseKeepAlive"),
-        features: config.feature_gates.states().map(|(gate, open)| (gate.name, gate.stage.name(), open)).collect(),
-    };
-    let storage = shared.storage.clone();
-    let defragmenter = Defragmenter::start(storage.clone()).context("cannot start a thread for defragmentation")?;
-    let replica = Replica {
-        request_ids: RequestIds::new(settings.member_id, unix_ms()),
-        settings,
-        view: shared.view.clone(),
-        storage,
-        raft: shared.raft.clone(),
-        raft_status: shared.raft_status.clone(),
-        limits: Limits::new(&shared.registry, client_memory_max(config.max_client_memory_bytes)),
-        accounts,
-        backup: shared.backup.clone(),
-        member_connections,
-        peer_client: peer_client.with_identity(shared.identity.current.clone()),
-        logins: shared.logins.clone(),
-        monitor: shared.monitor.clone(),
-        is_stopping: shared.is_stopping.clone(),
-        metrics: shared.metrics.clone(),
-    };
+    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone());
     let wiring = node::Wiring {
         apply,
-        leases: shared.leases.clone(),
         hubs,
-        snapshotter: shared.snapshotter.clone(),
-        defragmenter,
-        registry: shared.registry.clone(),
+        accounts,
+        member_connections,
+        peer_client,
+        defragmenter: defragmenter.context("cannot start a thread for defragmentation")?,
+        limits: Limits::new(&handles.registry, client_memory_max(config.max_client_memory_bytes)),
+        request_ids: RequestIds::new(handles.settings.member_id, unix_ms()),
         tracing: tracing(config)?,
-        removed: shared.removed.clone(),
     };
-    Ok(Arc::new(Node::new(replica, wiring)))
+    Ok(Arc::new(Node::new(handles.clone(), wiring)))
 }
 
 fn tracing(config: &Config) -> anyhow::Result<Option<Tracing>> {
@@ -448,14 +401,19 @@ fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
     }
 }
 
-pub fn accounts(shared: &SharedState, transport: Arc<Transport>, peer_client: Client) -> accounts::environment::Wiring {
+pub fn accounts(
+    handles: &Handles,
+    budgets: Arc<PublishedBudgets>,
+    transport: Arc<Transport>,
+    peer_client: Client,
+) -> accounts::environment::Wiring {
     accounts::environment::Wiring {
-        budgets: shared.budgets.clone(),
-        view: shared.view.clone(),
+        budgets,
+        view: handles.view.clone(),
         member_connections: transport,
-        peer_client: peer_client.with_identity(shared.identity.current.clone()),
-        logins: shared.logins.clone(),
-        audit_dropped: shared.metrics.audit_dropped.clone(),
+        peer_client,
+        logins: handles.logins.clone(),
+        audit_dropped: handles.metrics.audit_dropped.clone(),
     }
 }
 

@@ -25,16 +25,13 @@ use super::{
     saved_index,
 };
 use crate::{
-    actor::{self, Actor, Inbox, Sender, Turn, shell::Flow, stats::Refusal},
+    actor::{self, Actor, Inbox, Sender, Turn, shell::Flow, stats::Refusal, turn::NO_TIMEOUT},
     apply::{View, ViewCell},
     storage::Storage,
 };
 
 /// The actor takes messages from its inbox at once, so usually at most one waits.
 const INBOX_MESSAGES_MAX: usize = 128;
-/// Work on the store cannot be cancelled, so after a timeout the next job would run beside it. A transfer ends when its
-/// connection breaks, and a sync that hangs is reported as a problem.
-const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 pub enum Message {
     /// The timer for syncs of the store, which may become checkpoints.

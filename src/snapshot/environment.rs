@@ -1,6 +1,6 @@
 //! Carries out the effects of the snapshotter on other threads.
 
-use std::{cell::Cell, sync::Arc, thread, time::Instant};
+use std::{cell::Cell, sync::Arc, time::Instant};
 
 use actix_rt::ArbiterHandle;
 use arc_swap::ArcSwapOption;
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     actor::{
-        Environment, Worker,
+        Environment, Worker, jobs,
         placement::{ActorThreads, Thread},
         shell::exit_on_panic,
         threads,
@@ -70,12 +70,17 @@ impl Environment<SnapshotterActor> for Threads {
             }
             Effect::Run(job) => {
                 let (kind, storage, metrics) = (job.kind(), self.storage.clone(), self.metrics.clone());
-                run_on_new_thread(kind.name(), move || match job {
-                    Job::Send(job) => transfer::send_database(&*storage, *job),
-                    Job::Receive(job) => job.run(),
-                    Job::Backup(mut client) => send_backup(&*storage, &mut *client, &metrics),
-                })
-                .await;
+                let run = move || {
+                    threads::lower_priority();
+                    match job {
+                        Job::Send(job) => transfer::send_database(&*storage, *job),
+                        Job::Receive(job) => job.run(),
+                        Job::Backup(mut client) => send_backup(&*storage, &mut *client, &metrics),
+                    }
+                };
+                if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
+                    tracing::warn!(job = kind.name(), "cannot transfer the store: {e}");
+                }
                 Message::JobEnded(kind)
             }
         }
@@ -97,20 +102,6 @@ impl Threads {
     }
 }
 
-/// Returns when the job has ended or panicked, or if its thread cannot start.
-async fn run_on_new_thread(name: &'static str, job: impl FnOnce() + Send + 'static) {
-    let (running, ended) = oneshot::channel::<()>();
-    let run = move || {
-        let _running = running;
-        threads::lower_priority();
-        job();
-    };
-    if let Err(e) = thread::Builder::new().name(name.to_owned()).spawn(run) {
-        tracing::warn!(job = name, "cannot start a thread to transfer the store: {e}");
-    }
-    let _ = ended.await;
-}
-
 fn send_backup(storage: &dyn Storage, client: &mut dyn backup::Client, metrics: &Metrics) {
     let _running = InProgress::start(&metrics.backups_running);
     let began = Instant::now();
@@ -124,14 +115,4 @@ fn send_backup(storage: &dyn Storage, client: &mut dyn backup::Client, metrics: 
         Err(e) => tracing::warn!("a backup failed: {e}"),
     }
     client.end(result);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_job_that_panics_ends() {
-        run_on_new_thread("test", || panic!("a job panics in this test")).await;
-    }
 }

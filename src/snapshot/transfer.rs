@@ -36,6 +36,7 @@ use super::{
     v2_member_tree,
 };
 use crate::{
+    actor::jobs::{self, block_on},
     apply::{self, ViewCell},
     pb::raftpb::{Message, Snapshot, SnapshotMetadata},
     raft::{self, InstallSnapshot, RaftSender},
@@ -78,7 +79,6 @@ pub struct StoreTransfers {
     pub dir: Arc<StoreDir>,
     /// The file for a database that is being received.
     pub incoming_file: PathBuf,
-    pub runtime: tokio::runtime::Handle,
 }
 
 /// How long to wait until this member has applied all entries that the database must contain.
@@ -163,11 +163,11 @@ pub(super) fn send_database(storage: &dyn Storage, SendJob { mut message, prepar
     if prepared_sender.send(Ok((message, layout.file_len()))).is_err() {
         return;
     }
-    let sent = export.send(&layout, &mut |chunk| chunks.blocking_send(Ok(chunk)).map_err(|_| Error::Disconnected));
+    let sent = export.send(&layout, &mut |chunk| block_on(chunks.send(Ok(chunk))).map_err(|_| Error::Disconnected));
     match sent {
         Ok(()) | Err(Error::Disconnected) => {}
         Err(e) => {
-            let _ = chunks.blocking_send(Err(io::Error::other(e)));
+            let _ = block_on(chunks.send(Err(io::Error::other(e))));
         }
     }
 }
@@ -194,10 +194,10 @@ impl StoreTransfers {
         self.metrics.snapshot_save_times.record(began.elapsed());
         let (accepted_sender, accepted) = oneshot::channel();
         self.raft.control(raft::Control::StepSnapshot(Box::new(message), accepted_sender));
-        match accepted.blocking_recv() {
+        match block_on(accepted) {
             // The next job must not begin before the new store is in use. The log already refers to this store, and
             // another database with the same index would overwrite it.
-            Ok(true) => _ = self.runtime.block_on(self.view.until(|view| view.applied_index >= index)),
+            Ok(true) => _ = block_on(self.view.until(|view| view.applied_index >= index)),
             Ok(false) => {
                 tracing::info!(index, "ignored a snapshot from the leader: raft no longer needs it");
                 if is_newer && let Err(e) = import::discard(&self.dir, index) {
@@ -223,7 +223,7 @@ impl StoreTransfers {
         let mut checked_bytes = length.unwrap_or(0);
         check_free_space(&file, checked_bytes)?;
         let mut written_bytes = 0;
-        while let Some(chunk) = chunks.blocking_recv() {
+        while let Some(chunk) = block_on(chunks.recv()) {
             let chunk = chunk?;
             written_bytes += chunk.len() as u64;
             self.imported_bytes.fetch_add(chunk.len() as u64, Relaxed);
@@ -257,7 +257,7 @@ impl Source for CountedFile {
 
 /// Reads a database that this member does not need, so that the other member can send it to the end.
 fn skip_database(mut database: Database) -> anyhow::Result<()> {
-    while let Some(chunk) = database.chunks.blocking_recv() {
+    while let Some(chunk) = block_on(database.chunks.recv()) {
         chunk?;
     }
     Ok(())
@@ -314,12 +314,11 @@ fn install(
     if let Some(path) = old_name.map(|name| dir.path(&name)) {
         // Delete the old store when the last read or backup that uses it has ended. If the process ends earlier, the
         // next start deletes it.
-        std::thread::Builder::new().name("old-store".into()).spawn(move || {
+        jobs::start_thread("old-store", move || {
             let mut old_store = old_store;
             while let Err(still_used) = delete_if_unused(old_store, &path) {
                 old_store = still_used;
-                #[allow(clippy::disallowed_methods)] // the thread has nothing else to do
-                std::thread::sleep(Duration::from_millis(100));
+                jobs::sleep(Duration::from_millis(100));
             }
         })?;
     }

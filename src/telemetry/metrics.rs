@@ -342,6 +342,8 @@ table! {
 
         thread_busy: MetricFamily, "actd_thread_busy_seconds_total",
             "Time for which the thread was busy. This includes waiting for the disk or for a free core.";
+        thread_cpu: MetricFamily, "actd_thread_cpu_seconds_total",
+            "CPU time of all running threads with this name, also of workers and of the storage engine. Falls when one of them ends. Only on Linux.";
         thread_stalls: MetricFamily, "actd_thread_stall_seconds",
             "How long a new task waits for the thread, which is how long one piece of work delays all others. Checked one to ten times a second.";
 

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 
 use super::{Effect, LeaderHashes, Message, Settings, SlowHash, Verifier, VoterAnswer, consistency::MemberHash};
 use crate::{
-    actor::{Environment, Inbox, Worker, placement::ActorThreads},
+    actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads},
     cluster::{Member, ids::hex},
     config::{Config, GoDuration},
     mvcc::{KeyRange, hash},
@@ -29,11 +29,12 @@ const SLOW_HASH_TIMEOUT: Duration = Duration::from_secs(600);
 pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) {
     let (replica, checks_compactions) = (&node.replica, config.feature_gates.enabled("CompactHashCheck"));
     let settings = Settings {
-        member_id: replica.settings.member_id,
+        member_id: replica.settings().member_id,
         members_interval: (config.corrupt_check_time > GoDuration::ZERO).then(|| config.corrupt_check_time.to_std()),
         compactions_interval: checks_compactions.then(|| config.compact_hash_check_time.to_std()),
     };
-    let verifier = Verifier::new(settings, replica.view.clone(), replica.raft_status.clone(), replica.metrics.clone());
+    let verifier =
+        Verifier::new(settings, replica.view().clone(), replica.raft_status().clone(), replica.metrics().clone());
     let (_, inbox) = Inbox::new("verifier", 1, usize::MAX);
     actor_threads.start(inbox, node.clone(), move || verifier);
 }
@@ -53,7 +54,7 @@ impl Environment<Verifier> for Arc<Node> {
                 Message::MembersAnswered(ask_members(self, &members).await.map_err(|e| format!("{e:#}")))
             }
             Effect::AskForCompaction { own, members } => {
-                let (mut answers, timeout) = (Vec::new(), self.replica.settings.request_timeout);
+                let (mut answers, timeout) = (Vec::new(), self.replica.settings().request_timeout);
                 for member in &members {
                     answers.push((member.id, request_hash(self, member, own.hash_revision, false, timeout).await));
                 }
@@ -63,10 +64,12 @@ impl Environment<Verifier> for Arc<Node> {
             Effect::Exit => {
                 let replica = self.replica.clone();
                 let mark = move || {
-                    replica.backup.mark_as_wrong(replica.peer_client.identity().random, replica.settings.member_id);
+                    replica
+                        .backup()
+                        .mark_as_wrong(replica.peer_client().identity().random, replica.settings().member_id);
                 };
-                let _ = tokio::time::timeout(Duration::from_secs(3), tokio::task::spawn_blocking(mark)).await;
-                std::process::exit(1)
+                let _ = tokio::time::timeout(Duration::from_secs(3), jobs::run_on_thread("backup-mark", mark)).await;
+                crate::actor::shell::exit()
             }
         }
     }
@@ -88,7 +91,7 @@ async fn ask_voter(node: &Node, voter: &Member, revision: i64, skips_etcd: bool)
     // A member that runs etcd is known by its lack of v2 keys.
     let is_skipped = skips_etcd && node.v2.is_supported_by(voter).await != Some(true);
     let hash = if is_skipped { None } else { request_hash(node, voter, revision, true, SLOW_HASH_TIMEOUT).await };
-    VoterAnswer { id: voter.id, hash, runs_etcd: node.replica.member_connections.report(voter.id).release.is_none() }
+    VoterAnswer { id: voter.id, hash, runs_etcd: node.replica.member_connections().report(voter.id).release.is_none() }
 }
 
 async fn ask_members(node: &Arc<Node>, members: &[Member]) -> anyhow::Result<LeaderHashes> {
@@ -116,9 +119,9 @@ async fn raise_alarms(node: &Node, ids: Vec<u64>) -> Result<(), String> {
 
 /// Fails if another member has different data at the same revision.
 pub async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
-    let own_id = node.replica.settings.member_id;
+    let own_id = node.replica.settings().member_id;
     let own = own_hash(node).await?;
-    let members = node.replica.view.load().members.clone();
+    let members = node.replica.view().load().members.clone();
     for member in members.iter().filter(|member| member.id != own_id) {
         // Skip members that do not respond, are behind, or have compacted to another revision.
         let Some(other) = request_hash(node, member, own.revision, false, HASH_TIMEOUT).await else { continue };
@@ -138,10 +141,10 @@ pub async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
 async fn own_hash(node: &Arc<Node>) -> anyhow::Result<MemberHash> {
     let reader = node.replica.clone();
     let scan = move || {
-        let view = reader.view.load_full();
-        reader.read(view, |view| hash::compute_hash_kv(&view.kv, &*reader.storage, 0))
+        let view = reader.view().load_full();
+        reader.read(view, |view| hash::compute_hash_kv(&view.kv, &**reader.storage(), 0))
     };
-    let (view, hash_kv) = node.replica.limits.member_hashes.run_blocking(scan).await??;
+    let (view, hash_kv) = node.replica.limits().member_hashes.run_blocking(scan).await??;
     Ok(MemberHash { revision: view.kv.revision, compact_revision: hash_kv.compact_revision, hash: hash_kv.hash })
 }
 
@@ -154,13 +157,10 @@ async fn request_hash(
     slowly: bool,
     timeout: Duration,
 ) -> Option<MemberHash> {
-    for url in &member.peer_urls {
-        match node.replica.peer_client.hash_kv(url, node.replica.settings.cluster_id, revision, slowly, timeout).await {
-            Ok(client::HashKv { revision, compact_revision, hash, .. }) => {
-                return Some(MemberHash { revision, compact_revision, hash });
-            }
-            Err(e) => tracing::debug!("cannot get a member's hash: {e}"),
-        }
-    }
-    None
+    let ask =
+        |url| node.replica.peer_client().hash_kv(url, node.replica.settings().cluster_id, revision, slowly, timeout);
+    let answer = client::ask_member(&member.peer_urls, ask).await;
+    let client::HashKv { revision, compact_revision, hash, .. } =
+        answer.inspect_err(|e| tracing::debug!("cannot get a member's hash: {e}")).ok()?;
+    Some(MemberHash { revision, compact_revision, hash })
 }

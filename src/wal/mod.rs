@@ -45,6 +45,7 @@ pub use self::{
 use crate::{
     disk::{Disk, File, OpenMode, RealDisk},
     pb::{etcdserverpb::Metadata, raftpb, walpb},
+    sim,
     sim::Bug,
 };
 
@@ -117,7 +118,9 @@ pub struct Options {
 
 impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Options {
-        Options { dir: dir.into(), segment_bytes: SEGMENT_BYTES, unsafe_no_fsync: false, disk: Arc::new(RealDisk) }
+        // The simulation copies data directories.
+        let segment_bytes = if sim::machine().is_some() { 32 << 10 } else { SEGMENT_BYTES };
+        Options { dir: dir.into(), segment_bytes, unsafe_no_fsync: false, disk: Arc::new(RealDisk) }
     }
 }
 

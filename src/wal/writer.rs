@@ -9,11 +9,15 @@
 //!    [`Append::must_sync`] is false may still be lost in a crash.
 //! 2. A failed write or sync ends the process, so no write is acknowledged after it.
 
-use std::sync::{Arc, mpsc::SyncSender};
+use std::sync::Arc;
 
 use super::{AppendStats, Error, Wal};
 use crate::{
-    actor::{Actor, Inbox, Message, NoEffect, Sender, Turn, placement::ActorThreads, shell::Flow},
+    actor::{
+        Actor, Inbox, Message, NoEffect, Sender, Turn,
+        placement::{ActorThreads, StopSignal},
+        shell::Flow,
+    },
     pb::{raftpb, walpb},
 };
 
@@ -59,7 +63,7 @@ pub enum Control {
     /// Syncs buffered records and stops the actor. Appends that are still queued are lost. This is safe, because raft
     /// has stopped, and it never acknowledges an append before the append is durable. The actor drops the channel when
     /// it has stopped.
-    Stop(SyncSender<()>),
+    Stop(StopSignal),
 }
 
 /// A callback that receives the statistics of each write, for metrics.
@@ -177,7 +181,7 @@ pub struct WalActor {
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that the actor has
     /// stopped.
-    stopped_tx: Option<SyncSender<()>>,
+    stopped_tx: Option<StopSignal>,
 }
 
 impl WalActor {
@@ -188,7 +192,7 @@ impl WalActor {
     fn exit_on_error(&self, error: Error) -> ! {
         tracing::error!("{error}; the process exits, because it can no longer store writes");
         (self.notify_raft)(WalNotice::Failed);
-        std::process::exit(1)
+        crate::actor::shell::exit()
     }
 
     fn report_durable(&self, durable_number: Result<Option<u64>, Error>) {
@@ -239,10 +243,7 @@ impl Actor for WalActor {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        sync::mpsc::{RecvTimeoutError, sync_channel},
-        time::Duration,
-    };
+    use std::time::Duration;
 
     use super::*;
     use crate::{
@@ -324,9 +325,9 @@ mod tests {
             for number in written + 1..=written + 3 {
                 sender.try_send(append(number, 1, number..=number)).unwrap();
             }
-            let (stopped_tx, stopped_rx) = sync_channel(0);
+            let (stopped_tx, stopped_rx) = flume::bounded(0);
             sender.control(Control::Stop(stopped_tx));
-            assert_eq!(stopped_rx.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+            assert_eq!(stopped_rx.recv_timeout(TIMEOUT), Err(flume::RecvTimeoutError::Disconnected));
             arbiter.stop();
             arbiter.join().unwrap();
 

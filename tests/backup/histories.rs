@@ -4,6 +4,8 @@ use std::{path::Path, process::Command};
 
 use crate::{common::Server, support::*};
 
+const SHORT_RULE: &str = "--backup-keep=every 1s for 1s, every 2s for 2s";
+
 fn copy_dir(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().expect("run cp").success());
 }
@@ -111,14 +113,9 @@ fn an_old_disk_neither_replaces_nor_deletes_the_newer_history() {
 
     std::fs::remove_dir_all(server.data_dir()).expect("delete the data");
     copy_dir(&old_disk, &server.data_dir());
-    server.add_flags(&["--backup-keep=every 1s for 1s, every 2s for 2s"]);
+    server.add_flags(&[SHORT_RULE]);
     server.restart();
-    write_until_bases(&server, 1);
-    let own_base = place.files("/bases/").into_iter().find(|base| !files.contains(base)).expect("a new base");
-    wait_until("the member deletes its own old objects", || {
-        put(&server, "clock", "tick");
-        !own_base.exists()
-    });
+    write_until_thinned(&server, &place);
     server.terminate();
     assert!(files.iter().all(|file| file.exists()), "objects of the other history were deleted");
     assert_eq!(keys_of_each_history(&place), ["a common", "clock common"]);
@@ -170,4 +167,63 @@ fn another_cluster_at_the_client_url_of_a_member_does_not_decide_what_a_time_mea
     let second = next_second();
     (0..3).for_each(|_| _ = put(&server, "key", "bad"));
     assert_eq!(run_on(&server, &format!("get key --at=@{second} --print-value-only")), "good\n");
+}
+
+/// Keeps a server with a short `--backup-keep` busy until it has deleted one of its own bases.
+fn write_until_thinned(server: &Server, place: &Place) {
+    let earlier = place.files("/bases/");
+    write_until_bases(server, 1);
+    let own_base = place.files("/bases/").into_iter().find(|base| !earlier.contains(base)).expect("a new base");
+    wait_until("the member deletes its own old objects", || {
+        put(server, "clock", "tick");
+        !own_base.exists()
+    });
+}
+
+#[test]
+fn a_copy_does_not_delete_the_past_that_it_shares_with_the_original() {
+    let place = Place::directory();
+    let mut original = place.start_server(&[]);
+    put(&original, "key", "good");
+    let second = next_second();
+    place.wait_for_second(second);
+    put(&original, "key", "later");
+    original.terminate();
+    let mut copy = twin_of(&original, &place);
+    copy_dir(&original.data_dir(), &copy.data_dir());
+    // The copy starts first, so it continues the series.
+    copy.restart();
+    place.wait_for_revision(put(&copy, "key", "copy"));
+    copy.terminate();
+    original.restart();
+    put(&original, "key", "newest");
+    wait_until("the original writes, too", || original.log().contains("belongs to another history"));
+    copy.add_flags(&[SHORT_RULE]);
+    copy.restart();
+    write_until_thinned(&copy, &place);
+    assert_eq!(run_on(&original, &format!("get key --at=@{second} --print-value-only")), "good\n");
+}
+
+#[test]
+fn a_series_from_before_epochs_is_neither_thinned_nor_taken_for_the_own() {
+    let place = Place::directory();
+    let mut server = place.start_server(&[]);
+    put(&server, "key", "of-another-disk");
+    let second = next_second();
+    place.wait_for_second(second);
+    server.terminate();
+    // Older releases wrote the same names without the epoch. Commands choose by names, so the content does not matter.
+    std::fs::remove_dir_all(place.path().join("ancestry")).expect("delete the links");
+    for file in place.files("") {
+        let name = file.to_string_lossy().rsplit_once('-').expect("an epoch").0.to_owned();
+        std::fs::rename(&file, name).expect("rename an object");
+    }
+    let files = place.files("");
+    server.add_flags(&[SHORT_RULE]);
+    server.restart();
+    write_until_thinned(&server, &place);
+    let undo = refused_by(&server, &format!("undo --prefix= --since=@{second} --dry-run"));
+    assert!(undo.contains("does not contain"), "{undo}");
+    write_until_thinned(&server, &place);
+    assert!(files.iter().all(|file| file.exists()), "objects of the older release were deleted");
 }

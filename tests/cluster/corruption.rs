@@ -240,8 +240,18 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
         };
         let is_shipping = |log: String| log.rfind("this member ships") > log.rfind("another member ships");
         let shipping = || (0..3).filter(|i| is_shipping(cluster.members[*i].log())).collect::<Vec<_>>();
-        eventually(async || (shipping() == [wrong]).then_some(()).ok_or_else(shipping)).await;
-        std::fs::rename(dir.path().join("backup"), dir.path().join("lost")).expect("move the backup");
+        // Another member may take over during the restart, and write a base before it hands the backup back.
+        let mut lost_dirs = (0..).map(|n| dir.path().join(format!("lost-{n}")));
+        let mut kv = cluster.members[leader].client().kv;
+        eventually(async || {
+            let _ = kv.put(common::calls::put("other", "")).await;
+            let found = read(current_second() - 1);
+            if found.starts_with("right") && shipping() == [wrong] {
+                std::fs::rename(dir.path().join("backup"), lost_dirs.next().unwrap()).expect("move the backup");
+            }
+            if found.starts_with("wrong") { Ok(()) } else { Err(found) }
+        })
+        .await;
         let second = wait_for_value("wrong").await;
 
         assert_eq!(write_until_ended(&mut cluster, wrong).await, Some(1));

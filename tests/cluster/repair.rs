@@ -182,8 +182,13 @@ fn a_member_stays_if_leave_was_killed_without_a_quorum() {
 
 /// Checks that the standby takes the place of m2, so that the cluster survives the next failure.
 async fn expect_replacement_of_bad_disk(mut site: Site) {
-    site.write(0, 5).await;
-    site.wait_for_doctor(0, "m2 stored nothing for").await;
+    // Right after its start, a member with a full disk still stores entries, because the quorum may need it.
+    eventually(async || {
+        site.write(0, 1).await;
+        let printed = site.actdctl(0, &["doctor"], "").unwrap_or_else(|printed| printed);
+        if printed.contains("m2 stored nothing for") { Ok(()) } else { Err(printed) }
+    })
+    .await;
     site.members[2].kill();
     site.wait_until_serving(3).await;
     site.members[1].kill();

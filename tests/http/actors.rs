@@ -3,6 +3,7 @@
 use crate::common;
 
 use std::{
+    collections::BTreeSet,
     io::{Read, Write},
     net::TcpStream,
     path::Path,
@@ -84,6 +85,58 @@ fn actors_and_gates_are_shown() {
     assert_eq!((status, &shown["may_change"]), (200, &json!(false)));
     let (status, refused) = send(metrics_port, "PATCH", "/actors/wal", "", r#"{"batch":1}"#);
     assert_eq!(status, 403, "{refused}");
+}
+
+#[test]
+fn every_thread_is_listed_and_has_a_metric() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let dir = dir.path().display();
+    let server = start(&[&format!("--backup-url=file://{dir}/backup"), &format!("--audit-log={dir}/audit")]);
+    let names = || -> BTreeSet<String> {
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("the server runs").flatten();
+        tasks
+            .filter_map(|task| Some(std::fs::read_to_string(task.path().join("comm")).ok()?.trim().to_owned()))
+            .collect()
+    };
+    let (before, listed) = (names(), get(&server, "/actors")["thread_cpu_seconds"].clone());
+    let metrics = common::http_get(server.client_port, "/metrics").expect("a response");
+    let long_lived = &before & &names();
+    assert!(
+        ["audit-log", "backup-changes", "defragmenter"].iter().all(|name| long_lived.contains(*name)),
+        "{long_lived:?}"
+    );
+    for name in long_lived {
+        assert!(listed[&name].is_number(), "{name}: {listed}");
+        assert!(metrics.contains(&format!("actd_thread_cpu_seconds_total{{thread=\"{name}\"}}")), "{name}");
+    }
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
+    for row in actd::actor::placement::ACTORS {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let flags = ["--auto-compaction-retention=1h", &format!("--backup-url=file://{}", dir.path().display())];
+        let mut server = Server::prepare_in(dir.path(), Path::new(env!("CARGO_BIN_EXE_actd")), &flags);
+        if row.kind == "peer" {
+            server.add_flags(&[format!(
+                "--initial-cluster=m0=http://127.0.0.1:{},m1=http://127.0.0.1:1",
+                server.peer_port
+            )]);
+        }
+        server.env.extend([("SIM_PANIC_IN_ACTOR", row.kind), ("RUST_BACKTRACE", "0")]);
+        if row.is_vital {
+            assert_eq!(server.run_to_end().code(), Some(2), "{}: {}", row.kind, server.stderr_tail());
+        } else {
+            server.restart();
+            let deadline = Instant::now() + TIMEOUT;
+            while server.metric(&format!("actd_actor_restarts_total{{actor=\"{}\"}}", row.kind)) != Some(1.0) {
+                assert!(Instant::now() < deadline, "{} is not restarted", row.kind);
+                common::pause();
+            }
+        }
+        assert!(server.log().contains(&format!("a simulated panic in the actor {}", row.kind)), "{}", server.log());
+    }
 }
 
 #[test]

@@ -318,6 +318,7 @@ fn failure_texts(bug: Bug) -> &'static [&'static str] {
         Bug::NoSync => &["log is damaged", "the log ends at"],
         Bug::ReplacementWithoutQuorum => &["without a live quorum"],
         Bug::ReturnedMemberVotes => &["votes although no voter was missing"],
+        _ => unreachable!("`tests/operator` looks for {bug:?}"),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{atomic::Ordering, mpsc::sync_channel},
+    sync::atomic::Ordering,
 };
 
 use actd::{actor::shell::Flow, apply, mvcc::view::Sizes, raft, wal};
@@ -330,13 +330,13 @@ impl World {
     pub fn stop_in_order(&mut self, m: usize) {
         let instant = self.instant();
         let process = self.process(m);
-        let (stopped_tx, _stopped_rx) = sync_channel(0);
+        let (stopped_tx, _stopped_rx) = flume::bounded(0);
         process.raft_tx.control(raft::Control::Stop(stopped_tx));
         assert_eq!(process.raft.turn(instant), Flow::Stop);
         // Appends that are still in the log writer's inbox are dropped. They were never reported as durable.
         let jobs = std::mem::take(&mut process.current_jobs);
         let _ = execute_log_jobs(&mut process.writer, jobs).and_then(|_| process.writer.finish());
-        let (stopped_tx, _stopped_rx) = sync_channel(0);
+        let (stopped_tx, _stopped_rx) = flume::bounded(0);
         process.apply_tx.control(apply::Control::Stop(stopped_tx));
         self.run_with_store(m, |process| _ = process.apply.turn(instant));
         if self.is_up(m) {

@@ -165,7 +165,7 @@ fn a_stepped_actor_follows_the_clock_of_its_caller() {
 
 #[tokio::test]
 async fn a_job_does_not_overtake_one_that_has_timed_out() {
-    let (worker, (release, released)) = (Worker::default(), flume::bounded::<()>(0));
+    let (worker, (release, released)) = (crate::actor::Worker::default(), flume::bounded::<()>(0));
     assert!(tokio::time::timeout(MS, worker.run(move || released.recv())).await.is_err());
     assert!(tokio::time::timeout(10 * MS, worker.run(|| ())).await.is_err());
     drop(release);

@@ -12,7 +12,6 @@ use std::{
     io::{self, BufReader, Read, Write},
     os::unix::fs::{MetadataExt, fchown},
     path::Path,
-    thread,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,7 +20,10 @@ use super::{
     BATCH_END, BATCH_START, BATCH_TRAILER, CheckedJournals, Error, ItemHead, NewestRows, SyncPointFile, SyncRecord,
     access_error, engine_files, journal_ids, path, read_array,
 };
-use crate::disk::{RealDisk, Replacement};
+use crate::{
+    actor::jobs,
+    disk::{RealDisk, Replacement},
+};
 
 /// Name of a new journal until it is complete.
 const NEW_JOURNAL: &str = "trimmed.tmp";
@@ -77,7 +79,7 @@ pub fn trim_all(
         let old = File::open(&path);
         replacement.finish().map_err(|e| access_error(&path, e))?;
         // Closing the old journal frees its disk space, which takes up to 50 ms. So another thread does it, if possible.
-        let _ = thread::Builder::new().spawn(move || drop(old));
+        let _ = jobs::start_thread("old-journal", move || drop(old));
     }
     Ok(true)
 }
