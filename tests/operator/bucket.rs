@@ -1,0 +1,131 @@
+//! The bucket to which all simulated members write their backups. It notes what they delete.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{LazyLock, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use actd::sim::Machine;
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use object_store::{
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, memory::InMemory, path::Path,
+};
+
+use crate::{
+    process::{self, CurrentMachine, ProcessId, lock},
+    system_calls::{now, set_clock_error},
+};
+
+static OBJECTS: LazyLock<InMemory> = LazyLock::new(InMemory::new);
+static STATE: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+
+pub fn bucket() -> MutexGuard<'static, State> {
+    lock(&STATE)
+}
+
+#[derive(Default)]
+pub struct State {
+    /// By machine.
+    pub faults: BTreeMap<usize, Fault>,
+    /// When and at which site each object was written.
+    written: BTreeMap<Path, (Duration, usize)>,
+    pub deletions: Vec<Deletion>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Fault {
+    Unreachable,
+    /// Each upload takes this time.
+    Slow(Duration),
+    /// Uploads succeed, but store nothing, as while a file system is not mounted.
+    LosesUploads,
+}
+
+pub struct Deletion {
+    pub name: String,
+    pub age: Duration,
+    pub is_from_other_site: bool,
+}
+
+/// The bucket as a process sees it, or as the operator does.
+#[derive(Clone, Copy, Debug)]
+pub struct Access(pub Option<ProcessId>);
+
+impl Access {
+    fn fault(&self) -> Result<Option<Fault>> {
+        match self.0.and_then(|process| bucket().faults.get(&process.machine).copied()) {
+            fault if fault == Some(Fault::Unreachable) || process::has_ended() => Err(error("connection refused")),
+            fault => Ok(fault),
+        }
+    }
+
+    fn site(&self) -> usize {
+        self.0.unwrap_or_default().site
+    }
+}
+
+fn error(text: &str) -> Error {
+    Error::Generic { store: "bucket", source: text.into() }
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("bucket")
+    }
+}
+
+#[tonic::async_trait]
+impl ObjectStore for Access {
+    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        match self.fault()? {
+            Some(Fault::LosesUploads) => return InMemory::new().put_opts(path, payload, options).await,
+            Some(Fault::Slow(time)) => CurrentMachine.sleep(time),
+            _ => {}
+        }
+        bucket().written.insert(path.clone(), (now(), self.site()));
+        // The bucket has a clock of its own.
+        let clock_error = set_clock_error(0);
+        let result = OBJECTS.put_opts(path, payload, options).await;
+        set_clock_error(clock_error);
+        result
+    }
+
+    async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        Err(error("simulated objects are small"))
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        self.fault()?;
+        OBJECTS.get_opts(path, options).await
+    }
+
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let access = *self;
+        let note = move |path: Path| {
+            access.fault()?;
+            let mut bucket = bucket();
+            if let Some((time, site)) = bucket.written.remove(&path) {
+                let (name, age, is_from_other_site) = (path.to_string(), now() - time, site != access.site());
+                bucket.deletions.push(Deletion { name, age, is_from_other_site });
+            }
+            Ok(path)
+        };
+        OBJECTS.delete_stream(paths.and_then(move |path| std::future::ready(note(path))).boxed())
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.fault().map_or_else(|e| futures_util::stream::iter([Err(e)]).boxed(), |_| OBJECTS.list(prefix))
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.fault()?;
+        OBJECTS.list_with_delimiter(prefix).await
+    }
+
+    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
+        Err(error("members copy no objects"))
+    }
+}

@@ -1,0 +1,89 @@
+//! The model. Each write puts its own number into one key, so the value before it is its parent. The writes form a tree, which
+//! has several branches only if the data of a cluster has forked.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use actd::{mvcc::range::range, node::Node, pb::etcdserverpb::RangeRequest};
+
+use crate::system_calls::now;
+
+pub const KEY: &str = "head";
+
+pub type WriteId = u64;
+
+/// A site, and the random part of an identity.
+pub type ClusterKey = (usize, u64);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Write {
+    pub parent: Option<WriteId>,
+    pub revision: i64,
+    /// When the first member has applied it.
+    pub applied_at: Duration,
+    pub acknowledged_at: Option<Duration>,
+}
+
+#[derive(Default)]
+pub struct History {
+    pub writes: BTreeMap<WriteId, Write>,
+    /// The newest write that each cluster has acknowledged, unless the operator has confirmed its loss.
+    pub last_acknowledged: BTreeMap<ClusterKey, WriteId>,
+    /// All acknowledged writes, with the identity of their cluster.
+    pub acknowledged: Vec<(WriteId, u64)>,
+    clusters: Vec<ClusterKey>,
+    /// The number of further clusters that the operator has asked for at the first site.
+    pub allowed_clusters: usize,
+}
+
+pub fn parse_write(value: &[u8]) -> WriteId {
+    str::from_utf8(value).unwrap().parse().unwrap()
+}
+
+impl History {
+    /// Learns the writes that a member has applied after `head`. Returns its new head.
+    pub fn observe(&mut self, node: &Node, mut head: Option<WriteId>) -> Option<WriteId> {
+        let view = node.replica.view().load_full();
+        for revision in head.map_or(1, |head| self.writes[&head].revision) + 1..=view.kv.revision {
+            let request = RangeRequest { key: KEY.into(), revision, ..RangeRequest::default() };
+            let found = node.replica.read(view.clone(), |view| range(&view.kv, &**node.replica.storage(), &request));
+            let id = parse_write(&found.unwrap().1.kvs[0].decode_record().unwrap().value);
+            let seen = Write { parent: head, revision, applied_at: now(), acknowledged_at: None };
+            let known = self.writes.entry(id).or_insert(seen);
+            assert!(known.parent == head, "members have different data: write {id} is {known:?}, and also {seen:?}");
+            head = Some(id);
+        }
+        head
+    }
+
+    /// Iterates over `head` and its ancestors, from new to old.
+    pub fn line(&self, head: Option<WriteId>) -> impl Iterator<Item = (WriteId, &Write)> {
+        std::iter::successors(head, |id| self.writes[id].parent).map(|id| (id, &self.writes[&id]))
+    }
+
+    pub fn contains(&self, head: Option<WriteId>, write: WriteId) -> bool {
+        let revision = self.writes[&write].revision;
+        self.line(head).take_while(|(_, other)| other.revision >= revision).any(|(id, _)| id == write)
+    }
+
+    pub fn on_acknowledged(&mut self, write: WriteId, cluster: ClusterKey) {
+        self.writes.get_mut(&write).expect("an acknowledged write is applied").acknowledged_at = Some(now());
+        self.acknowledged.push((write, cluster.1));
+        if cluster.0 == 0 && !self.clusters.contains(&cluster) {
+            assert!(self.allowed_clusters > 0, "a second cluster has acknowledged write {write}");
+            self.allowed_clusters -= 1;
+            self.clusters.push(cluster);
+        }
+        match self.last_acknowledged.get(&cluster) {
+            Some(last) if self.contains(Some(*last), write) => {}
+            Some(last) if !self.contains(Some(write), *last) => {
+                panic!("an acknowledged write is lost: write {write} does not follow write {last}")
+            }
+            _ => _ = self.last_acknowledged.insert(cluster, write),
+        }
+    }
+
+    /// The operator accepts that the writes so far may be lost.
+    pub fn confirm_loss(&mut self) {
+        self.last_acknowledged.retain(|(site, _), _| *site != 0);
+    }
+}

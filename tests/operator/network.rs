@@ -1,0 +1,208 @@
+//! TCP connections in memory. A site is a network of its own, so two sites can use the same addresses.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    pin::Pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use actd::sim;
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::{process::ProcessId, system_calls::now};
+
+/// The kernel gives up a connection whose data is not acknowledged for this time.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+static NETWORK: Mutex<Network> = Mutex::new(Network {
+    listeners: BTreeMap::new(),
+    pipes: Vec::new(),
+    sending: Vec::new(),
+    links: BTreeMap::new(),
+    delay: Duration::ZERO,
+});
+
+pub fn network() -> MutexGuard<'static, Network> {
+    NETWORK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+type Backlog = flume::Sender<Box<dyn sim::Connection>>;
+
+pub struct Network {
+    /// By site and address.
+    listeners: BTreeMap<(usize, String), (ProcessId, Backlog)>,
+    /// The two directions of a connection are at an even index and at the next one.
+    pipes: Vec<Pipe>,
+    /// The pipes with data on its way.
+    sending: Vec<usize>,
+    /// The faults between two machines, by sender and receiver.
+    pub links: BTreeMap<(usize, usize), Link>,
+    pub delay: Duration,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Link {
+    Cut,
+    Delayed(Duration),
+    BytesPerSecond(u32),
+}
+
+#[derive(Default)]
+struct Pipe {
+    from: ProcessId,
+    to: ProcessId,
+    /// With the times of arrival. Empty bytes close the pipe.
+    in_flight: VecDeque<(Duration, Bytes)>,
+    received: VecDeque<Bytes>,
+    reader: Option<Waker>,
+    /// Whether the sender has closed the pipe, and whether the receiver knows this.
+    is_closed: bool,
+    has_ended: bool,
+}
+
+impl Network {
+    pub fn listen(&mut self, process: ProcessId, address: &str) -> flume::Receiver<Box<dyn sim::Connection>> {
+        let (accepted_tx, accepted) = flume::unbounded();
+        self.listeners.insert((process.site, address.to_owned()), (process, accepted_tx));
+        accepted
+    }
+
+    /// Closes the ports and connections of a process that has ended.
+    pub fn disconnect(&mut self, process: ProcessId) {
+        self.listeners.retain(|_, (owner, _)| *owner != process);
+        for pipe in 0..self.pipes.len() {
+            if self.pipes[pipe].from == process {
+                self.send(pipe, Bytes::new());
+            }
+        }
+    }
+
+    fn send(&mut self, index: usize, bytes: Bytes) {
+        let pipe = &mut self.pipes[index];
+        if pipe.is_closed {
+            return;
+        }
+        let previous = pipe.in_flight.back().map_or(now(), |(arrival, _)| now().max(*arrival));
+        let arrival = match self.links.get(&(pipe.from.machine, pipe.to.machine)) {
+            Some(Link::Delayed(delay)) => previous.max(now() + *delay),
+            Some(Link::BytesPerSecond(rate)) => previous + Duration::from_secs(bytes.len() as u64) / *rate,
+            Some(Link::Cut) | None => previous.max(now() + self.delay),
+        };
+        if pipe.in_flight.is_empty() {
+            self.sending.push(index);
+        }
+        pipe.is_closed = bytes.is_empty();
+        pipe.in_flight.push_back((arrival, bytes));
+    }
+}
+
+/// Delivers the data that is due. Returns the machines that have received something.
+pub fn deliver() -> Vec<usize> {
+    let (mut network, mut receivers, mut readers) = (network(), Vec::new(), Vec::new());
+    let Network { pipes, sending, links, .. } = &mut *network;
+    sending.retain(|index| {
+        let pipe = &mut pipes[*index];
+        if links.get(&(pipe.from.machine, pipe.to.machine)) == Some(&Link::Cut) {
+            if !pipe.is_closed && pipe.in_flight[0].0 + SEND_TIMEOUT < now() {
+                (pipe.is_closed, pipe.in_flight) = (true, [(now(), Bytes::new())].into());
+                let answers = &mut pipes[index ^ 1];
+                answers.has_ended = true;
+                readers.extend(answers.reader.take());
+            }
+            return true;
+        }
+        while pipe.in_flight.front().is_some_and(|(arrival, _)| *arrival <= now())
+            && let Some((_, bytes)) = pipe.in_flight.pop_front()
+        {
+            pipe.has_ended |= bytes.is_empty();
+            pipe.received.push_back(bytes);
+            readers.extend(pipe.reader.take());
+            receivers.push(pipe.to.machine);
+        }
+        !pipe.in_flight.is_empty()
+    });
+    drop(network);
+    readers.into_iter().for_each(Waker::wake);
+    receivers.sort_unstable();
+    receivers.dedup();
+    receivers
+}
+
+pub async fn connect(from: ProcessId, address: String) -> io::Result<Box<dyn sim::Connection>> {
+    loop {
+        if let Some((accepted, pipe)) = open_pipes(from, &address)? {
+            let _ = accepted.send(Box::new(Socket(pipe ^ 1)));
+            return Ok(Box::new(Socket(pipe)));
+        }
+        // The kernel repeats its first packet.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Returns `None` if the link is cut.
+fn open_pipes(from: ProcessId, address: &str) -> io::Result<Option<(Backlog, usize)>> {
+    let mut network = network();
+    let listener = network.listeners.get(&(from.site, address.to_owned())).cloned();
+    let (to, accepted) = listener.ok_or(io::ErrorKind::ConnectionRefused)?;
+    if [(from, to), (to, from)].iter().any(|(a, b)| network.links.get(&(a.machine, b.machine)) == Some(&Link::Cut)) {
+        return Ok(None);
+    }
+    network.pipes.extend([(from, to), (to, from)].map(|(from, to)| Pipe { from, to, ..Pipe::default() }));
+    Ok(Some((accepted, network.pipes.len() - 2)))
+}
+
+/// Contains the index of the pipe to which it writes.
+struct Socket(usize);
+
+impl sim::Connection for Socket {}
+
+impl AsyncRead for Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut network = network();
+        let pipe = &mut network.pipes[self.0 ^ 1];
+        if let Some(bytes) = pipe.received.front_mut() {
+            buffer.put_slice(&bytes.split_to(bytes.len().min(buffer.remaining())));
+            if bytes.is_empty() {
+                pipe.received.pop_front();
+            }
+        } else if !pipe.has_ended {
+            let previous = pipe.reader.replace(cx.waker().clone());
+            // Dropping a waker can drop a socket.
+            drop((network, previous));
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut network = network();
+        if network.pipes[self.0].is_closed || network.pipes[self.0 ^ 1].has_ended {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        if !bytes.is_empty() {
+            network.send(self.0, Bytes::copy_from_slice(bytes));
+        }
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        network().send(self.0, Bytes::new());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        network().send(self.0, Bytes::new());
+    }
+}

@@ -1,0 +1,284 @@
+//! The machines, the clients, and the passing of time.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use actd::{
+    node::{Caller, Node},
+    pb::etcdserverpb::PutRequest,
+    server::End,
+    sim::Bug,
+};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+use crate::{
+    checks::Quorums,
+    faults::Faults,
+    history::{self, History, WriteId},
+    log::{LINES, Line, note},
+    machine::{Disk, Machine},
+    network,
+    process::{Exit, ProcessId, lock},
+    system_calls::{advance, now},
+};
+
+/// Timers fire up to this time late.
+pub const TICK: Duration = Duration::from_millis(20);
+/// On average, clients write at every this many ticks.
+const TICKS_PER_WRITE: u32 = 12;
+
+pub fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+pub struct World {
+    pub rng: StdRng,
+    bug: Option<Bug>,
+    pub root: PathBuf,
+    /// The flags that all members have.
+    pub flags: BTreeMap<&'static str, String>,
+    pub machines: Vec<Machine>,
+    pub history: History,
+    pub quorums: Quorums,
+    pub faults: Faults,
+    next_write: WriteId,
+    /// Writes that were acknowledged in this tick, with the site and identity of the cluster.
+    responses: Rc<RefCell<Vec<(WriteId, usize, u64)>>>,
+    /// Whether any clock was ever wrong.
+    pub had_wrong_clock: bool,
+    /// Whether a member was alone with its wrong clock, so that nobody could know.
+    pub had_only_wrong_clock: bool,
+    /// What has happened in this run.
+    pub seen: BTreeSet<&'static str>,
+}
+
+impl World {
+    pub fn new(seed: u64, bug: Option<Bug>, root: PathBuf) -> Self {
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            bug,
+            root,
+            flags: BTreeMap::new(),
+            machines: Vec::new(),
+            history: History::default(),
+            quorums: Quorums::default(),
+            faults: Faults::default(),
+            next_write: 0,
+            responses: Rc::default(),
+            had_wrong_clock: false,
+            had_only_wrong_clock: false,
+            seen: BTreeSet::new(),
+        }
+    }
+
+    pub fn chance(&mut self, percent: u32) -> bool {
+        self.rng.random_ratio(percent, 100)
+    }
+
+    pub fn time_between(&mut self, min_millis: u64, max_millis: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(min_millis..=max_millis))
+    }
+
+    /// Returns the machines at the first site that fulfil a condition.
+    pub fn find(&self, condition: impl Fn(&Machine) -> bool) -> Vec<usize> {
+        self.machines.iter().filter(|m| m.id.site == 0 && condition(m)).map(|m| m.id.machine).collect()
+    }
+
+    pub fn choose(&mut self, condition: impl Fn(&Machine) -> bool) -> Option<usize> {
+        self.find(condition).choose(&mut self.rng).copied()
+    }
+
+    /// Adds a machine with an empty disk. Its name and address contain `number`.
+    pub fn add_machine(&mut self, site: usize, number: usize) -> usize {
+        let (machine, mut flags) = (self.machines.len(), self.flags.clone());
+        flags.insert("name", format!("m{number}"));
+        flags.extend(["listen-peer-urls", "initial-advertise-peer-urls"].map(|name| (name, peer_url(number))));
+        flags.insert("advertise-client-urls", format!("http://10.0.0.{}:2379", number + 1));
+        self.machines.push(Machine {
+            id: ProcessId { site, machine, number: 0 },
+            flags,
+            disk: Disk::empty(&self.root),
+            process: None,
+            started_at: now(),
+            start_at: None,
+            is_enabled: false,
+            frozen_until: now(),
+            clock_error: 0,
+            last_contact: now(),
+        });
+        machine
+    }
+
+    /// Starts a member now, and again whenever it fails.
+    pub fn start(&mut self, machine: usize) {
+        let (own, bug) = (&mut self.machines[machine], self.bug);
+        own.is_enabled = true;
+        if own.process.is_none() {
+            note(format!("m{machine} starts"));
+            own.start(bug);
+            self.quorums.on_start(own.disk.member_id);
+        }
+    }
+
+    /// Kills a member. It stays down until [`Self::start`].
+    pub fn kill(&mut self, machine: usize) {
+        note(format!("m{machine} is killed"));
+        let own = &mut self.machines[machine];
+        own.kill();
+        (own.is_enabled, own.start_at) = (false, None);
+        self.quorums.on_end(own.disk.member_id);
+    }
+
+    /// Stops a member in the orderly way, and waits for this.
+    pub fn stop(&mut self, machine: usize) {
+        note(format!("m{machine} is stopped"));
+        self.machines[machine].is_enabled = false;
+        self.machines[machine].process.iter().for_each(|process| process.stop());
+        self.run_until(secs(30), |world| world.machines[machine].process.is_none());
+        self.kill(machine);
+    }
+
+    /// Runs a call on a member, and waits for its result. Like a client that gives up, cancels it after `timeout`.
+    pub fn call<T: 'static>(
+        &mut self,
+        machine: usize,
+        timeout: Duration,
+        call: impl AsyncFnOnce(Arc<Node>) -> T + 'static,
+    ) -> Option<T> {
+        let (own, (result_tx, result)) = (&self.machines[machine], flume::bounded(1));
+        let node = own.node()?.clone();
+        let task = own.process.as_ref()?.spawn(async move { result_tx.send(call(node).await) });
+        self.run_until(timeout, |_| result.is_disconnected());
+        task.abort();
+        result.try_recv().ok()
+    }
+
+    pub fn run_for(&mut self, time: Duration) {
+        self.run_until(time, |_| false);
+    }
+
+    pub fn run_between(&mut self, min_millis: u64, max_millis: u64) {
+        let time = self.time_between(min_millis, max_millis);
+        self.run_for(time);
+    }
+
+    /// Returns false if the condition is not fulfilled in time.
+    pub fn run_until(&mut self, timeout: Duration, mut condition: impl FnMut(&Self) -> bool) -> bool {
+        let end = now() + timeout;
+        while !condition(self) {
+            if now() >= end {
+                return false;
+            }
+            self.tick();
+        }
+        true
+    }
+
+    fn tick(&mut self) {
+        advance(TICK);
+        self.update_faults();
+        if self.rng.random_ratio(1, TICKS_PER_WRITE) {
+            self.begin_write();
+        }
+        let mut due: Vec<usize> = (0..self.machines.len()).collect();
+        while !due.is_empty() {
+            let first = self.rng.random_range(0..due.len());
+            due.rotate_left(first);
+            due.into_iter().for_each(|machine| self.step(machine));
+            due = network::deliver();
+        }
+        for (write, site, identity) in self.responses.take() {
+            self.history.on_acknowledged(write, (site, identity));
+        }
+        if now().subsec_millis() == 0 {
+            self.check_reports();
+            self.check_deletions();
+        }
+    }
+
+    fn step(&mut self, machine: usize) {
+        if self.machines[machine].start_at.is_some_and(|time| time <= now()) {
+            self.start(machine);
+        }
+        let own = &mut self.machines[machine];
+        let Some(process) = own.process.as_mut().filter(|_| own.frozen_until <= now()) else { return };
+        let exit = process.step(own.clock_error);
+        if let Some(node) = process.node() {
+            own.disk.member_id = Some(node.replica.settings().member_id);
+            own.disk.head = self.history.observe(node, own.disk.head);
+            if own.id.site == 0 {
+                self.quorums.observe(node);
+            }
+            self.had_only_wrong_clock |= own.clock_error != 0 && node.replica.view().load().members.voter_count() == 1;
+        }
+        let Some(exit) = exit else { return };
+        note(format!("m{machine} has ended: {exit:?}"));
+        // Raft ends a member in this way if it has lost entries.
+        let has_lost_entries = |line: &Line| line.time == now() && line.text.contains("Acknowledged entries were lost");
+        let is_expected = own.disk.is_old_copy && lock(&LINES).iter().any(has_lost_entries);
+        assert!(exit != Exit::Panicked || is_expected, "a member has panicked");
+        own.kill();
+        self.quorums.on_end(own.disk.member_id);
+        let is_replaced = std::fs::read_to_string(own.disk.dir.join("standby.json"))
+            .is_ok_and(|json| json.contains("\"has_old_data\":true"));
+        if is_replaced || !own.disk.has_log() {
+            (own.disk.member_id, own.disk.head) = (None, None);
+        }
+        let pause = match exit {
+            Exit::Member(End::Restart) => TICK,
+            _ => Duration::from_millis(self.rng.random_range(200..4000)),
+        };
+        own.start_at = own.is_enabled.then_some(now() + pause);
+    }
+
+    fn begin_write(&mut self) {
+        let serving: Vec<_> = self.machines.iter().filter(|machine| machine.node().is_some()).collect();
+        let Some(Machine { process: Some(process), id, .. }) = serving.choose(&mut self.rng) else { return };
+        let (node, site, responses) = (process.node().unwrap().clone(), id.site, self.responses.clone());
+        self.next_write += 1;
+        let write = self.next_write;
+        process.spawn(async move {
+            let request =
+                PutRequest { key: history::KEY.into(), value: write.to_string().into(), ..PutRequest::default() };
+            if node.keys.put(&Caller::MEMBER, request).await.is_ok() && identity(&node) != 0 {
+                responses.borrow_mut().push((write, site, identity(&node)));
+            }
+        });
+    }
+
+    /// Returns the member at the first site that has applied the most.
+    pub fn newest_member(&self) -> Option<&Arc<Node>> {
+        let nodes = self.machines.iter().filter(|machine| machine.id.site == 0).filter_map(Machine::node);
+        nodes.max_by_key(|node| node.replica.view().load().applied_index)
+    }
+
+    /// Returns whether all enabled members at the first site serve as one cluster, and it lacks no voter.
+    pub fn is_healthy(&self) -> bool {
+        let Some(newest) = self.newest_member() else { return false };
+        let (view, leader) = (newest.replica.view().load(), newest.replica.raft_status().read().leader);
+        let enabled = self.find(|machine| machine.is_enabled);
+        let serves = |node: &Arc<Node>| {
+            let (own, replica) = (view.members.get(node.replica.settings().member_id), &node.replica);
+            own.is_some_and(|own| !own.is_learner || replica.settings().is_standby)
+                && (identity(node), replica.raft_status().read().leader) == (identity(newest), leader)
+                && replica.view().load().applied_index == view.applied_index
+        };
+        leader != 0
+            && enabled.len() == view.members.iter().count()
+            && enabled.iter().all(|machine| self.machines[*machine].node().is_some_and(serves))
+    }
+}
+
+pub fn peer_url(number: usize) -> String {
+    format!("http://10.0.0.{}:2380", number + 1)
+}
+
+pub fn identity(node: &Node) -> u64 {
+    node.replica.peer_client().identity().random
+}
