@@ -87,6 +87,8 @@ pub struct Shipper {
     pending: Option<(u64, Duration)>,
     /// The applied index, and the uptime at which it was first observed.
     applied: (u64, Duration),
+    /// Whether this member has applied entries since a member was last known to ship.
+    has_unshipped_changes: bool,
     /// How long the backup has been behind, if that is too long.
     pub delay: Option<Duration>,
 }
@@ -103,6 +105,8 @@ impl Shipper {
         if has_applied {
             self.applied = (now.applied_index, now.uptime);
         }
+        let is_shipped = self.is_shipping || now.others.iter().any(|(_, state)| *state == ShipperState::Shipping);
+        self.has_unshipped_changes = (self.has_unshipped_changes || has_applied) && !is_shipped;
         let is_able = now.is_current && now.is_healthy && !now.lacks_key;
         // A member that is unable leaves the backup to any other.
         let mut preferred = now.others.iter().filter(|(rank, _)| *rank < now.rank || !is_able).map(|(_, state)| *state);
@@ -111,7 +115,10 @@ impl Shipper {
             // Continue until another member has really taken over.
             true => preferred.all(|state| state != ShipperState::Shipping),
             // If no member is current, changes without their times are better than none.
-            false => (is_able || now.is_healthy && has_applied) && preferred.all(|state| state == ShipperState::Unable),
+            false => {
+                (is_able || now.is_healthy && self.has_unshipped_changes)
+                    && preferred.all(|state| state == ShipperState::Unable)
+            }
         };
         // Without changes, only a failure shows that the target is away.
         let is_done = |index| index <= now.uploaded_index && !now.has_failed;

@@ -72,6 +72,8 @@ async fn transactions(client: &mut Client) -> Result<(), Error> {
 async fn watches(client: &mut Client) -> Result<(), Error> {
     let options = WatchOptions::new().with_prefix().with_prev_key();
     let mut stream = client.watch("w/", Some(options)).await?;
+    // The call returns before the watcher exists, and earlier writes would not be reported.
+    assert!(stream.message().await?.expect("the stream is open").created());
     client.put("w/x", "1", None).await?;
     client.put("w/x", "2", None).await?;
     client.delete("w/x", None).await?;
