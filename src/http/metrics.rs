@@ -2,7 +2,7 @@
 
 use std::{
     io::Write as _,
-    sync::atomic::Ordering::Relaxed,
+    sync::{LazyLock, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -12,6 +12,7 @@ use http::{HeaderValue, header};
 use crate::{
     accounts::owners::{self, Totals},
     actor::{
+        Worker,
         placement::{self, InboxLimit},
         threads,
     },
@@ -29,8 +30,14 @@ use crate::{
 /// Number of owners in each metric.
 const OWNERS_MAX: usize = 20;
 
+/// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
+pub async fn respond(handler: Handler, gzip: bool) -> Response {
+    static RENDERER: LazyLock<Worker> = LazyLock::new(|| Worker::with_thread("metrics").unwrap_or_default());
+    RENDERER.run(move || render(&handler, gzip)).await
+}
+
 /// Renders all metrics, compressed if `gzip` is set.
-pub fn render(handler: &Handler, gzip: bool) -> Response {
+fn render(handler: &Handler, gzip: bool) -> Response {
     let readings = Readings::default();
     update_member_metrics(&readings, handler);
     update_store_metrics(&readings, handler);

@@ -92,7 +92,7 @@ pub async fn respond(
 async fn route(handler: &Handler, endpoints: ServedEndpoints, request: &Request<()>, body: RequestBody) -> Response {
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
     if path == "/metrics" {
-        return metrics::render(handler, accepts_gzip(request.headers()));
+        return metrics::respond(handler.clone(), accepts_gzip(request.headers())).await;
     }
     // A metrics listener serves only metrics, the history, health checks and the dashboard.
     let serves_all = endpoints != ServedEndpoints::Metrics;

@@ -121,7 +121,9 @@ impl Prober {
                         settings_differed = other.is_some();
                     }
                     failed => {
-                        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).failures += 1;
+                        let mut latency = self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner);
+                        // Either clock may change before the next probe succeeds.
+                        (latency.failures, latency.clock_difference) = (latency.failures + 1, None);
                         let reason = failed.map_or("no answer".to_owned(), |result| result.err().unwrap_or_default());
                         tracing::debug!(peer = hex(self.id), "probe failed: {reason}");
                     }
