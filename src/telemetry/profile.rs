@@ -7,6 +7,8 @@ mod sampler;
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 #[path = "profile/no_sampler.rs"]
 mod sampler;
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
+mod unwinder;
 
 use std::{
     collections::HashMap,
@@ -215,8 +217,12 @@ mod tests {
         n
     }
 
+    /// A process records one profile at a time.
+    static ONLY_RECORDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
     #[test]
     fn a_profile_contains_the_names_of_busy_functions() {
+        let _only_recording = ONLY_RECORDING.lock().expect("the other test has passed");
         let recording = Recording::start(Duration::from_secs(1)).expect("the recording starts");
         assert!(
             Recording::start(Duration::from_secs(1)).is_err_and(|e| e.to_string() == "cpu profiling already in use")
@@ -238,6 +244,29 @@ mod tests {
         assert_eq!((text(0), text(profile.sample_types[1].name)), ("", "cpu"));
         // After the first recording has ended, a new one can start.
         drop(Recording::start(Duration::ZERO).expect("the recording starts"));
+    }
+
+    /// Parts of the cryptography are written in assembly, and their unwind tables are wrong at some instructions.
+    #[test]
+    fn samples_in_assembly_code_do_not_crash_the_process() {
+        let _only_recording = ONLY_RECORDING.lock().expect("the other test has passed");
+        let sampler = Sampler::start(20_000).expect("the sampler starts");
+        let signer = std::thread::spawn(|| {
+            for algorithm in
+                [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P521_SHA512, &rcgen::PKCS_ED25519].repeat(100)
+            {
+                let key = rcgen::KeyPair::generate_for(algorithm).expect("a key");
+                rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
+            }
+        });
+        // The timer alone would need many seconds to hit one of those instructions.
+        while !signer.is_finished() {
+            // SAFETY: the thread has not been joined, so its id is valid.
+            unsafe { libc::pthread_kill(std::os::unix::thread::JoinHandleExt::as_pthread_t(&signer), libc::SIGPROF) };
+            std::thread::sleep(Duration::from_micros(50));
+        }
+        signer.join().expect("no panic");
+        assert!(sampler.finish().0.iter().any(|sample| sample.stack.len() > 1));
     }
 
     #[test]

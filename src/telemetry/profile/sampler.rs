@@ -1,13 +1,11 @@
 //! Takes samples of call stacks. For each 10 ms of CPU time that the process uses, the kernel sends SIGPROF to a
 //! running thread, and the signal handler stores the call stack of this thread.
 //!
-//! A signal handler must not allocate memory or lock a mutex. So [`Sampler::start`] allocates slots for the samples,
+//! A signal handler must not allocate memory or wait for a mutex. So [`Sampler::start`] allocates slots for the samples,
 //! and the signal handler reserves one slot with an atomic addition.
 
 use std::{
-    io,
-    ops::Range,
-    ptr,
+    io, ptr,
     sync::{
         Arc,
         atomic::{
@@ -16,6 +14,8 @@ use std::{
         },
     },
 };
+
+use super::unwinder::Unwinder;
 
 /// Samples per second of CPU time.
 pub const SAMPLES_PER_SECOND: u32 = 100;
@@ -29,9 +29,7 @@ struct Buffer {
     slots: Vec<Slot>,
     /// Number of samples, including those that were lost because all slots were in use.
     taken: AtomicUsize,
-    /// Address ranges of code that the stack unwinder cannot handle reliably. If a thread is interrupted there, only
-    /// the address of the interruption is stored.
-    no_unwind_ranges: Vec<Range<usize>>,
+    unwinder: Unwinder,
 }
 
 /// The buffer of the running sampler, from [`Arc::into_raw`]. Null if no sampler is running.
@@ -52,11 +50,8 @@ pub struct Sample {
 impl Sampler {
     /// Starts to take samples. Fails if another sampler is running.
     pub fn start(samples_max: usize) -> io::Result<Sampler> {
-        // The unwinder may allocate memory when it is first used. Use it once now, because the signal handler must not
-        // allocate.
-        backtrace::trace(|_| true);
         let slots = (0..samples_max).map(|_| [const { AtomicUsize::new(0) }; DEPTH_MAX + 1]).collect();
-        let buffer = Arc::new(Buffer { slots, taken: AtomicUsize::new(0), no_unwind_ranges: no_unwind_ranges() });
+        let buffer = Arc::new(Buffer { slots, taken: AtomicUsize::new(0), unwinder: Unwinder::new() });
         let shared = Arc::into_raw(buffer.clone()).cast_mut();
         if BUFFER.compare_exchange(ptr::null_mut(), shared, SeqCst, SeqCst).is_err() {
             // SAFETY: the pointer is from `Arc::into_raw`, and nobody else has seen it.
@@ -126,57 +121,22 @@ extern "C" fn take_sample(_signal: libc::c_int, _info: *mut libc::siginfo_t, con
     if let Some(buffer) = unsafe { BUFFER.load(SeqCst).as_ref() } {
         // SAFETY: with SA_SIGINFO the kernel passes the state of the interrupted thread.
         let context = unsafe { &*context.cast::<libc::ucontext_t>() };
-        buffer.record_stack(interrupted_address(context));
+        // SAFETY: each thread has an `errno`. The interrupted code may be about to read it.
+        let errno = unsafe { *libc::__errno_location() };
+        buffer.record_stack(context);
+        // SAFETY: as before.
+        unsafe { *libc::__errno_location() = errno };
     }
     RUNNING_HANDLERS.fetch_sub(1, SeqCst);
 }
 
-#[cfg(target_arch = "x86_64")]
-fn interrupted_address(context: &libc::ucontext_t) -> usize {
-    context.uc_mcontext.gregs[libc::REG_RIP as usize] as usize
-}
-
-#[cfg(target_arch = "aarch64")]
-fn interrupted_address(context: &libc::ucontext_t) -> usize {
-    context.uc_mcontext.pc as usize
-}
-
 impl Buffer {
-    /// Stores the stack of this thread, which was interrupted at `address`.
-    fn record_stack(&self, address: usize) {
-        let Some([thread, innermost, rest @ ..]) = self.slots.get(self.taken.fetch_add(1, SeqCst)) else { return };
+    /// Stores the stack of this thread.
+    fn record_stack(&self, context: &libc::ucontext_t) {
+        let Some([thread, stack @ ..]) = self.slots.get(self.taken.fetch_add(1, SeqCst)) else { return };
         // SAFETY: this system call has no arguments and cannot fail.
         thread.store(unsafe { libc::syscall(libc::SYS_gettid) } as usize, Relaxed);
-        innermost.store(address + 1, Relaxed);
-        if self.no_unwind_ranges.iter().any(|code| code.contains(&address)) {
-            return;
-        }
-        let mut rest = rest.iter();
-        let mut found_interrupted_function = false;
-        let store = |frame: &backtrace::Frame| {
-            let frame_address = frame.ip() as usize;
-            if !found_interrupted_function {
-                // Skip the frames of this signal handler, and the interrupted function, which is already stored.
-                found_interrupted_function = frame_address == address;
-                return true;
-            }
-            rest.next().inspect(|word| word.store(frame_address, Relaxed)).is_some()
-        };
-        // SAFETY: on Linux, the unwinder reads only the stack of this thread and constant tables. The signal
-        // did not interrupt the unwinder itself: its code is in `no_unwind_ranges`, and this function has already
-        // returned if `address` is in one of them.
-        unsafe { backtrace::trace_unsynchronized(store) };
+        let mut stack = stack.iter();
+        self.unwinder.trace(context, |address| stack.next().inspect(|word| word.store(address, Relaxed)).is_some());
     }
-}
-
-/// Returns the address ranges of the unwinder itself (libgcc_s) and of the vDSO, the code that the kernel maps into
-/// each process. The unwind tables of the vDSO are wrong in some kernels.
-fn no_unwind_ranges() -> Vec<Range<usize>> {
-    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let lines = maps.lines().filter(|line| line.contains("[vdso]") || line.contains("/libgcc_s"));
-    let range = |line: &str| {
-        let (start, end) = line.split(' ').next()?.split_once('-')?;
-        Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
-    };
-    lines.filter_map(range).collect()
 }
