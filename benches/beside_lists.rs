@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{LeaseKeepAliveRequest, RequestOp, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, RequestOp, WatchCreateRequest};
 use bytes::{BufMut, Bytes, BytesMut};
 use common::{
     Client, Server,
@@ -26,9 +26,9 @@ use http_body_util::{BodyExt, Full};
 use prost::Message;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::codegen::Service;
 use tonic::{
     body::Body,
+    codegen::Service,
     transport::{Channel, Endpoint},
 };
 

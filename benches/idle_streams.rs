@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::WatchCreateRequest;
+use actd_client::pb::etcdserverpb::WatchCreateRequest;
 use common::{
     Client, Server,
     calls::{WatchStream, block_on, put},

@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use actd::mvcc::{KeyRange, Revision, history::Row, index::Index, prefix_sizes};
+use actd_store::mvcc::{KeyRange, Revision, index::Index, key_revisions::Row, prefix_sizes};
 
 /// The system allocator. It counts the requested bytes and the bytes that glibc allocates for them.
 struct CountingAllocator;

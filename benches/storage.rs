@@ -3,10 +3,13 @@
 //!
 //! `cargo bench --bench storage`
 
-use actd::storage::{Bucket, FjallStorage, Options, Storage, WriteBatch};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use actd_store::storage::{Bucket, FjallStorage, Options, Storage, WriteBatch};
 use bytes::Bytes;
-use std::path::Path;
-use std::time::{Duration, Instant};
 
 const VALUE_BYTES: usize = 300;
 

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
+use actd_client::pb::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
+use actd_store::{
     apply::{self, ViewCell},
     cluster::Version,
     mvcc::{Leases, Store},
-    pb::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
     storage::{FjallStorage, Options, Storage},
     watch::{Hub, HubConfig, PublishedView, StoreHistory},
 };

@@ -7,14 +7,13 @@ use std::{
     time::Duration,
 };
 
-use actd::{
+use actd_kit::{
     actor::{jobs, threads},
+    logs::{self, Format, Notice},
+};
+use actd_server::{
     config::{self, Config, StartupAction},
-    server::{self, End},
-    telemetry::{
-        Notice,
-        logs::{self, Format},
-    },
+    lifecycle::{self, End},
 };
 use rustix::{
     fs::Mode,
@@ -50,13 +49,11 @@ fn start_memory_purge() {
 
 fn main() -> ExitCode {
     // `actd` is also the command line tool, so that a package needs only one program and links with other names.
-    #[cfg(feature = "ctl")]
-    if let Some(code) = actd::ctl::run_if_named(&std::env::args_os().collect::<Vec<_>>()) {
+    if let Some(code) = actd_ctl::run_if_named(&std::env::args_os().collect::<Vec<_>>()) {
         return code;
     }
     // The commands `gateway` and `grpc-proxy` run a proxy instead of a member.
-    #[cfg(feature = "ctl")]
-    if let Some(code) = actd::proxy::run(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
+    if let Some(code) = actd_server::proxy::run(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
         return code;
     }
     let terminal_format = std::env::args().next().and_then(|program| Format::for_terminal(&program));
@@ -94,7 +91,8 @@ fn main() -> ExitCode {
         true => config::flags::changed_values(&config),
         false => config::flags::logged_values(&config),
     };
-    let build = [("release", config::ACTD_VERSION), ("commit", config::ACTD_COMMIT), ("build", config::ACTD_BUILD)];
+    let build =
+        [("release", env!("CARGO_PKG_VERSION")), ("commit", config::ACTD_COMMIT), ("build", config::ACTD_BUILD)];
     log.log_settings(build.map(|(name, value)| (name, value.into())).into_iter().chain(settings));
     // Actors run on other threads of this actix system. The main thread starts and stops the member, and answers other members.
     let system = actix_rt::System::with_tokio_rt(|| {
@@ -136,7 +134,7 @@ fn main() -> ExitCode {
 
 /// Replaces `localhost` in advertised URLs by an address that other machines can reach.
 fn advertise_default_host(config: &mut config::Config) -> Notice {
-    match server::default_host() {
+    match lifecycle::default_host() {
         Ok(host) => {
             config.replace_advertised_localhost(&host.to_string());
             Notice::info("detected default host for advertise").with("host", host.to_string())
@@ -188,7 +186,7 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
     // The start can take long, because it waits for other members. A signal can safely interrupt the start, because no
     // write has been acknowledged yet.
     let started = tokio::select! {
-        started = server::start(config) => started,
+        started = lifecycle::start(config) => started,
         _ = interrupt.recv() => return ProcessEnd::Signal(Signal::INT),
         _ = terminate.recv() => return ProcessEnd::Signal(Signal::TERM),
     };
@@ -202,8 +200,8 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
             return ProcessEnd::Exit(ExitCode::FAILURE);
         }
     };
-    server::ready::notify_systemd();
-    log.hint(&server::ready::first_steps(config));
+    lifecycle::ready::notify_systemd();
+    log.hint(&lifecycle::ready::first_steps(config));
     // SIGHUP reloads the limits from the configuration file. Without such a file, SIGHUP ends the process, as in etcd.
     let mut hangup = (!config.config_file.is_empty()).then(|| signal(SignalKind::hangup()).ok()).flatten();
     let reload_limits = async {
@@ -231,7 +229,7 @@ fn log_removal(config: &config::Config, log: &logs::ProcessLog) {
     log.notice(&Notice::warn("server error").with("error", End::Removed.to_string()));
     if !config.joins_by_itself() {
         log.notice(&Notice::warn("data-dir used by this member must be removed"));
-    } else if let Err(e) = server::set_data_aside(config) {
+    } else if let Err(e) = lifecycle::set_data_aside(config) {
         log.notice(&Notice::warn(format!("{e:#}")));
     }
 }

@@ -6,8 +6,6 @@
 //! test fails instead. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real etcd and must pass, too.
 //! `UPDATE_EXPECTED=1` writes the actual output of etcdctl to `etcdctl.txt`.
 
-#![cfg(feature = "server")]
-
 mod common;
 
 use std::{
@@ -20,8 +18,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    client::{Client, Election, Error, Isolation, Mutex, Session},
+use actd_client::{
+    Client, Election, Error, Isolation, Mutex, Session,
     pb::{
         authpb::{Permission, permission::Type},
         etcdserverpb::{

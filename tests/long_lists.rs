@@ -2,8 +2,6 @@
 //! sends the response, and limits the memory that all these responses use together. The client receives the same
 //! messages as from etcd.
 
-#![cfg(feature = "server")]
-
 mod common;
 
 use std::{
@@ -11,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
     WatchCreateRequest, WatchRequest, request_op::Request, response_op::Response, watch_request::RequestUnion,
 };

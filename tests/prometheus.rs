@@ -1,8 +1,6 @@
 //! Tests the dashboards and alert rules in `dashboards/` with a real Prometheus that scrapes two members. Every query
 //! must return data, and no alert may fire on a healthy cluster.
 
-#![cfg(feature = "server")]
-
 mod common;
 
 use std::{
@@ -12,8 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{MemberAddRequest, PutRequest, WatchCreateRequest};
-use actd::telemetry::problems::PROBLEM_KINDS;
+use actd_client::{
+    admin::problems::PROBLEM_KINDS,
+    pb::etcdserverpb::{MemberAddRequest, PutRequest, WatchCreateRequest},
+};
 use common::{
     Client, Server,
     calls::{WatchStream, block_on, get, put},

@@ -4,13 +4,14 @@
 //!
 //! `ACTD_TORTURE=1` tries every position instead of a sample.
 
-#![cfg(feature = "server")]
+use std::{
+    fs::{self, OpenOptions},
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
 
-use actd::storage::{Bucket, FjallStorage, MemStorage, Options, Storage, WriteBatch};
-use std::fs::{self, OpenOptions};
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use actd_store::storage::{Bucket, FjallStorage, MemStorage, Options, Storage, WriteBatch};
 
 fn options() -> Options {
     Options { value_cache_bytes: 0, block_cache_bytes: 1 << 20, ..Options::default() }

@@ -1,5 +1,4 @@
-//! Checks rules that clippy cannot check, for example which modules may use locks, clocks and sockets, and that modules
-//! have no cyclic dependencies.
+//! Checks rules that neither the compiler nor clippy can check, for example which modules may use locks, clocks and sockets.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +14,7 @@ fn read_sources(dir: &str) -> Vec<(PathBuf, String)> {
     while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() {
+            if path.is_dir() && !path.is_symlink() {
                 if path.file_name().is_some_and(|name| name != "target" && name != "node_modules") {
                     pending_dirs.push(path);
                 }
@@ -62,27 +61,28 @@ fn find_words(dirs: &[&str], words: &[&str], excluded_files: &[&str]) -> Vec<Str
 
 #[test]
 fn no_locks_where_the_design_forbids_them() {
-    let dirs = ["src/mvcc", "src/apply", "src/watch", "src/raft"];
+    let dirs = ["src/store/mvcc", "src/store/apply", "src/store/watch", "src/replica/raft"];
     let found = find_words(&dirs, &["Mutex", "RwLock", "parking_lot"], &[]);
     assert!(found.is_empty(), "locks: {found:#?}");
 }
 
 /// The modules whose logic runs in the simulation.
 const CORES: &[&str] = &[
-    "src/accounts",
-    "src/mvcc",
-    "src/apply",
-    "src/auth",
-    "src/backup",
-    "src/watch",
-    "src/raft",
-    "src/lease",
-    "src/cluster",
-    "src/membership",
-    "src/wal",
-    "src/snapshot",
-    "src/verifier",
-    "src/monitor",
+    "src/control/accounts",
+    "src/store/mvcc",
+    "src/store/apply",
+    "src/store/auth",
+    "src/replica/backup",
+    "src/control/backup",
+    "src/store/watch",
+    "src/replica/raft",
+    "src/store/lease",
+    "src/store/cluster",
+    "src/control/membership",
+    "src/replica/wal",
+    "src/replica/snapshot",
+    "src/control/verifier",
+    "src/control/monitor",
 ];
 
 /// Words that show the use of clocks, random numbers, files, sockets or threads. A core gets the time and random
@@ -108,7 +108,6 @@ fn cores_depend_only_on_their_arguments() {
     // measure times or read a file for a core.
     let excluded_files = [
         "accounts/authors.rs",
-        "accounts/environment.rs",
         "backup/cloud.rs",
         "backup/object.rs",
         "backup/spill.rs",
@@ -116,14 +115,12 @@ fn cores_depend_only_on_their_arguments() {
         "watch/shell.rs",
         "monitor/files.rs",
         "apply/actor.rs",
-        "membership/environment.rs",
         "membership/json_file.rs",
         "membership/recovery_file.rs",
         "bbolt/reader.rs",
         "snapshot/environment.rs",
         "snapshot/checkpoints.rs",
         "snapshot/transfer.rs",
-        "verifier/environment.rs",
         "auth/signature.rs", // some signatures contain random numbers
     ];
     let found = find_words(CORES, &FORBIDDEN_IN_CORES, &excluded_files);
@@ -164,30 +161,31 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
 #[test]
 fn only_the_kit_and_connections_start_tasks_and_threads() {
     let allowed = [
-        "src/actor",
+        "src/kit/actor",
         // No part of a server.
         "src/client",
         "src/ctl",
-        "src/proxy",
+        "src/server/proxy",
         // Connections, and the requests on them.
-        "src/api",
-        "src/http",
-        "src/peer",
-        "src/backup/target.rs",
-        "src/node/pending_write.rs",
-        "src/node/recipes",
+        "src/server/api",
+        "src/server/http",
+        "src/server/admin",
+        "src/server/gateway",
+        "src/server/v2_api",
+        "src/replica/peer",
+        "src/replica/backup/target.rs",
+        "src/server/node/pending_write.rs",
+        "src/server/node/recipes",
         // The kit uses these, so they cannot use it.
-        "src/names.rs",
-        "src/telemetry",
-        "src/tls",
+        "src/kit/logs",
     ];
     let allowed_lines = [
-        ("src/server/ports.rs", "spawn_task(listener::accept("),
+        ("src/server/lifecycle/ports.rs", "spawn_task(listener::accept("),
         // Parts of the kit that run on the main thread.
-        ("src/server.rs", "spawn_task(answer_receivers"),
-        ("src/server.rs", "spawn_task(actor::watchdog"),
+        ("src/server/lifecycle/mod.rs", "spawn_task(answer_receivers"),
+        ("src/server/lifecycle/mod.rs", "spawn_task(actor::watchdog"),
         // An effect of the snapshotter, on the kit's thread for it.
-        ("src/snapshot/environment.rs", "self.checkpoint_thread.spawn("),
+        ("src/replica/snapshot/environment.rs", "self.checkpoint_thread.spawn("),
     ];
     let mut found = Vec::new();
     for (path, text) in read_sources("src") {
@@ -210,19 +208,18 @@ fn is_in_name(c: char) -> bool {
 
 #[test]
 fn node_and_server_have_at_most_three_mutexes() {
-    let sources = [read_sources("src/node"), read_sources("src/server")].concat();
+    let sources = [read_sources("src/server/node"), read_sources("src/server/lifecycle")].concat();
     let code: String = sources.iter().map(|(_, text)| strip_comments_and_tests(text)).collect();
-    let code = code + include_str!("../src/server.rs");
     assert!(code.matches("Mutex<").count() + code.matches("RwLock<").count() <= 3);
 }
 
 #[test]
 fn fjall_and_raft_are_each_used_in_one_module() {
     let allowed_modules = [
-        ("use fjall", "src/storage"),
-        ("fjall::Database", "src/storage"),
-        ("::eraftpb", "src/raft"),
-        ("RawNode", "src/raft"),
+        ("use fjall", "src/store/storage"),
+        ("fjall::Database", "src/store/storage"),
+        ("::eraftpb", "src/replica/raft"),
+        ("RawNode", "src/replica/raft"),
     ];
     for (word, module) in allowed_modules {
         let found: Vec<String> = read_sources("src")
@@ -235,95 +232,12 @@ fn fjall_and_raft_are_each_used_in_one_module() {
     }
 }
 
-/// The top-level modules that a file imports with `crate::`.
-fn imported_modules(code: &str) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for (at, _) in code.match_indices("crate::") {
-        let rest = &code[at + "crate::".len()..];
-        let names = match rest.strip_prefix('{') {
-            Some(group) => top_level_items(group),
-            None => vec![rest],
-        };
-        let name = |item: &str| item.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-        found.extend(names.into_iter().map(name).filter(|name: &String| !name.is_empty()));
-    }
-    found
-}
-
-/// Splits the items of a group such as `{a::{b, c}, d}`. `group` is the text after the opening brace.
-fn top_level_items(group: &str) -> Vec<&str> {
-    let (mut items, mut depth, mut begin) = (Vec::new(), 0, 0);
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => {
-                items.push(&group[begin..at]);
-                break;
-            }
-            '}' => depth -= 1,
-            ',' if depth == 0 => {
-                items.push(&group[begin..at]);
-                begin = at + 1;
-            }
-            _ => {}
-        }
-    }
-    items
-}
-
-/// The modules in the table of `src/ARCHITECTURE.md`, in the same order.
-fn documented_modules() -> Vec<String> {
-    let page = include_str!("../src/ARCHITECTURE.md");
-    let section = page.split("\n## Modules\n").nth(1).expect("the page has a section on modules");
-    let section = section.split("\n## ").next().unwrap_or_default();
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
-    rows.map(|(module, _)| module.to_owned()).collect()
-}
-
-/// Checks that `module` uses no modules that the table lists after it. Returns the problems. `code` is the code of
-/// `module`, and `order` contains the modules in the order of the table.
-fn check_imports(order: &[String], module: &str, code: &str) -> Vec<String> {
-    let place = |module: &str| order.iter().position(|listed| listed == module);
-    let Some(module_place) = place(module) else {
-        return vec![format!("{module} is not in the table of src/ARCHITECTURE.md")];
-    };
-    let later = |import: &String| place(import).is_some_and(|import_place| import_place > module_place);
-    imported_modules(code)
-        .into_iter()
-        .filter(later)
-        .map(|import| format!("uses {import}, which is listed later"))
-        .collect()
-}
-
-/// Each module uses only modules above it in the table of `src/ARCHITECTURE.md`, so there are no cyclic dependencies.
-#[test]
-fn modules_use_only_modules_above_them_in_the_table() {
-    let order = documented_modules();
-    let mut wrong = Vec::new();
-    for (path, text) in read_sources("src") {
-        let mut parts = path.components().skip(1).map(|part| part.as_os_str().to_string_lossy().into_owned());
-        let module = parts.next().expect("a file below src").trim_end_matches(".rs").to_owned();
-        if is_test(&path) || ["lib", "main", "bin"].contains(&module.as_str()) {
-            continue;
-        }
-        let found = check_imports(&order, &module, &strip_comments_and_tests(&text));
-        wrong.extend(found.into_iter().map(|problem| format!("{} {problem}", path.display())));
-    }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-#[test]
-fn a_dependency_on_a_later_module_is_found() {
-    let order = ["wal", "raft"].map(str::to_owned);
-    assert_eq!(check_imports(&order, "raft", "use crate::{raft::Core, wal};"), [""; 0]);
-    assert_eq!(check_imports(&order, "wal", "use crate::raft::Core;"), ["uses raft, which is listed later"]);
-    assert_eq!(check_imports(&order, "new", ""), ["new is not in the table of src/ARCHITECTURE.md"]);
-}
-
 /// The README and the documentation of the crate show the same first program, which `tests/server/recipes.rs` runs.
 #[test]
 fn the_readme_shows_the_first_steps() {
-    assert!(include_str!("../README.md").contains(include_str!("examples/first_steps.rs")));
+    let program = include_str!("examples/first_steps.rs");
+    assert!(include_str!("../README.md").contains(program));
+    assert!(include_str!("../src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(program));
 }
 
 /// Each step in the section "Five examples, step by step" of `src/ARCHITECTURE.md` contains a file and a function.
@@ -343,9 +257,9 @@ fn steps_in_the_architecture_page_refer_to_existing_functions() {
 }
 
 #[test]
-fn imports_are_found_in_any_syntax() {
-    let code = "use crate::raft;\nuse crate::{\n    apply::{self, Work},\n    mvcc::{hash::{self, A}, B},\n};\nfn f() { crate::api::g() }";
-    assert_eq!(imported_modules(code), ["api", "apply", "mvcc", "raft"].map(str::to_owned).into());
+fn the_architecture_page_is_short() {
+    let words = include_str!("../src/ARCHITECTURE.md").split_whitespace().filter(|word| word.contains(is_in_name));
+    assert!(words.count() <= 2500, "move details to the heads of their modules");
 }
 
 #[test]
@@ -411,7 +325,6 @@ fn the_top_level_directory_contains_only_allowed_files() {
         "benches",
         "dashboards",
         "README.md",
-        "build.rs",
         "LICENSE",
         "CHANGELOG.md",
         "clippy.toml",
@@ -453,7 +366,7 @@ fn the_client_does_not_depend_on_the_store_or_raft() {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect::<BTreeSet<_>>()
     };
-    let (server, client) = (tree(&[]), tree(&["--no-default-features", "--features=client"]));
+    let (server, client) = (tree(&["--package=actd"]), tree(&["--package=actd-client"]));
     for name in ["fjall", "raft", "actix", "hyper-util", "rustls"] {
         assert!(server.contains(name), "{name} is not in the server");
     }

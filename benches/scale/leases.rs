@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::LeaseGrantRequest;
+use actd_client::pb::etcdserverpb::LeaseGrantRequest;
 
 use crate::{
     Goal::{Any, AtMost},

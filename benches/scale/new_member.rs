@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
 
 use crate::{
     Goal::{Any, AtLeast, AtMost},

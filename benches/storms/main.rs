@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::StatusRequest;
+use actd_client::pb::etcdserverpb::StatusRequest;
 use common::{
     Client, Server,
     calls::{Op, put, unconditional_txn},

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::LeaseKeepAliveRequest;
+use actd_client::pb::etcdserverpb::LeaseKeepAliveRequest;
 use tokio::task::JoinSet;
 
 use crate::{

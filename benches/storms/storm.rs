@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::task::JoinSet;
 use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};

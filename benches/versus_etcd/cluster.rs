@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{StatusRequest, StatusResponse};
+use actd_client::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{

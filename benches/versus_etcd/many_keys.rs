@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use actd_client::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use rustix::process::Signal;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{PutRequest, RangeRequest},
     health::HealthCheckRequest,
 };

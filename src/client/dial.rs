@@ -357,7 +357,7 @@ mod tests {
     async fn requests_wait_until_the_server_has_sent_data() {
         use tokio::io::AsyncReadExt;
 
-        use crate::client::Client;
+        use crate::Client;
 
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();

@@ -11,8 +11,8 @@ use super::describe;
 /// After [`Self::NoLeader`], [`Self::Timeout`] and [`Self::Unavailable`] it is unknown whether a write was executed.
 ///
 /// ```no_run
-/// # async fn example(client: actd::client::Client) -> Result<(), actd::client::Error> {
-/// use actd::client::{Error, RangeRequest};
+/// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
+/// use crate::{Error, RangeRequest};
 ///
 /// match client.get(RangeRequest::from("greeting").at_revision(5)).await {
 ///     Err(Error::Compacted(_)) => println!("the value at revision 5 no longer exists"),

@@ -38,8 +38,8 @@ impl Isolation {
 /// A transaction in progress.
 ///
 /// ```no_run
-/// # async fn example(client: actd::client::Client) -> Result<(), actd::client::Error> {
-/// use actd::client::Isolation;
+/// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
+/// use crate::Isolation;
 ///
 /// let mut txn = client.transaction(Isolation::Serializable);
 /// loop {

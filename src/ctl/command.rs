@@ -9,6 +9,7 @@ use std::{
     pin::Pin,
 };
 
+use actd_kit::go::GoDuration;
 use clap::{
     Arg, ArgAction,
     builder::ValueParser,
@@ -17,7 +18,6 @@ use clap::{
 };
 
 use super::go;
-use crate::config::GoDuration;
 
 /// The exit code and error text of a failed command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

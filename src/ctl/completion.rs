@@ -1,12 +1,13 @@
 //! The commands `completion`, `options` and `version`.
 
+use actd_store::cluster::version::ETCD_VERSION;
+
 use super::{
     Tool,
     command::{self, Call, Command, Exit, FAILED},
     connect,
     output::write,
 };
-use crate::config::ETCD_VERSION;
 
 pub static COMPLETION: Command = Command::new(
     "completion bash|zsh|fish|powershell",

@@ -2,17 +2,18 @@
 
 use std::{fs::File, io, time::Duration};
 
+use actd_client::{
+    Client, Options,
+    tls::{self, Connector},
+};
+use actd_replica::discovery::dns::Resolver;
+use actd_store::cluster::srv;
+
 use super::{
     command::{BAD_ARGS, Call, Exit, Flag, NO_CONNECTION},
     go,
     output::{Format, error_text},
     terminal,
-};
-use crate::{
-    client::{Client, Options},
-    cluster::srv,
-    server,
-    tls::{self, Connector},
 };
 
 /// If no member accepts a connection, or if there is no leader, `actdctl` reports it after this time.
@@ -164,7 +165,7 @@ impl Call {
             "" => String::new(),
             name => format!("-{name}"),
         };
-        let (resolver, mut found, mut errors) = (server::Resolver::system(), Vec::new(), Vec::new());
+        let (resolver, mut found, mut errors) = (Resolver::system(), Vec::new(), Vec::new());
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
             let service = format!("{service}{suffix}");
             match resolver.srv(&format!("_{service}._tcp.{domain}")).await {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::config;
+use actd_kit::go::syntax;
 
 fn syntax_error(function: &str, text: &str) -> String {
     format!("strconv.{function}: parsing {}: invalid syntax", quote(text.as_bytes()))
@@ -13,7 +13,7 @@ fn out_of_range_error(function: &str, text: &str) -> String {
 }
 
 pub fn parse_bool(text: &str) -> Result<bool, String> {
-    config::syntax::parse_bool(text).ok_or_else(|| syntax_error("ParseBool", text))
+    syntax::parse_bool(text).ok_or_else(|| syntax_error("ParseBool", text))
 }
 
 /// Parses a signed integer. If `base` is 0, the number is a Go literal, such as `0x1F`, `017` or `1_000`.
@@ -35,7 +35,7 @@ pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
 /// in error messages.
 fn parse_digits(function: &str, digits: &str, base: u32, text: &str) -> Result<u64, String> {
     let number = match base {
-        0 => config::syntax::number_parts(digits),
+        0 => syntax::number_parts(digits),
         _ => (!digits.is_empty() && digits.chars().all(|c| c.is_digit(base))).then(|| (base, digits.to_owned())),
     };
     let (base, digits) = number.ok_or_else(|| syntax_error(function, text))?;

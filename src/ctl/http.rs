@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use actd_client::Client;
+use actd_kit::go::Url;
+use actd_replica::peer::{dial, dial::DialOptions};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 
 use super::{command::Exit, connect::Target};
-use crate::{
-    client::Client,
-    config::Url,
-    peer::dial::{self, DialOptions},
-};
 
 /// Stands for no timeout. Longer times cannot be added to the current time.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);

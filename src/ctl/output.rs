@@ -5,6 +5,10 @@ use std::{
     io::{self, Write as _},
 };
 
+use actd_client::pb::{
+    etcdserverpb::ResponseHeader,
+    record::{Event, KeyValue, RawEvent, RawKeyValue},
+};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
@@ -13,14 +17,6 @@ use tonic::Code;
 use super::{
     command::{Call, Exit, FAILED, UNSUPPORTED_VALUE},
     go::quote,
-};
-use crate::{
-    client,
-    pb::{
-        self,
-        etcdserverpb::ResponseHeader,
-        record::{Event, KeyValue, RawEvent, RawKeyValue},
-    },
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +182,7 @@ pub fn decoded_event(event: &RawEvent) -> Event {
 /// strings.
 pub fn json<M: Message>(name: &str, message: &M, hex_ids: bool) -> String {
     let message = message.encode_to_vec();
-    let descriptor = pb::text::descriptor(&format!("etcdserverpb.{name}"));
+    let descriptor = actd_store::text::descriptor(&format!("etcdserverpb.{name}"));
     let message = DynamicMessage::decode(descriptor, &message[..]).expect("it was encoded from the same type");
     let mut json = String::new();
     write_message(&mut json, &message, hex_ids);
@@ -267,7 +263,7 @@ pub fn header_json_fields(header: Option<&ResponseHeader>) -> String {
 }
 
 /// Returns the error text of a call in the format of Go's client.
-pub fn error_text(error: &client::Error) -> String {
+pub fn error_text(error: &actd_client::Error) -> String {
     let text = error.message();
     // The client library creates these errors itself. Like Go's client, print them without a status code.
     let client_errors = ["session expired", "elect: session expired", "election: not leader"];
@@ -287,16 +283,17 @@ pub fn code_name(code: Code) -> String {
     }
 }
 
-impl From<client::Error> for Exit {
-    fn from(error: client::Error) -> Self {
+impl From<actd_client::Error> for Exit {
+    fn from(error: actd_client::Error) -> Self {
         Exit::failed(error_text(&error))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use actd_client::pb::etcdserverpb::{PutResponse, ResponseOp, TxnResponse, response_op::Response};
+
     use super::*;
-    use crate::pb::etcdserverpb::{PutResponse, ResponseOp, TxnResponse, response_op::Response};
 
     #[test]
     fn json_has_the_format_of_go() {

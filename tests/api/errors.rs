@@ -4,15 +4,13 @@
 //!
 //! Codes such as G-8 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{
     collections::HashSet,
     path::Path,
     time::{Duration, Instant},
 };
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{
         AlarmRequest, AuthenticateRequest, DowngradeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
         LeaseRevokeRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest,
@@ -36,6 +34,8 @@ use tonic::{
     metadata::AsciiMetadataValue,
     transport::{Channel, Endpoint},
 };
+
+use crate::common;
 
 const TABLE: &str = include_str!("../data/errors.tsv");
 

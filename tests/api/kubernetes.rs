@@ -1,15 +1,13 @@
 //! Sends the same requests as the Kubernetes API server sends to etcd. Codes such as K-18 name rules of etcd's
 //! behaviour in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{
     collections::BTreeMap,
     path::Path,
     time::{Duration, Instant},
 };
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{
         DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, StatusRequest,
         TxnRequest, TxnResponse, WatchCreateRequest,
@@ -28,6 +26,8 @@ use common::{
     },
 };
 use tonic::Code;
+
+use crate::common;
 
 const PODS: &str = "/registry/pods/";
 const PODS_END: &str = "/registry/pods0";

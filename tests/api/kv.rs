@@ -1,11 +1,9 @@
 //! Tests the KV service: revisions, ranges, puts, deletes and compaction. Transactions are in `txn.rs`. Codes such as
 //! KV-14 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::path::Path;
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{
         LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
         range_request::{SortOrder, SortTarget},
@@ -20,6 +18,8 @@ use common::{
     },
 };
 use tonic::{Code, Status};
+
+use crate::common;
 
 fn start() -> Server {
     Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[])
@@ -88,7 +88,7 @@ fn response_headers_contain_the_ids_and_the_term() {
         // The header of every response must contain the same IDs and term as this status response.
         let status = c
             .maintenance
-            .status(actd::pb::etcdserverpb::StatusRequest {})
+            .status(actd_client::pb::etcdserverpb::StatusRequest {})
             .await
             .expect("the status request succeeds")
             .into_inner();
@@ -395,7 +395,7 @@ fn reads_at_a_revision_return_the_state_of_that_revision() {
 async fn read_stream(
     c: &mut Client,
     request: RangeRequest,
-) -> Result<Vec<actd::pb::etcdserverpb::RangeResponse>, Status> {
+) -> Result<Vec<actd_client::pb::etcdserverpb::RangeResponse>, Status> {
     let mut parts = c.kv.range_stream(request).await?.into_inner();
     let mut found = Vec::new();
     while let Some(part) = tokio::time::timeout(TIMEOUT, parts.message()).await.expect("timed out")? {
@@ -663,7 +663,7 @@ fn deletions_return_the_deleted_records() {
             (one.deleted, one.prev_kvs.len(), one.header.expect("the response has a header").revision),
             (1, 0, 6)
         );
-        let request = actd::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete_range("a", "\0") };
+        let request = actd_client::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete_range("a", "\0") };
         let rest = c.delete(request.clone()).await.expect("the delete succeeds");
         let removed: Vec<_> = records(&rest.prev_kvs).iter().map(|kv| (text(&kv.key), kv.mod_revision)).collect();
         assert_eq!((rest.deleted, removed), (3, vec![("a".into(), 5), ("b".into(), 4), ("c".into(), 3)]));

@@ -1,14 +1,12 @@
 //! Tests the Lease service of a single member. The tests wait until leases really expire. Codes such as L-14 name rules
 //! of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{
     path::Path,
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest,
     WatchCreateRequest,
@@ -20,6 +18,8 @@ use common::{
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
+
+use crate::common;
 
 /// Minimum TTL in seconds if the server has the default election timeout.
 const MIN_TTL: i64 = 2;
@@ -209,7 +209,7 @@ fn renewals_are_answered_in_order_even_for_unknown_leases() {
         assert_eq!(stream.next().await.ttl, 600);
         // Renewals do not write to the raft log.
         let raft_index = |mut c: Client| async move {
-            let request = actd::pb::etcdserverpb::StatusRequest {};
+            let request = actd_client::pb::etcdserverpb::StatusRequest {};
             c.maintenance.status(request).await.expect("the status request succeeds").into_inner().raft_index
         };
         let index_before = raft_index(c.clone()).await;

@@ -2,8 +2,6 @@
 //! disconnected clients leave no streams, watchers or permits behind. Codes such as G-10 name rules of etcd's behaviour
 //! in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{
     io::{ErrorKind, Read, Write},
     net::TcpStream,
@@ -11,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     LeaseKeepAliveRequest, MemberAddRequest, PutRequest, RangeRequest, SnapshotRequest, WatchCancelRequest,
     WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
@@ -22,6 +20,8 @@ use common::{
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
+
+use crate::common;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

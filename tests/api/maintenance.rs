@@ -2,14 +2,12 @@
 //! corruption checks and changes of leadership in `cluster/`. Codes such as M-12 name rules of etcd's behaviour in
 //! `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{
     path::Path,
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, DefragmentRequest, DowngradeRequest, HashKvRequest, HashKvResponse, HashRequest,
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberListRequest,
     MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse, WatchCreateRequest,
@@ -23,6 +21,8 @@ use common::{
     },
 };
 use tonic::{Code, Status};
+
+use crate::common;
 
 // Numbers in the protocol: three alarm actions, three alarm types and three downgrade actions.
 const GET_ALARMS: i32 = 0;

@@ -1,15 +1,15 @@
 //! Tests transactions of the KV service. Codes such as KV-49 name rules of etcd's behaviour in
 //! `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::path::Path;
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
     compare::{
-        CompareResult::{self, Equal, Greater, Less, NotEqual},
-        TargetUnion::{self, CreateRevision, Lease, ModRevision, Value, Version},
+        CompareResult,
+        CompareResult::{Equal, Greater, Less, NotEqual},
+        TargetUnion,
+        TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version},
     },
 };
 use common::{
@@ -20,6 +20,8 @@ use common::{
     },
 };
 use tonic::Code;
+
+use crate::common;
 
 const MAX_OPS: usize = 128;
 
@@ -172,7 +174,7 @@ fn comparisons_see_the_initial_state_but_operations_see_earlier_changes() {
             c.txn(unconditional_txn([put("k", "1").op(), nested.op()])).await.expect("the transaction succeeds");
         assert!(txn_of(&response.responses[1]).succeeded);
         assert_eq!(text(&c.record("seen").await.expect("a record").value), "before");
-        let delete_with_prev = |key| actd::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete(key) };
+        let delete_with_prev = |key| actd_client::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete(key) };
         let request = unconditional_txn([
             get("new").op(),
             put("new", "1").op(),
@@ -204,7 +206,8 @@ fn comparisons_see_the_initial_state_but_operations_see_earlier_changes() {
         assert_eq!(text(&previous.value), "before");
         // The check for duplicate keys ignores open-ended ranges. So a transaction may put a key and then delete it
         // with such a range.
-        let open_ended_delete = actd::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete_range("a", "\0") };
+        let open_ended_delete =
+            actd_client::pb::etcdserverpb::DeleteRangeRequest { prev_kv: true, ..delete_range("a", "\0") };
         let responses = c
             .txn(unconditional_txn([put("z", "own").op(), open_ended_delete.op()]))
             .await
@@ -404,13 +407,13 @@ fn each_operation_returns_the_revision_reached_so_far() {
             (2, 2)
         );
         let op_header = |response: &TxnResponse, n: usize| match &response.responses[n].response {
-            Some(actd::pb::etcdserverpb::response_op::Response::ResponseRange(r)) => {
+            Some(actd_client::pb::etcdserverpb::response_op::Response::ResponseRange(r)) => {
                 r.header.expect("the response has a header")
             }
-            Some(actd::pb::etcdserverpb::response_op::Response::ResponsePut(r)) => {
+            Some(actd_client::pb::etcdserverpb::response_op::Response::ResponsePut(r)) => {
                 r.header.expect("the response has a header")
             }
-            Some(actd::pb::etcdserverpb::response_op::Response::ResponseDeleteRange(r)) => {
+            Some(actd_client::pb::etcdserverpb::response_op::Response::ResponseDeleteRange(r)) => {
                 r.header.expect("the response has a header")
             }
             other => panic!("{other:?}"),

@@ -1,11 +1,9 @@
 //! Tests the Watch service. Cancel reasons and streams without a leader are tested in `errors.rs`, large numbers of
 //! streams in `limits.rs`. Codes such as W-14 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use crate::common;
-
 use std::{path::Path, time::Duration};
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, LeaseRevokeRequest, PutRequest, WatchCreateRequest, WatchResponse,
     watch_create_request::FilterType,
 };
@@ -13,6 +11,8 @@ use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, block_on, delete, delete_range, put, text, unconditional_txn},
 };
+
+use crate::common;
 
 fn start(flags: &[&str]) -> Server {
     Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)

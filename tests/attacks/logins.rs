@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserListRequest, AuthenticateRequest, auth_client::AuthClient,
 };
 use tonic::{Code, transport::Endpoint};

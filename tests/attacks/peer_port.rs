@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    client::Client,
+use actd_client::{
+    Client,
     pb::{
         etcdserverpb::{StatusRequest, StatusResponse},
         raftpb::{Entry, Message, MessageType},

@@ -23,8 +23,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    client::{Client, Options},
+use actd_client::{
+    Client, Options,
     pb::{
         authpb::Permission,
         etcdserverpb::{

@@ -1,7 +1,6 @@
 //! Small transactions that are expensive to apply.
 
-use actd::{
-    client::prefix_end,
+use actd_client::{
     pb::{
         authpb::Permission,
         etcdserverpb::{
@@ -10,6 +9,7 @@ use actd::{
             compare::{CompareResult, TargetUnion},
         },
     },
+    prefix_end,
 };
 use tonic::Code;
 

@@ -1,6 +1,6 @@
 //! Web pages of other sites, in the browser of somebody who can reach the server and may have logged in.
 
-use actd::web::AnySocket;
+use actd_kit::web::AnySocket;
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;

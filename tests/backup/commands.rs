@@ -5,7 +5,7 @@ use std::{
     process::Stdio,
 };
 
-use actd::backup::format_second;
+use actd_replica::backup::format_second;
 
 use crate::{
     common::{self, Server},

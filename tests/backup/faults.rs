@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use actd::backup::current_second;
+use actd_replica::backup::current_second;
 #[cfg(feature = "cloud")]
 use rand::RngExt;
 use rustix::{

@@ -29,7 +29,7 @@ fn write_until_signal(servers: &mut [Server], prefix: &str, signal: Signal) -> (
             let endpoint = server[0].endpoint();
             scope.spawn(move || {
                 block_on(async {
-                    let client = actd::client::Client::new([endpoint])
+                    let client = actd_client::Client::new([endpoint])
                         .expect("a client")
                         .with_timeout(Some(Duration::from_secs(1)));
                     let mut acknowledged = Acknowledged::new();

@@ -2,8 +2,6 @@
 //!
 //! With `ACTD_BACKUP=all`, all members are lost 20 times for each kind of target, and 30 seconds of an hour are restored.
 
-#![cfg(all(feature = "server", feature = "ctl"))]
-
 mod clocks;
 mod commands;
 #[path = "../common/mod.rs"]

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, sync::mpsc, thread};
 
-use actd::{
-    backup::current_second,
-    client::{Client, DeleteRangeRequest, Event, KeyValue, PutRequest, TxnRequest, WatchCreateRequest},
+use actd_client::{
+    Client, DeleteRangeRequest, Event, KeyValue, PutRequest, TxnRequest, WatchCreateRequest,
     pb::etcdserverpb::CompactionRequest,
 };
+use actd_replica::backup::current_second;
 use rand::{RngExt, seq::IteratorRandom};
 
 use crate::{

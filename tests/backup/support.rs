@@ -9,10 +9,8 @@ use std::{
     time::Instant,
 };
 
-use actd::{
-    backup::{current_second, format_second},
-    client::{Client, KeyValue, RangeRequest},
-};
+use actd_client::{Client, KeyValue, RangeRequest};
+use actd_replica::backup::{current_second, format_second};
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -148,8 +146,9 @@ impl Place {
     /// Returns the files of the backup whose path contains `part`, from old to new.
     pub fn files(&self, part: &str) -> Vec<PathBuf> {
         let mut files = files_below(&self.path());
-        let object =
-            |file: &PathBuf| actd::backup::catalog::Object::parse(file.strip_prefix(self.path()).ok()?.to_str()?, 0);
+        let object = |file: &PathBuf| {
+            actd_replica::backup::catalog::Object::parse(file.strip_prefix(self.path()).ok()?.to_str()?, 0)
+        };
         files.retain(|file| file.to_string_lossy().contains(part) && object(file).is_some());
         files.sort_by_key(|file| object(file).map(|object| object.order()));
         files

@@ -6,15 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    pb::{
-        authpb::{Permission, User, UserAddOptions, permission::Type},
-        etcdserverpb::{auth_client::AuthClient, *},
-    },
-    snapshot::{
-        Error,
-        bbolt::{Reader, Visitor},
-    },
+use actd_client::pb::{
+    authpb::{Permission, User, UserAddOptions, permission::Type},
+    etcdserverpb::{auth_client::AuthClient, *},
+};
+use actd_replica::snapshot::{
+    Error,
+    bbolt::{Reader, Visitor},
 };
 use bytes::Bytes;
 use prost::Message;

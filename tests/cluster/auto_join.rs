@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    client::Client,
+use actd_client::{
+    Client,
     pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, StatusRequest},
 };
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd::backup::current_second;
+use actd_replica::backup::current_second;
 use serde_json::Value;
 
 use crate::{
@@ -56,7 +56,7 @@ async fn disturb_the_shipper(link: Link) {
         let listed = site.actdctl(0, &["backup", "list", "-w", "json", &flags[0]], "")?;
         let listed: Value = serde_json::from_str(&listed).expect("JSON");
         let last = listed["series"][0]["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
-        (last >= Some(&actd::backup::format_second(second))).then_some(()).ok_or(listed.to_string())
+        (last >= Some(&actd_replica::backup::format_second(second))).then_some(()).ok_or(listed.to_string())
     })
     .await;
     site.actdctl(0, &["restore", &flags[0], &flags[1], &flags[2]], "").expect("the second is restored");

@@ -14,11 +14,9 @@ use std::{
     time::Duration,
 };
 
-use actd::{
-    backup::{current_second, timeline::ROUND_GAP_MAX, unix_time},
-    client::{Client, Event, WatchCreateRequest},
-    pb::etcdserverpb::CompactionRequest,
-};
+use actd_client::{Client, Event, WatchCreateRequest, pb::etcdserverpb::CompactionRequest};
+use actd_control::backup::timeline::ROUND_GAP_MAX;
+use actd_replica::backup::{current_second, unix_time};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! Large values from many clients at once.
 
-use actd::pb::etcdserverpb::PutRequest;
+use actd_client::pb::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
 
 use crate::{members::Cluster, rounds, run};

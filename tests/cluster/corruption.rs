@@ -5,14 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    backup::current_second,
-    pb::{
-        etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest, StatusRequest},
-        record::KeyValue,
-    },
-    storage::{Bucket, Options, Storage, StoreDir, WriteBatch},
+use actd_client::pb::{
+    etcdserverpb::{CompactionRequest, HashKvRequest, PutRequest, RangeRequest, StatusRequest},
+    record::KeyValue,
 };
+use actd_replica::backup::current_second;
+use actd_store::storage::{Bucket, Options, Storage, StoreDir, WriteBatch};
 use prost::Message;
 use tonic::Code;
 

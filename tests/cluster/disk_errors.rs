@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     PutRequest,
     compare::{CompareResult, TargetUnion},
 };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     MoveLeaderRequest, alarm_request::AlarmAction,
 };
@@ -128,7 +128,7 @@ fn renewals_of_expired_leases_do_not_delay_other_renewals() {
         let deadline = Instant::now() + Duration::from_secs(30);
         for granted in expiring {
             let id = granted.id;
-            let time = actd::pb::etcdserverpb::LeaseTimeToLiveRequest { id, keys: false };
+            let time = actd_client::pb::etcdserverpb::LeaseTimeToLiveRequest { id, keys: false };
             while lease.lease_time_to_live(time).await.expect("a response").into_inner().ttl >= 0 {
                 assert!(Instant::now() < deadline, "the lease does not expire");
                 tokio::time::sleep(Duration::from_millis(50)).await;

@@ -9,12 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, compare, request_op::Request as OpRequest,
-    watch_request::RequestUnion,
+use actd_client::pb::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
+        TxnRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, compare, request_op::Request as OpRequest,
+        watch_request::RequestUnion,
+    },
+    record::KeyValue,
 };
-use actd::pb::record::KeyValue;
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{sync::mpsc::Sender, task::JoinSet};

@@ -1,6 +1,6 @@
 //! A call of the Lock service that waits while the cluster changes its leader.
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };

@@ -1,7 +1,5 @@
 //! Tests clusters of real processes under load and with faults. `README.md` in this directory describes longer runs.
 
-#![cfg(feature = "server")]
-
 mod auth;
 mod auto_join;
 mod backup;
@@ -33,7 +31,9 @@ mod wrong_data;
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+};
 use load::Load;
 use members::Cluster;
 use relay::Link;

@@ -7,12 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    cluster::bootstrap::InitialCluster,
-    pb::etcdserverpb::{
-        HashKvRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
-    },
+use actd_client::pb::etcdserverpb::{
+    HashKvRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
 };
+use actd_store::cluster::bootstrap::InitialCluster;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::sync::watch;

@@ -3,17 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest, TxnRequest, WatchCreateRequest,
     WatchRequest, downgrade_request::DowngradeAction, watch_request::RequestUnion,
 };
-use actd::{
-    cluster::Refusal,
-    peer::client::{Client as PeerClient, Error},
-    request,
-};
+use actd_replica::peer::client::{Client as PeerClient, Error};
+use actd_store::{cluster::Refusal, request};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Status};
 
@@ -312,7 +309,7 @@ fn learners_refuse_most_requests_until_they_are_promoted() {
         assert_refused(maintenance.alarm(AlarmRequest::default()).await, Code::FailedPrecondition, text);
         // The client library returns the error if all endpoints are learners.
         let endpoints = [cluster.members[new].endpoint(), cluster.members[new].endpoint()];
-        let client = actd::client::Client::new(endpoints).expect("the endpoints are valid");
+        let client = actd_client::Client::new(endpoints).expect("the endpoints are valid");
         let answer = tokio::time::timeout(TIMEOUT, client.range(linearizable.clone())).await;
         assert_refused(answer.expect("an answer in time").map_err(Status::from), Code::FailedPrecondition, text);
         // A follower forwards the promotion to the leader.

@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+};
 
 use crate::{
     SHORT_LOG_FLAGS, WRITERS, WRITES_PER_STEP, common,
@@ -31,7 +33,7 @@ async fn check_calls_at_all_members(cluster: &Cluster, value: &str) {
             let mut kv = cluster.members[reader].client().kv;
             let range = RangeRequest { key: key.clone().into(), ..Default::default() };
             let found = kv.range(range).await.expect("the linearizable read succeeds").into_inner().kvs;
-            let row: actd::pb::record::KeyValue = prost::Message::decode(found[0].0.clone()).expect("a row");
+            let row: actd_client::pb::record::KeyValue = prost::Message::decode(found[0].0.clone()).expect("a row");
             assert_eq!(row.value, value, "put at member {writer}, read at member {reader}");
         }
     }

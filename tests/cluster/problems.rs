@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::telemetry::problems::Problem;
+use actd_client::admin::problems::Problem;
 use serde_json::Value;
 
 use crate::{

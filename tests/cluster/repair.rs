@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use actd::pb::etcdserverpb::{LeaseTimeToLiveRequest, MoveLeaderRequest};
+use actd_client::pb::etcdserverpb::{LeaseTimeToLiveRequest, MoveLeaderRequest};
 use tokio::time::timeout;
 
 use crate::{

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::{

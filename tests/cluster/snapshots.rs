@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     HashKvRequest, MoveLeaderRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as OpRequest,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};

@@ -12,8 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    client::Client,
+use actd_client::{
+    Client,
     pb::etcdserverpb::{
         MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
         StatusResponse,

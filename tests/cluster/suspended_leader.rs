@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest},
     record::KeyValue,
 };

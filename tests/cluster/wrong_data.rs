@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::LeaseGrantRequest;
+use actd_client::pb::etcdserverpb::LeaseGrantRequest;
 use tokio::task::JoinSet;
 
 use crate::{

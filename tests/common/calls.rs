@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
         RequestOp, ResponseOp, TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
@@ -161,7 +161,7 @@ impl Client {
 
     /// Compacts the history up to `revision`. Returns the current revision of the store.
     pub async fn compact(&mut self, revision: i64, physical: bool) -> Result<i64, Status> {
-        let request = actd::pb::etcdserverpb::CompactionRequest { revision, physical };
+        let request = actd_client::pb::etcdserverpb::CompactionRequest { revision, physical };
         self.kv
             .compact(request)
             .await
@@ -190,7 +190,7 @@ impl Client {
 
     /// Grants a lease of `ttl` seconds. Returns its ID, which the server chooses.
     pub async fn grant(&mut self, ttl: i64) -> i64 {
-        let request = actd::pb::etcdserverpb::LeaseGrantRequest { ttl, id: 0 };
+        let request = actd_client::pb::etcdserverpb::LeaseGrantRequest { ttl, id: 0 };
         self.lease.lease_grant(request).await.expect("the lease is granted").into_inner().id
     }
 }

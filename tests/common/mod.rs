@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     StatusRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
@@ -480,13 +480,13 @@ pub struct EventRecord {
     #[prost(int32, tag = "1")]
     pub kind: i32,
     #[prost(message, optional, tag = "2")]
-    pub kv: Option<actd::pb::record::KeyValue>,
+    pub kv: Option<actd_client::pb::record::KeyValue>,
     #[prost(message, optional, tag = "3")]
-    pub prev_kv: Option<actd::pb::record::KeyValue>,
+    pub prev_kv: Option<actd_client::pb::record::KeyValue>,
 }
 
 impl EventRecord {
-    pub fn decode_raw(raw: &actd::pb::record::RawEvent) -> Self {
+    pub fn decode_raw(raw: &actd_client::pb::record::RawEvent) -> Self {
         prost::Message::decode(raw.0.clone()).expect("the event is valid")
     }
 

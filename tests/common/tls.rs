@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use actd::tls::{Connector, Settings, Stream};
+use actd_client::tls::{Connector, Settings, Stream};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rcgen::{
@@ -102,7 +102,7 @@ impl Authority {
         TlsConnector(self.client_connector().for_grpc())
     }
 
-    /// Like `connector`, for `actd::client`.
+    /// Like `connector`, for `actd_client`.
     pub fn client_connector(&self) -> Connector {
         let trusted_ca_file = self.file("ca", "crt").display().to_string();
         Connector::new(&Settings { trusted_ca_file, ..Default::default() }).unwrap()

@@ -1,12 +1,14 @@
 //! Compares the flags of actd with etcd's flags in `data/flags.tsv`. Sets every flag on the command line, in the
 //! environment and in a file.
 
-use actd::config::flags::{self, Flag, Kind};
-use actd::{
-    config::{Config, Exit, StartupAction, load},
-    telemetry::Notice,
-};
 use std::collections::{BTreeMap, BTreeSet};
+
+use actd_kit::logs::Notice;
+use actd_server::config::{
+    Config, Exit, StartupAction, flags,
+    flags::{Flag, Kind},
+    load,
+};
 
 /// A row of `data/flags.tsv`. It describes a flag, or a feature gate with the name `feature-gates=GATE`.
 struct FlagRow {
@@ -118,7 +120,7 @@ fn feature_gates_match_etcd() {
             Some((gate.to_owned(), (row.default, row.status)))
         })
         .collect();
-    let found: BTreeMap<String, (String, String)> = actd::config::gates::FEATURE_GATES
+    let found: BTreeMap<String, (String, String)> = actd_server::config::gates::FEATURE_GATES
         .iter()
         .map(|gate| {
             let status = format!("feature-gate ({})", gate.stage.name().to_lowercase());

@@ -1,10 +1,9 @@
 //! Tests how the configuration is loaded and validated: precedence, Go's syntax, exit codes, order and texts of errors.
 
-use actd::{
-    config::{Config, Exit, StartupAction, load},
-    telemetry::{Level, Notice},
-};
 use std::io;
+
+use actd_kit::logs::{Level, Notice};
+use actd_server::config::{Config, Exit, StartupAction, load};
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 
@@ -43,7 +42,7 @@ fn expect_refusal(args: &[&str], env: Variables, file: Option<&str>) -> String {
 fn empty_url_list_keeps_the_earlier_value() {
     let config_of = |args: &[&str]| load_config(args, &[], None).0;
     let [listen_url, advertised_url] = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
-    let to_strings = |urls: &[actd::config::Url]| urls.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let to_strings = |urls: &[actd_kit::go::Url]| urls.iter().map(ToString::to_string).collect::<Vec<_>>();
     let listen = format!("--listen-client-urls={listen_url}");
     let config = config_of(&[
         &listen,
@@ -146,7 +145,7 @@ fn version_and_help_are_printed() {
         };
         assert_eq!(code, 0);
         assert!(stderr.starts_with("Usage:\n"));
-        for flag in actd::config::flags::all().filter(|flag| !flag.help.starts_with("no effect")) {
+        for flag in actd_server::config::flags::all().filter(|flag| !flag.help.starts_with("no effect")) {
             assert!(stdout.contains(&format!("\n  --{}=", flag.name)), "{}", flag.name);
         }
         let prose = stdout.lines().filter(|line| !line.starts_with("  --"));
@@ -506,7 +505,7 @@ fn defaults_depend_on_other_settings() {
         &[],
         Some("listen-client-urls: http://127.0.0.1:1\nself-signed-cert-validity: 0\n"),
     );
-    assert_eq!(actd::config::url::join_with_commas(&config.advertise_client_urls), "http://localhost:2379");
+    assert_eq!(actd_kit::go::url::join_with_commas(&config.advertise_client_urls), "http://localhost:2379");
     assert_eq!(config.self_signed_cert_validity_years, 1);
 
     // A member that listens on all interfaces advertises the address of its machine instead of localhost.
@@ -516,8 +515,8 @@ fn defaults_depend_on_other_settings() {
     assert!(config.advertises_unreachable_host());
     config.replace_advertised_localhost("10.0.0.7");
     assert_eq!(config.initial_cluster, "default=http://10.0.0.7:5");
-    assert_eq!(actd::config::url::join_with_commas(&config.initial_advertise_peer_urls), "http://10.0.0.7:5");
-    assert_eq!(actd::config::url::join_with_commas(&config.advertise_client_urls), "http://10.0.0.7:6");
+    assert_eq!(actd_kit::go::url::join_with_commas(&config.initial_advertise_peer_urls), "http://10.0.0.7:5");
+    assert_eq!(actd_kit::go::url::join_with_commas(&config.advertise_client_urls), "http://10.0.0.7:6");
     assert!(!config.advertises_unreachable_host());
 }
 
@@ -538,7 +537,7 @@ fn the_local_address_is_the_first_reachable_advertised_address() {
 
 #[test]
 fn the_mode_determines_the_unit_of_auto_compaction_retention() {
-    use actd::config::Retention;
+    use actd_server::config::Retention;
     let cases = [
         ("periodic", "0", "Off"),
         ("periodic", "0s", "Off"),

@@ -1,10 +1,9 @@
 //! Loads the sample files in `config/` and checks their settings.
 
-use actd::{
-    config::{Config, StartupAction, load},
-    telemetry::{Level, Notice},
-};
 use std::path::Path;
+
+use actd_kit::logs::{Level, Notice};
+use actd_server::config::{Config, StartupAction, load};
 
 /// Loads all sample files. Returns the path of each file below `config/`, and its settings.
 fn samples() -> Vec<(String, Config)> {
@@ -54,7 +53,7 @@ fn settings_of_the_tuned_sample_are_applied() {
 
 #[test]
 fn the_three_node_samples_form_one_cluster() {
-    use actd::cluster::bootstrap::InitialCluster;
+    use actd_store::cluster::bootstrap::InitialCluster;
     let mut ids = std::collections::BTreeSet::new();
     for name in ["three-node/a.yml", "three-node/b.yml", "three-node/c.yml"] {
         let (_, config) = samples().into_iter().find(|(sample, _)| sample == name).expect("the sample exists");

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb as rpc,
     etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse},
     record::{KeyValue, RawKeyValue},

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, compare::TargetUnion,
     request_op,

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use actd::pb::etcdserverpb::{AlarmRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op};
+use actd_client::pb::etcdserverpb::{
+    AlarmRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op,
+};
 
 use crate::{
     answer::{Answer, Reply},
@@ -206,14 +208,14 @@ impl Histogram {
         self.count_field(&format!("Alarm.alarm {}", alarm.alarm), true);
     }
 
-    fn count_put_fields(&mut self, put: &actd::pb::etcdserverpb::PutRequest) {
+    fn count_put_fields(&mut self, put: &actd_client::pb::etcdserverpb::PutRequest) {
         self.count_field("Put.lease", put.lease != 0);
         self.count_field("Put.prev_kv", put.prev_kv);
         self.count_field("Put.ignore_value", put.ignore_value);
         self.count_field("Put.ignore_lease", put.ignore_lease);
     }
 
-    fn count_delete_fields(&mut self, delete: &actd::pb::etcdserverpb::DeleteRangeRequest) {
+    fn count_delete_fields(&mut self, delete: &actd_client::pb::etcdserverpb::DeleteRangeRequest) {
         self.count_field("DeleteRange.range_end", !delete.range_end.is_empty());
         self.count_field("DeleteRange.prev_kv", delete.prev_kv);
     }

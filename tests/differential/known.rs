@@ -3,7 +3,7 @@
 //! Each entry of [`KNOWN_DIFFERENCES`] removes one difference from a pair of responses. The rest of the responses is
 //! still compared. To see the requests that need an entry, remove the entry and run the test.
 
-use actd::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op, response_op};
+use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op, response_op};
 use tonic::Code;
 
 use crate::{

@@ -9,8 +9,6 @@
 //! Environment variables: `ETCD_BIN` is the reference (default: `etcd` on `PATH`). `ACTD_UNDER_TEST` is another server
 //! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000; a full run has 100,000). `DIFF_SEED` is the first seed.
 
-#![cfg(feature = "server")]
-
 mod answer;
 #[path = "../common/mod.rs"]
 mod common;
@@ -26,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, PutRequest, RangeResponse,
     RequestOp, StatusRequest, TxnRequest, compare::TargetUnion, request_op,
 };
@@ -390,7 +388,9 @@ fn translate_txn(txn: &mut TxnRequest, translate_lease: &impl Fn(&mut i64)) {
 }
 
 /// Combines the parts of a RangeStream response.
-async fn merge_parts(mut stream: Streaming<actd::pb::etcdserverpb::RangeStreamResponse>) -> Result<Answer, Status> {
+async fn merge_parts(
+    mut stream: Streaming<actd_client::pb::etcdserverpb::RangeStreamResponse>,
+) -> Result<Answer, Status> {
     // Reference: semantics.md KV-29
     let mut whole = RangeResponse::default();
     while let Some(part) = stream.message().await? {

@@ -6,7 +6,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
     watch_request::RequestUnion,
 };
@@ -17,7 +17,10 @@ use tokio::{
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::{answer::Identity, common::Client, common::EventRecord};
+use crate::{
+    answer::Identity,
+    common::{Client, EventRecord},
+};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const PROGRESS_RETRY: Duration = Duration::from_millis(30);

@@ -4,7 +4,7 @@
 //! Run it with `cargo run --example bank_transfer`. It connects to `localhost:2379`, or to the endpoints in the
 //! environment variable `ETCD_ENDPOINTS`.
 
-use actd::client::{Client, Error, Isolation, Transaction};
+use actd_client::{Client, Error, Isolation, Transaction};
 
 async fn balance(txn: &mut Transaction, account: &str) -> Result<i64, Error> {
     let value = txn.get(account).await?.unwrap_or_default();

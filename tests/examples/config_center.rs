@@ -3,7 +3,7 @@
 //! Run it with `cargo run --example config_center`. It connects to `localhost:2379`, or to the endpoints in the
 //! environment variable `ETCD_ENDPOINTS`.
 
-use actd::client::{Client, Error};
+use actd_client::{Client, Error};
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]

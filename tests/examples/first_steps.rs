@@ -1,4 +1,4 @@
-use actd::client::{Client, Error, RangeRequest};
+use actd_client::{Client, Error, RangeRequest};
 
 pub async fn run(client: Client) -> Result<(), Error> {
     client.put("users/ann", "admin").await?;

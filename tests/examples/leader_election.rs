@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use actd::client::{Client, Election, Error, Session};
+use actd_client::{Client, Election, Error, Session};
 
 pub async fn run(client: Client) -> Result<(), Error> {
     let sessions = [Duration::from_secs(10); 2].map(|ttl| Session::new(&client, ttl));

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use actd::client::{Client, Error, Mutex, Session};
+use actd_client::{Client, Error, Mutex, Session};
 
 async fn work(client: Client, number: u32) -> Result<(), Error> {
     // If this process dies, its session expires after ten seconds and another worker gets the lock.

@@ -4,7 +4,7 @@
 //! Run it with `cargo run --example notification`. It connects to `localhost:2379`, or to the endpoints in the
 //! environment variable `ETCD_ENDPOINTS`.
 
-use actd::client::{Client, Error, WatchCreateRequest};
+use actd_client::{Client, Error, WatchCreateRequest};
 
 pub async fn run(client: Client) -> Result<(), Error> {
     let mut changes = client.watch(WatchCreateRequest::prefix("orders/")).await?;

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use actd::{
-    client::{Client, Error, Session},
+use actd_client::{
+    Client, Error, Session,
     pb::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
 };
 

@@ -3,7 +3,7 @@
 //! Run it with `cargo run --example work_queue`. It connects to `localhost:2379`, or to the endpoints in the
 //! environment variable `ETCD_ENDPOINTS`.
 
-use actd::client::{Client, Error};
+use actd_client::{Client, Error};
 
 const URGENT: u32 = 0;
 const NORMAL: u32 = 10;

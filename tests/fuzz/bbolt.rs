@@ -2,21 +2,21 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use actd::{
+use actd_client::pb::{
+    authpb::{Permission, Role, User},
+    etcdserverpb::AlarmMember,
+    leasepb::Lease,
+    raftpb::ConfState,
+    record::KeyValue,
+};
+use actd_replica::snapshot::{
+    Error,
+    bbolt::{PAGE_SIZE, Writer},
+    import::{ExpectedSnapshot, fill_store},
+};
+use actd_store::{
     apply::{Core, Settings},
     cluster::Version,
-    pb::{
-        authpb::{Permission, Role, User},
-        etcdserverpb::AlarmMember,
-        leasepb::Lease,
-        raftpb::ConfState,
-        record::KeyValue,
-    },
-    snapshot::{
-        Error,
-        bbolt::{PAGE_SIZE, Writer},
-        import::{ExpectedSnapshot, fill_store},
-    },
     storage::{Bucket, MemStorage},
 };
 use bytes::Bytes;
@@ -108,7 +108,7 @@ fn change_row(input: &mut Input, database: &mut Database) {
     }
 }
 
-fn write_database(database: &Database, mut writer: Writer) -> Result<actd::snapshot::bbolt::Layout, Error> {
+fn write_database(database: &Database, mut writer: Writer) -> Result<actd_replica::snapshot::bbolt::Layout, Error> {
     for (name, rows) in database {
         writer.start_bucket(name)?;
         rows.iter().try_for_each(|(key, value)| writer.add_row(key, value))?;

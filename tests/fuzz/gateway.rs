@@ -3,10 +3,8 @@
 
 use std::sync::LazyLock;
 
-use actd::{
-    http::gateway::{request, routes::ROUTES},
-    web::clients::Client,
-};
+use actd_kit::web::clients::Client;
+use actd_server::gateway::{request, routes::ROUTES};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::auth::{Auth, TokenProvider};
+use actd_store::auth::{Auth, TokenProvider};
 use aws_lc_rs::hmac;
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 

@@ -10,8 +10,6 @@
 //!
 //! The targets also work with a coverage-guided fuzzer: pass its bytes to [`Input::new`].
 
-#![cfg(feature = "server")]
-
 mod bbolt;
 mod gateway;
 mod input;

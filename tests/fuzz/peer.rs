@@ -1,9 +1,9 @@
 //! Decodes data from other members: both kinds of streams, posted messages, and the message that precedes a database
 //! snapshot.
 
-use actd::{
-    pb::raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMetadata},
-    peer::codec::{Decoder, Encoder, Error, SnapshotMessageDecoder, StreamKind, decode_message, put_length_prefixed},
+use actd_client::pb::raftpb::{ConfState, Entry, Message, MessageType, Snapshot, SnapshotMetadata};
+use actd_replica::peer::codec::{
+    Decoder, Encoder, Error, SnapshotMessageDecoder, StreamKind, decode_message, put_length_prefixed,
 };
 use bytes::BytesMut;
 use prost::Message as _;

@@ -3,15 +3,13 @@
 
 use std::{path::Path, sync::Arc};
 
-use actd::{
-    disk::{Disk, sim::SimDisk},
-    pb::{
-        etcdserverpb::Metadata,
-        raftpb::{ConfState, Entry, HardState},
-        walpb::{Record, Snapshot},
-    },
-    wal::{Error, Options, Wal},
+use actd_client::pb::{
+    etcdserverpb::Metadata,
+    raftpb::{ConfState, Entry, HardState},
+    walpb::{Record, Snapshot},
 };
+use actd_kit::disk::{Disk, sim::SimDisk};
+use actd_replica::wal::{Error, Options, Wal};
 use prost::Message;
 
 use crate::{input::Input, memory};

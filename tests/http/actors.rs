@@ -1,7 +1,5 @@
 //! Tests the endpoints `/actors` and `/gates`: their content, and changes of limits while the server runs.
 
-use crate::common;
-
 use std::{
     collections::BTreeSet,
     io::{Read, Write},
@@ -10,8 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::browser::Browser;
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
     MemberAddRequest, PutRequest, WatchCreateRequest, auth_client::AuthClient,
 };
@@ -21,6 +18,8 @@ use common::{
 };
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+
+use crate::{browser::Browser, common};
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -114,7 +113,7 @@ fn every_thread_is_listed_and_has_a_metric() {
 #[test]
 #[cfg(debug_assertions)]
 fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
-    for row in actd::actor::placement::ACTORS {
+    for row in actd_kit::actor::placement::ACTORS {
         let dir = tempfile::tempdir().expect("create a directory");
         let flags = ["--auto-compaction-retention=1h", &format!("--backup-url=file://{}", dir.path().display())];
         let mut server = Server::prepare_in(dir.path(), Path::new(env!("CARGO_BIN_EXE_actd")), &flags);

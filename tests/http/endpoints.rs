@@ -1,7 +1,5 @@
 //! Tests HTTP requests on the client port: health, version, metrics and debug pages.
 
-use crate::common;
-
 use std::{
     io::{Read, Write},
     net::TcpStream,
@@ -9,8 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, alarm_request::AlarmAction};
+use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, alarm_request::AlarmAction};
 use common::{Client, Server};
+
+use crate::common;
 
 /// Sends a request. Returns the status, the headers in lower case, and the body.
 fn request(server: &Server, method: &str, path: &str) -> (String, String, String) {

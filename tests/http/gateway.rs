@@ -1,12 +1,14 @@
 //! Tests the JSON gateway of a running server, over HTTP/1.1 and WebSockets. If etcd is installed, the responses are
 //! compared with those of etcd.
 
-use crate::common;
-
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
-use common::{Server, calls::TIMEOUT, calls::block_on, require_tool};
+use common::{
+    Server,
+    calls::{TIMEOUT, block_on},
+    require_tool,
+};
 use futures_util::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame};
@@ -24,6 +26,8 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{Message, protocol::Role},
 };
+
+use crate::common;
 
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), flags)

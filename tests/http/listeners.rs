@@ -1,7 +1,5 @@
 //! Tests all kinds of listeners: client URLs for gRPC only, HTTP URLs, metrics URLs and unix sockets.
 
-use crate::common;
-
 use std::{
     fs::File,
     io::{self, Read, Write},
@@ -14,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use actd::pb::etcdserverpb::WatchCreateRequest;
+use actd_client::pb::etcdserverpb::WatchCreateRequest;
 use common::{
     Client,
     calls::{TIMEOUT, WatchStream, block_on, put},
@@ -22,6 +20,8 @@ use common::{
 use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::common;
 
 /// A server with client URLs chosen by the test. Dropping it kills the process.
 struct Member {

@@ -1,7 +1,5 @@
 //! Tests the client port: its listeners, HTTP endpoints, the JSON gateway and server reflection.
 
-#![cfg(feature = "server")]
-
 mod actors;
 #[allow(dead_code)] // other test programs use the remaining functions
 #[path = "../common/browser.rs"]

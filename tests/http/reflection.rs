@@ -1,11 +1,11 @@
 //! Server reflection, which tools such as `grpcurl` use to learn the services and messages of a server.
 
-use crate::common;
-
 use common::{Server, calls::block_on};
 use prost::Message;
 use prost_types::FileDescriptorProto;
 use tonic::transport::Endpoint;
+
+use crate::common;
 
 const SERVICES: [&str; 9] = [
     "etcdserverpb.Auth",

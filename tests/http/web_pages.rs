@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use actd::pb::etcdserverpb::RangeRequest;
+use actd_client::pb::etcdserverpb::RangeRequest;
 use tonic::Request;
 
 use crate::{

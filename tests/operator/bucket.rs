@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use actd::sim::Machine;
+use actd_kit::sim::Machine;
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,

@@ -5,18 +5,15 @@ use std::{
     time::Duration,
 };
 
-use actd::{
-    backup::{
-        Error,
-        catalog::{self, Goal, Object, Series},
-        replay::replay,
-        target::Target,
-    },
-    config::BackupUrl,
-    node::Node,
-    pb::record::KeyValue,
-    telemetry::problems::Severity,
+use actd_client::{admin::problems::Severity, pb::record::KeyValue};
+use actd_replica::backup::{
+    Error, catalog,
+    catalog::{Goal, Object, Series},
+    replay::replay,
+    settings::BackupUrl,
+    target::Target,
 };
+use actd_server::node::Node;
 use prost::Message;
 use rand::seq::IndexedRandom;
 use tracing::Level;

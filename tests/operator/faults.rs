@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actd::config::{ActorSettings, ActorState};
+use actd_kit::actor::tuning::{ActorSettings, ActorState};
 use rand::RngExt;
 
 use crate::{

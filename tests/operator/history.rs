@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd::{mvcc::range::range, node::Node, pb::etcdserverpb::RangeRequest};
+use actd_client::pb::etcdserverpb::RangeRequest;
+use actd_server::node::Node;
+use actd_store::mvcc::range::range;
 
 use crate::system_calls::now;
 

@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
-use actd::{
+use actd_kit::sim::Bug;
+use actd_server::{
     config::{self, StartupAction},
     node::Node,
-    sim::Bug,
 };
 use rustix::fs::{SeekFrom, seek};
 

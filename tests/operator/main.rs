@@ -1,5 +1,5 @@
 //! Runs whole servers in simulated time, while a random operator works on them. See `README.md`.
-#![cfg(all(debug_assertions, target_os = "linux", feature = "ctl"))]
+#![cfg(all(debug_assertions, target_os = "linux"))]
 
 mod bucket;
 mod checks;
@@ -23,7 +23,7 @@ use std::{
     thread,
 };
 
-use actd::sim::{self, Bug};
+use actd_kit::sim::{self, Bug};
 
 use crate::{process::lock, world::World};
 
@@ -115,10 +115,10 @@ fn run_in_this_process() {
     let bug =
         BUGS.map(|(bug, ..)| Some(bug)).into_iter().find(|bug| std::env::var("SIM_BUG") == Ok(format!("{bug:?}")));
     // SAFETY: this only asks the kernel to end the process if it hangs.
-    unsafe { libc::alarm(600) };
+    unsafe { libc::alarm(180) };
     system_calls::simulate(seed);
     // The library for metrics compares the processor's clock with this one once, until enough time has passed.
-    system_calls::with_running_clock(|| drop(actd::telemetry::Metrics::new(false)));
+    system_calls::with_running_clock(|| drop(actd_server::telemetry::Metrics::new(false)));
     sim::set_machine(&process::CurrentMachine);
     log::start();
     // A new thread, because this one has real random numbers already.

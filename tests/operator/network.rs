@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use actd::sim;
+use actd_kit::sim;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -30,7 +30,7 @@ pub fn network() -> MutexGuard<'static, Network> {
     NETWORK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-type Backlog = flume::Sender<Box<dyn sim::Connection>>;
+pub type Backlog = flume::Sender<Box<dyn sim::Connection>>;
 
 pub struct Network {
     /// By site and address.
@@ -71,14 +71,19 @@ impl Network {
         accepted
     }
 
-    /// Closes the ports and connections of a process that has ended.
-    pub fn disconnect(&mut self, process: ProcessId) {
+    /// Closes the ports and connections of a process that has ended. Returns its connections that were not accepted.
+    /// Dropping them locks the network.
+    #[must_use]
+    pub fn disconnect(&mut self, process: ProcessId) -> Vec<Backlog> {
+        let own = self.listeners.values().filter(|(owner, _)| *owner == process);
+        let backlogs = own.map(|(_, backlog)| backlog.clone()).collect();
         self.listeners.retain(|_, (owner, _)| *owner != process);
         for pipe in 0..self.pipes.len() {
             if self.pipes[pipe].from == process {
                 self.send(pipe, Bytes::new());
             }
         }
+        backlogs
     }
 
     fn send(&mut self, index: usize, bytes: Bytes) {

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
-use actd::{
-    cluster::repair::Recovery,
-    node::Caller,
+use actd_client::{
+    admin::problems::CLUSTER_SPLIT,
     pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
-    telemetry::problems::CLUSTER_SPLIT,
 };
+use actd_server::node::Caller;
+use actd_store::cluster::repair::Recovery;
 use rand::{RngExt, seq::IndexedRandom};
 
 use crate::{
@@ -377,7 +377,7 @@ impl World {
         let mut machines = self.lose_everything();
         machines.retain(|machine| !self.machines[*machine].flags.contains_key("standby"));
         let members = list_members(machines.iter().copied());
-        let at = actd::backup::format_second(self.rng.random_range(span.first..=span.last));
+        let at = actd_replica::backup::format_second(self.rng.random_range(span.first..=span.last));
         let restore = |world: &mut Self, machine: usize| {
             world.wipe(machine);
             let dir = world.machines[machine].disk.dir.display();
@@ -387,7 +387,7 @@ impl World {
             );
             note(command.clone());
             let args: Vec<_> = command.split(' ').map(Into::into).collect();
-            assert_eq!(std::thread::spawn(move || actd::ctl::run(&args)).join().unwrap(), ExitCode::SUCCESS);
+            assert_eq!(std::thread::spawn(move || actd_ctl::run(&args)).join().unwrap(), ExitCode::SUCCESS);
         };
         let restored = self.rng.random_range(1..=machines.len());
         self.history.allowed_clusters += 1;
@@ -443,7 +443,7 @@ impl World {
         let Some(via) = self.choose(|machine| machine.node().is_some()) else { return Outcome::Skipped };
         let (id, url) = (self.machines[machine].disk.member_id.unwrap(), self.machines[machine].url().to_owned());
         let other = self.kill_another(machine).filter(|_| self.machines[machine].is_enabled);
-        let remove = async move |node: std::sync::Arc<actd::node::Node>| {
+        let remove = async move |node: std::sync::Arc<actd_server::node::Node>| {
             node.members.member_remove(&Caller::MEMBER, MemberRemoveRequest { id }).await.map(drop)
         };
         self.quorums.removed_by_hand.insert(id);
@@ -473,6 +473,11 @@ impl World {
 
     /// Does what `actdctl recover` does after the operator has confirmed it.
     fn recover(&mut self, survivor: usize) {
+        // The log of a leader still grows, which would make the request void.
+        let leads = |node: &std::sync::Arc<actd_server::node::Node>| {
+            node.replica.raft_status().read().leader == node.replica.settings().member_id
+        };
+        self.run_until(secs(15), |world| !world.machines[survivor].node().is_some_and(leads));
         let node = self.machines[survivor].node().unwrap().clone();
         let (replica, view) = (&node.replica, node.replica.view().load_full());
         let request = Recovery {

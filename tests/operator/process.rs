@@ -1,7 +1,7 @@
 //! A simulated process: a whole server with a runtime of its own. Only one process, or one of its threads, runs at a time.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     future::poll_fn,
     io,
     panic::resume_unwind,
@@ -15,11 +15,11 @@ use std::{
     time::Duration,
 };
 
-use actd::{
+use actd_kit::sim::{self, Bug};
+use actd_server::{
     config::Config,
+    lifecycle::{self, End},
     node::Node,
-    server::{self, End},
-    sim::{self, Bug},
 };
 use actix_rt::{System, SystemRunner};
 use futures_util::{FutureExt, future::BoxFuture, task::AtomicWaker};
@@ -108,7 +108,8 @@ impl sim::Machine for CurrentMachine {
     fn exit(&self, code: i32) {
         let shared = lock(&CURRENT).clone().expect("a process runs");
         let _ = shared.exit_code.compare_exchange(0, code, Relaxed, Relaxed);
-        network().disconnect(shared.id);
+        let backlogs = network().disconnect(shared.id);
+        drop(backlogs);
     }
 
     fn listen(&self, host_port: &str) -> flume::Receiver<Box<dyn sim::Connection>> {
@@ -184,6 +185,7 @@ struct Idle {
 struct Life {
     node: OnceCell<Arc<Node>>,
     stop: Notify,
+    is_stopping: Cell<bool>,
     exit: RefCell<Option<Exit>>,
 }
 
@@ -232,7 +234,12 @@ impl Process {
 
     /// Like the signal `SIGTERM`.
     pub fn stop(&self) {
+        self.life.is_stopping.set(true);
         self.life.stop.notify_one();
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.life.is_stopping.get()
     }
 
     /// Runs until everything waits. Returns how the process has ended, if it has.
@@ -297,7 +304,7 @@ impl Process {
 /// Does what `src/main.rs` does.
 async fn run_member(config: &Config, life: &Life) -> anyhow::Result<Exit> {
     let started = tokio::select! {
-        started = server::start(config) => started,
+        started = lifecycle::start(config) => started,
         () = life.stop.notified() => return Ok(Exit::Stopped),
     };
     let end = match started {
@@ -313,7 +320,7 @@ async fn run_member(config: &Config, life: &Life) -> anyhow::Result<Exit> {
         Err(e) => Some(e.downcast()?),
     };
     if end == Some(End::Removed) && config.joins_by_itself() {
-        server::set_data_aside(config)?;
+        lifecycle::set_data_aside(config)?;
     }
     Ok(end.map_or(Exit::Stopped, Exit::Member))
 }

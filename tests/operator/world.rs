@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
-use actd::{
+use actd_client::pb::etcdserverpb::PutRequest;
+use actd_kit::sim::Bug;
+use actd_server::{
+    lifecycle::End,
     node::{Caller, Node},
-    pb::etcdserverpb::PutRequest,
-    server::End,
-    sim::Bug,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -270,6 +270,7 @@ impl World {
                 && replica.view().load().applied_index == view.applied_index
         };
         leader != 0
+            && !self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(|process| process.is_stopping())
             && enabled.len() == view.members.iter().count()
             && enabled.iter().all(|machine| self.machines[*machine].node().is_some_and(serves))
     }

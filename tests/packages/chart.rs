@@ -14,12 +14,8 @@ use std::{
     time::Duration,
 };
 
-use actd::{
-    client::{Client, Connector, Options},
-    config::flags,
-    pb::etcdserverpb::MemberListRequest,
-    tls,
-};
+use actd_client::{Client, Connector, Options, pb::etcdserverpb::MemberListRequest, tls};
+use actd_server::config::flags;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -1,6 +1,6 @@
 //! Packs the server with `.ci/packages` and runs it as users install it.
 
-#![cfg(all(feature = "server", feature = "ctl", target_os = "linux"))]
+#![cfg(target_os = "linux")]
 
 mod chart;
 #[path = "../common/mod.rs"]

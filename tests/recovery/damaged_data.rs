@@ -2,9 +2,6 @@
 //! others, the start must fail with an explanation. Also tests that members stop cleanly under load, and what happens
 //! if the disk is full.
 
-use crate::common;
-use crate::common::disk::SmallFileSystem;
-
 use std::{
     fs::{self, File},
     io::Write,
@@ -14,12 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest, WatchCreateRequest};
 use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, delete, get_all, put, unconditional_txn},
 };
 use rustix::process::Signal;
+
+use crate::common::{self, disk::SmallFileSystem};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

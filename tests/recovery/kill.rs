@@ -6,8 +6,6 @@
 //! Environment variables with their defaults: `KILL_ROUNDS` (20), and `KILL_LOAD_MS` (400), the minimum
 //! time for which clients write before each kill.
 
-use crate::common;
-
 use std::{
     collections::HashMap,
     env,
@@ -19,13 +17,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op::Request,
     watch_request::RequestUnion,
 };
 use common::{Client, EventRecord, Server};
 use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use crate::common;
 
 const WRITERS: usize = 8;
 /// Number of keys per writer. Small, so that each key is often overwritten and deleted.

@@ -16,19 +16,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
+use actd_client::pb::etcdserverpb::{Metadata, PutRequest, RangeRequest, RequestHeader};
+use actd_kit::{
     actor::Gate,
-    apply::{self, ReplySender, Response, Ticket},
-    cluster::{Version, bootstrap::InitialCluster},
     disk::{Disk, RealDisk, sim::SyncTrackingDisk},
-    mvcc::{range, replay},
-    pb::etcdserverpb::{Metadata, PutRequest, RangeRequest, RequestHeader},
+};
+use actd_replica::{
     raft::{self, Append, CommittedEntry, Output, Proposal},
-    request::LoggedRequest,
-    storage::{Storage, mem::MemStorage},
     wal::{Options, Wal},
 };
-
+use actd_store::{
+    apply::{self, ReplySender, Response, Ticket},
+    cluster::{Version, bootstrap::InitialCluster},
+    mvcc::{range, replay},
+    request::LoggedRequest,
+    storage::{Storage, mem::MemStorage},
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const MEMBER_LIST: &str = "m=http://127.0.0.1:1";
@@ -88,7 +91,7 @@ fn start_member(world: &World, dir: &Path) -> Member {
     let storage: Arc<dyn Storage> = world.storage.clone();
     let settings = apply::Settings {
         member_id: id,
-        release: actd::cluster::Version::new(3, 7, 1),
+        release: actd_store::cluster::Version::new(3, 7, 1),
         min_lease_ttl: 2,
         max_learners: 1,
         persist_lease_checkpoints: false,
@@ -132,7 +135,7 @@ fn start_member(world: &World, dir: &Path) -> Member {
 
 impl Member {
     fn poll(&mut self) {
-        self.raft.poll(self.apply.applied_index(), actd::raft::InboxRoom::UNLIMITED, &mut self.output);
+        self.raft.poll(self.apply.applied_index(), actd_replica::raft::InboxRoom::UNLIMITED, &mut self.output);
         self.appends.extend(self.output.appends.drain(..));
         self.committed.extend(self.output.committed.drain(..));
         self.output.messages.clear();

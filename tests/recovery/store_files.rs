@@ -1,16 +1,16 @@
 //! Tests what a member does if a file of its store is missing or damaged, and who can read these files.
 
-use crate::{
-    common::{self, Client, Server, calls::get_all},
-    damaged_data::{copy_dir, expect_start_failure, program, put_keys, runtime},
-};
-
 use std::{
     collections::BTreeMap,
     fs,
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
     time::Instant,
+};
+
+use crate::{
+    common::{self, Client, Server, calls::get_all},
+    damaged_data::{copy_dir, expect_start_failure, program, put_keys, runtime},
 };
 
 const REMEDY: &str = "Move the data directory away and add this member to its cluster again, or restore a backup";

@@ -26,16 +26,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, StreamOwned,
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+};
+
 use crate::common::{
     self, Server,
     frames::{self, CONTINUATION, Connection, DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, encode_frame},
     http_get,
     tls::Authority,
-};
-use rustls::{
-    ClientConfig, ClientConnection, RootCertStore, StreamOwned,
-    crypto::aws_lc_rs,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";

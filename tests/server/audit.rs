@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use actd::pb::etcdserverpb::TxnRequest;
+use actd_client::pb::etcdserverpb::TxnRequest;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::{Value, json};
 

@@ -10,14 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{
-    self, Client, Server,
-    calls::{
-        Op, TIMEOUT, block_on, compare, conditional_txn, delete_range, etcd_error, get, get_range, keys, put, refusal,
-        unconditional_txn,
-    },
-};
-use actd::pb::{
+use actd_client::pb::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{auth_client::AuthClient, *},
 };
@@ -28,6 +21,14 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{
     Code, Request, Streaming,
     transport::{Channel, Endpoint},
+};
+
+use crate::common::{
+    self, Client, Server,
+    calls::{
+        Op, TIMEOUT, block_on, compare, conditional_txn, delete_range, etcd_error, get, get_range, keys, put, refusal,
+        unconditional_txn,
+    },
 };
 
 const PASSWORD: &str = "correct horse";

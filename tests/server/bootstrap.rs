@@ -11,18 +11,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Client, Server, tls::Authority};
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseGrantRequest,
     MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, StatusRequest, auth_client::AuthClient,
 };
-use actd::{
-    cluster::{Refusal, bootstrap::InitialCluster},
+use actd_replica::{
     peer::client::{Client as PeerClient, Error},
-    request,
     wal::{self, Wal},
 };
+use actd_store::{
+    cluster::{Refusal, bootstrap::InitialCluster},
+    request,
+};
 use tonic::transport::{Channel, Endpoint};
+
+use crate::common::{self, Client, Server, tls::Authority};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Instant};
 
-use actd::pb::etcdserverpb::{LeaseKeepAliveRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, WatchCreateRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tonic::Code;

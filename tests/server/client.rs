@@ -11,9 +11,8 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{self, Server, free_ports, require_tool};
-use actd::{
-    client::{Client, Election, Error, Mutex, Options, Session},
+use actd_client::{
+    Client, Election, Error, Mutex, Options, Session,
     pb::etcdserverpb::{
         AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, LeaseGrantRequest,
         LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
@@ -23,6 +22,8 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
 };
+
+use crate::common::{self, Server, free_ports, require_tool};
 
 const TTL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,7 +99,8 @@ async fn the_next_candidate_leads_when_the_leader_resigns() {
         let mut observer = client.observe_election("e");
         let (mut first, mut second) = (Election::new(&a, "e"), Election::new(&b, "e"));
         first.campaign(b"one").await.expect("the candidate is elected");
-        let leader_value = |found: Result<(_, actd::pb::record::KeyValue), Error>| found.expect("a leader").1.value;
+        let leader_value =
+            |found: Result<(_, actd_client::pb::record::KeyValue), Error>| found.expect("a leader").1.value;
         assert_eq!(leader_value(expect_in_time("a leader", observer.next()).await), "one");
         first.campaign(b"one again").await.expect("the leader may campaign again");
         assert_eq!(leader_value(expect_in_time("a new value", observer.next()).await), "one again");

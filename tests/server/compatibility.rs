@@ -14,17 +14,15 @@ use std::{
     time::Duration,
 };
 
+use actd_server::config::{flags, flags::Effect, gates::FEATURE_GATES};
+use bytes::Bytes;
+use tonic::{Code, Request, client::Grpc};
+
 use crate::common::{
     self, Server,
     calls::block_on,
     raw::{self, RawCodec},
 };
-use actd::config::{
-    flags::{self, Effect},
-    gates::FEATURE_GATES,
-};
-use bytes::Bytes;
-use tonic::{Code, Request, client::Grpc};
 
 const SECTION_BEGIN: &str = "<!-- made by tests/server/compatibility.rs: begin -->\n";
 const SECTION_END: &str = "<!-- made by tests/server/compatibility.rs: end -->";

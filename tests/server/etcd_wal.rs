@@ -7,13 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
-    pb::{
-        etcdserverpb::{InternalRaftRequest, PutRequest, RequestHeader},
-        raftpb,
-    },
-    wal::{Error, Options, Wal},
+use actd_client::pb::{
+    etcdserverpb::{InternalRaftRequest, PutRequest, RequestHeader},
+    raftpb,
 };
+use actd_replica::wal::{Error, Options, Wal};
 use prost::Message;
 
 use crate::common::{free_ports, skip_test};

@@ -12,11 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{
-    self, Client, Server,
-    calls::{TIMEOUT, block_on, etcd_error, get_range, keys, put, refusal, text},
-};
-use actd::pb::{
+use actd_client::pb::{
     etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, ResponseHeader},
     record::KeyValue,
     v3electionpb::{
@@ -32,6 +28,11 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
+
+use crate::common::{
+    self, Client, Server,
+    calls::{TIMEOUT, block_on, etcd_error, get_range, keys, put, refusal, text},
+};
 
 fn start() -> Server {
     Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[])

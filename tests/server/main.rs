@@ -1,8 +1,6 @@
 //! Tests with running servers, mostly with a single one. All these tests are in one program, because each test program
 //! takes several seconds to build.
 
-#![cfg(feature = "server")]
-
 mod advisories;
 mod audit;
 mod auth;

@@ -6,13 +6,14 @@ use std::{
     path::Path,
 };
 
-use crate::common::{self, Client, Server};
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest, LeaseGrantRequest,
     MemberPromoteRequest, PutRequest, RangeRequest, SnapshotRequest, WatchCreateRequest, WatchRequest,
     alarm_request::AlarmAction, watch_request::RequestUnion,
 };
 use prost::Message;
+
+use crate::common::{self, Client, Server};
 
 /// Metrics of etcd that actd does not have, with the reasons.
 const MISSING_METRICS: &[(&str, &[&str])] = &[

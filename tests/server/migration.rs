@@ -14,9 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Server, require_tool, server_under_test, start_cluster};
-use actd::{
-    client::{Client, Options},
+use actd_client::{
+    Client, Options,
     pb::etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, HashKvRequest,
         LeaseGrantRequest, LeaseTimeToLiveRequest, MemberAddRequest, WatchCreateRequest,
@@ -26,6 +25,8 @@ use tokio::{
     task::JoinHandle,
     time::{MissedTickBehavior, timeout},
 };
+
+use crate::common::{self, Server, require_tool, server_under_test, start_cluster};
 
 const MEMBERS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);

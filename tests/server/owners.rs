@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::pb::etcdserverpb::{AlarmRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{AlarmRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tonic::Code;

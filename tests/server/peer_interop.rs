@@ -9,21 +9,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common;
-use actd::{
-    actor::Registry,
-    cluster::Member,
-    config::Url,
-    pb::{
-        etcdserverpb::{InternalRaftRequest, MemberAddRequest, PutRequest},
-        raftpb::{Entry, Message, MessageType},
-    },
+use actd_client::pb::{
+    etcdserverpb::{InternalRaftRequest, MemberAddRequest, PutRequest},
+    raftpb::{Entry, Message, MessageType},
+};
+use actd_kit::{actor::Registry, go::Url};
+use actd_replica::{
+    metrics::Metrics,
     peer::{BoundSockets, MemberConnections, MemberReport, OtherPathHandler, PeerEvents, Transport, Wiring},
     snapshot::{Database, DatabaseSnapshots},
-    telemetry::Metrics,
 };
+use actd_store::cluster::Member;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
+
+use crate::common;
 
 #[derive(Default)]
 struct Learner {

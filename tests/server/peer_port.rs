@@ -2,10 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use actd::{
-    peer::client::{Client, Error, JoinRequest},
-    tls::{Connector, Settings},
-};
+use actd_client::tls::{Connector, Settings};
+use actd_replica::peer::client::{Client, Error, JoinRequest};
 use serde_json::Value;
 
 use super::{

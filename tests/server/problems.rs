@@ -7,9 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
+use actd_client::{
+    admin::problems::Problem,
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
-    telemetry::problems::Problem,
 };
 use serde_json::Value;
 use time::OffsetDateTime;

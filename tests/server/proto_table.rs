@@ -21,7 +21,7 @@ fn descriptors_match_the_api_table() {
     let packages: BTreeSet<&str> = table.iter().map(|row| row.split('\t').nth(1).expect("a package")).collect();
     assert!(packages.len() >= 12, "packages are missing in the table: {packages:?}");
 
-    let files = FileDescriptorSet::decode(actd::pb::DESCRIPTORS).expect("descriptors decode").file;
+    let files = FileDescriptorSet::decode(actd_client::pb::DESCRIPTORS).expect("descriptors decode").file;
     let compiled: BTreeSet<String> =
         files.iter().filter(|file| packages.contains(file.package())).flat_map(file_rows).collect();
 

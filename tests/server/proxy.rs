@@ -5,9 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Server, free_ports, http_get, require_tool, server_under_test, start_cluster};
-use actd::{
-    client::{Client, Mutex, Options, Session, Watch},
+use actd_client::{
+    Client, Mutex, Options, Session, Watch,
     pb::{
         etcdserverpb::{
             AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseGrantRequest,
@@ -17,6 +16,8 @@ use actd::{
     },
 };
 use tonic::transport::Endpoint;
+
+use crate::common::{self, Server, free_ports, http_get, require_tool, server_under_test, start_cluster};
 
 const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -30,9 +30,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Server, require_tool, start_cluster};
-use actd::{
-    client::{Client, DoubleBarrier, Error, Isolation, Mutex, RwLock, Session},
+use actd_client::{
+    Client, DoubleBarrier, Error, Isolation, Mutex, RwLock, Session,
     pb::{
         etcdserverpb::{Compare, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, TxnRequest},
         v3lockpb::LockRequest,
@@ -40,6 +39,8 @@ use actd::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{task::JoinSet, time::timeout};
+
+use crate::common::{self, Server, require_tool, start_cluster};
 
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,25 +14,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{Client, Server, pause, require_tool, server_under_test};
-use actd::{
+use actd_client::pb::{
+    etcdserverpb::{
+        CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
+        RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
+    },
+    record::KeyValue,
+};
+use actd_replica::snapshot::import;
+use actd_store::{
     lease::Leases,
     mvcc::{
         hash::{self, HashKv},
         range::range,
         store::Store,
     },
-    pb::{
-        etcdserverpb::{
-            CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseTimeToLiveRequest,
-            PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
-        },
-        record::KeyValue,
-    },
-    snapshot::import,
     storage::{FjallStorage, Options, StoreDir},
 };
 use prost::Message;
+
+use crate::common::{Client, Server, pause, require_tool, server_under_test};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE: i64 = 0x1234_5678_9abc;
@@ -98,7 +99,7 @@ fn all_keys(revision: i64) -> RangeRequest {
 }
 
 fn records(response: RangeResponse) -> Vec<(KeyValue, i64)> {
-    let decode = |raw: &actd::pb::record::RawKeyValue| KeyValue::decode(raw.0.clone()).expect("a record");
+    let decode = |raw: &actd_client::pb::record::RawKeyValue| KeyValue::decode(raw.0.clone()).expect("a record");
     response.kvs.iter().map(|raw| (decode(raw), response.count)).collect()
 }
 
@@ -191,7 +192,7 @@ async fn actd_can_import_a_backup_and_a_database_of_etcd() {
     let content = read_content(&mut client, newest_revision).await;
     let members = client
         .cluster
-        .member_list(actd::pb::etcdserverpb::MemberListRequest::default())
+        .member_list(actd_client::pb::etcdserverpb::MemberListRequest::default())
         .await
         .expect("list the members");
     let member_id = members.into_inner().members.remove(0).id;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd::pb::etcdserverpb::LeaseKeepAliveRequest;
+use actd_client::pb::etcdserverpb::LeaseKeepAliveRequest;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{

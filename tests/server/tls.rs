@@ -7,11 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Client, Server, tls::Authority};
-use actd::pb::etcdserverpb::{PutRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioExecutor;
 use tonic::codegen::Service;
+
+use crate::common::{self, Client, Server, tls::Authority};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -112,7 +113,7 @@ fn clients_are_identified_by_their_certificate() {
         let endpoint = tonic::transport::Endpoint::from_shared(server.tls_endpoint()).unwrap();
         let channel = endpoint.connect_with_connector(authority.connector_as("root")).await.expect("a connection");
         let mut request = tonic::Request::new(RangeRequest { key: "a".into(), ..Default::default() });
-        let mut kv = actd::pb::etcdserverpb::kv_client::KvClient::new(channel);
+        let mut kv = actd_client::pb::etcdserverpb::kv_client::KvClient::new(channel);
         kv.range(tonic::Request::new(request.get_ref().clone())).await.expect("root may read");
         request.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
         let refusal = kv.range(request).await.expect_err("the call has no user");
@@ -158,7 +159,7 @@ fn members_connect_to_each_other_over_tls() {
         }
         let range = RangeRequest { key: "k".into(), ..Default::default() };
         let found = Client::connect(&members[0]).await.kv.range(range).await.expect("a linearizable read").into_inner();
-        let record: actd::pb::record::KeyValue = prost::Message::decode(found.kvs[0].0.clone()).unwrap();
+        let record: actd_client::pb::record::KeyValue = prost::Message::decode(found.kvs[0].0.clone()).unwrap();
         assert_eq!((record.version, &record.value[..]), (3, &b"2"[..]));
     });
     // A request without TLS gets no response from the peer port.

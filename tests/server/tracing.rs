@@ -10,11 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{
-    self, Client, Server,
-    calls::{self, Op, TIMEOUT, WatchStream, block_on},
-};
-use actd::pb::etcdserverpb::{
+use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest,
     compare::{CompareResult, TargetUnion},
 };
@@ -29,6 +25,11 @@ use opentelemetry_proto::tonic::{
 };
 use tokio::runtime::Runtime;
 use tonic::{Request, Response, Status, codegen::Service};
+
+use crate::common::{
+    self, Client, Server,
+    calls::{self, Op, TIMEOUT, WatchStream, block_on},
+};
 
 /// The scopes of the spans that etcd sends: one for gRPC calls, one for the steps within a call.
 const CALL_SCOPE: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";

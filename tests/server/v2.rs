@@ -9,8 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Server, require_tool};
 use serde_json::Value;
+
+use crate::common::{self, Server, require_tool};
 
 const V2_FLAG: &str = "--enable-v2";
 const TIMEOUT: Duration = Duration::from_secs(30);

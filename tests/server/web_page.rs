@@ -3,10 +3,13 @@
 
 use std::{io::Write, net::TcpStream, path::Path};
 
-use crate::browser::Browser;
-use crate::common::{self, Client, Server, calls::block_on};
-use actd::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use actd_client::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use serde_json::{Value, json};
+
+use crate::{
+    browser::Browser,
+    common::{self, Client, Server, calls::block_on},
+};
 
 fn start(flags: &[&str]) -> Server {
     Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
@@ -84,7 +87,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
         let mut client = Client::connect(&server).await;
         client.set("/a/1", "").await;
         // An owner with a watcher stays in the table.
-        let create = actd::pb::etcdserverpb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+        let create = actd_client::pb::etcdserverpb::WatchCreateRequest { key: "k".into(), ..Default::default() };
         let _watch = common::calls::WatchStream::with_watcher(&client, create).await;
         browser.wait_for("document.querySelector('#budget-table').innerText.includes('Keys: 1 of 5')");
         browser.click("#owner-table [aria-label='Limit 127.0.0.1']");

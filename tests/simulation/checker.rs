@@ -6,16 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use actd::{
+use actd_client::pb::{
+    etcdserverpb::{RangeRequest, RangeResponse},
+    raftpb::{ConfChange, ConfChangeType, Entry},
+    record::KeyValue,
+};
+use actd_store::{
     apply::{Error, Response},
     auth::Auth,
     cluster::{Members, Refusal},
     mvcc::hash::HashKv,
-    pb::{
-        etcdserverpb::{RangeRequest, RangeResponse},
-        raftpb::{ConfChange, ConfChangeType, Entry},
-        record::KeyValue,
-    },
     request::{LoggedRequest, Request},
 };
 use bytes::Bytes;
@@ -358,9 +358,10 @@ impl Checker {
 
 #[cfg(test)]
 mod tests {
+    use actd_client::pb::etcdserverpb::{CompactionRequest, PutRequest, RequestHeader};
+    use actd_store::cluster::{Change, Version};
+
     use super::*;
-    use actd::cluster::{Change, Version};
-    use actd::pb::etcdserverpb::{CompactionRequest, PutRequest, RequestHeader};
 
     fn encode(id: u64, request: impl Into<Request>) -> Bytes {
         let header = RequestHeader { id, ..Default::default() };

@@ -2,15 +2,15 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use actd::{
+use actd_client::pb::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, InternalAuthenticateRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op,
+};
+use actd_server::node;
+use actd_store::{
     apply::{Error, Response},
     auth::{self, User},
     cluster::Change,
-    node,
-    pb::etcdserverpb::{
-        CompactionRequest, Compare, DeleteRangeRequest, InternalAuthenticateRequest, LeaseGrantRequest,
-        LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion, request_op,
-    },
     request::{NewToken, Request},
 };
 use bytes::Bytes;

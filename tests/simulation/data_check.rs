@@ -1,11 +1,9 @@
 //! The regular comparison of each member's data with that of the other voters, as in `verifier/core.rs`.
 
-use actd::{
-    mvcc::{
-        KeyRange,
-        hash::{HashKv, compute_hash_kv, hash_kv},
-    },
-    verifier::consistency::{Finding, MemberHash, OwnDataCheck},
+use actd_control::verifier::consistency::{Finding, MemberHash, OwnDataCheck};
+use actd_store::mvcc::{
+    KeyRange,
+    hash::{HashKv, compute_hash_kv, hash_kv},
 };
 
 use super::world::World;

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use actd::{
+use actd_kit::disk::{
+    Disk, OpenMode,
+    sim::{Fault as DiskFault, SimDisk},
+};
+use actd_replica::raft;
+use actd_store::{
     apply,
     cluster::{Change, Members},
-    disk::{
-        Disk, OpenMode,
-        sim::{Fault as DiskFault, SimDisk},
-    },
-    raft,
 };
 use rand::RngExt;
 use tokio::sync::oneshot;

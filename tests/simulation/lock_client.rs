@@ -5,17 +5,15 @@
 //! of another client's key does not open a watch. Instead, it looks for the deletion in the history of the model, up to
 //! the revision that its member has applied.
 
-use actd::{
-    apply::{Error, Response},
-    node::recipes::{
-        self,
-        steps::{self, Candidate},
-    },
-    pb::{
-        etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnRequest, WatchCreateRequest},
-        v3electionpb::LeaderKey,
-    },
+use actd_client::pb::{
+    etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, TxnRequest, WatchCreateRequest},
+    v3electionpb::LeaderKey,
 };
+use actd_server::node::{
+    recipes,
+    recipes::{steps, steps::Candidate},
+};
+use actd_store::apply::{Error, Response};
 use bytes::Bytes;
 use rand::{RngExt, seq::IndexedRandom};
 

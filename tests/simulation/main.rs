@@ -1,8 +1,8 @@
 //! Simulates whole clusters, each in one thread. A seed determines everything that happens, also in the network, on the
 //! disks and on the clocks. `README.md` in this directory explains how to reproduce a failure.
 
-// Only builds with debug assertions contain the simulated bugs and the repeatable hash maps of `src/sim.rs`.
-#![cfg(all(debug_assertions, feature = "server"))]
+// Only builds with debug assertions contain the simulated bugs and the repeatable hash maps of `src/kit/sim.rs`.
+#![cfg(debug_assertions)]
 
 mod checker;
 mod client;
@@ -30,8 +30,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::sim::Bug;
-
+use actd_kit::sim::Bug;
 use plan::{Focus, Plan, SECOND};
 use run::{MISSED_REMOVAL, Report, RunMinimums, run, simplify_failing_plan};
 

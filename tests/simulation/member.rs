@@ -14,12 +14,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
+use actd_client::pb::{
+    etcdserverpb::{LeaseCheckpoint, Metadata},
+    raftpb,
+};
+use actd_kit::{
     actor::{Actor, Environment, Gate, Inbox, NoEffect, Sender, Turn, shell::Flow, stepped::SteppedActor},
+    disk::sim::SimDisk,
+    sim::{self, Bug},
+};
+use actd_replica::{
+    raft::{self, Append, CurrentState, InstallSnapshot, RaftActor, RaftSender, Recovered},
+    snapshot::{
+        Checkpoints, checkpoints,
+        export::Export,
+        import::{self, ExpectedSnapshot},
+    },
+    wal::{self, Wal},
+};
+use actd_server::{lifecycle, telemetry::Metrics};
+use actd_store::{
     apply::{self, AnswerQueues, AnswerReceiver, ApplyActor, ApplySender, CommittedEntries, Outcome, ViewCell},
     auth::Auth,
     cluster::Members,
-    disk::sim::SimDisk,
     lease::{
         Backlog, Expirer, LeaseSet,
         actor::{Control as LeaseControl, Host, LeaseActor, LeaseMessage, RenewalAnswer, Revoke},
@@ -28,21 +45,7 @@ use actd::{
         hash::{CompactionHashJob, compute_hash_kv},
         view::Sizes,
     },
-    pb::{
-        etcdserverpb::{LeaseCheckpoint, Metadata},
-        raftpb,
-    },
-    raft::{self, Append, CurrentState, InstallSnapshot, RaftActor, RaftSender, Recovered},
-    server,
-    sim::{self, Bug},
-    snapshot::{
-        Checkpoints, checkpoints,
-        export::Export,
-        import::{self, ExpectedSnapshot},
-    },
     storage::{self, Bucket, CurrentStore, MemStorage, Snapshot, Storage, WriteBatch},
-    telemetry::Metrics,
-    wal::{self, Wal},
     watch::{self, Hub, HubConfig, HubInbox, StoreHistory, StreamId},
 };
 use bytes::Bytes;
@@ -284,7 +287,7 @@ impl Member {
             release: "3.7.0".parse().expect("read the version"),
         };
         let core = apply::Core::open(current_store.clone(), settings.clone()).map_err(|e| e.to_string())?;
-        server::check_log_matches_store(&found, core.applied_index()).map_err(|e| e.to_string())?;
+        lifecycle::check_log_matches_store(&found, core.applied_index()).map_err(|e| e.to_string())?;
         // A starting member cannot detect that its disk has lost synced data. The simulation lets such a member start
         // only if the other members have the lost entries, and the member's term and vote are not lost. Then the leader
         // detects the loss. In all other cases, acknowledged writes could be lost, and no server can prevent this.
@@ -333,7 +336,7 @@ impl Member {
             ..HubConfig::default()
         };
 
-        // Connects the actors in the same way as `src/server/wiring.rs`.
+        // Connects the actors in the same way as `src/server/lifecycle/wiring.rs`.
         let applied = Arc::new(AtomicU64::new(applied_index));
         let status = Arc::new(raft::Status::new(Duration::from_micros(TICK)));
         let is_removed = Arc::new(AtomicBool::new(false));
@@ -370,7 +373,7 @@ impl Member {
             view: view.clone(),
             applied: applied.clone(),
             hubs: vec![Box::new(port)],
-            recorder: Box::new(actd::backup::recorder::Recorder::new(Arc::default(), None, Default::default())),
+            recorder: Box::new(actd_control::backup::recorder::Recorder::new(Arc::default(), None, Default::default())),
             send_lease_notices: Box::new({
                 let leases = lease_tx.clone();
                 move |notices| {
@@ -378,7 +381,7 @@ impl Member {
                 }
             }),
             request_space_alarm: Box::new(|| {}),
-            metrics: shared_metrics(),
+            metrics: shared_metrics().store.clone(),
             install: Box::new({
                 let (stores, current_store, settings) = (self.stores.clone(), current_store.clone(), settings.clone());
                 move |install| install_snapshot(install, &stores, &current_store, &settings)
@@ -400,12 +403,12 @@ impl Member {
             raft: raft_tx.clone(),
             progress: Box::new({
                 let view = view.clone();
-                move || server::progress(&view.load())
+                move || lifecycle::progress(&view.load())
             }),
             record_progress: Box::new(|_| ()),
             entries_per_checkpoint: config.snapshot_count,
             log_bytes: Arc::default(),
-            metrics: shared_metrics(),
+            metrics: shared_metrics().replica.clone(),
         });
         // Leaders write checkpoints of leases much more often than on a server, because the leases in the simulation
         // expire after seconds.
@@ -756,7 +759,7 @@ impl<A: Actor> ScheduledActor<A> {
 /// A job of the log writer: appends entries or a snapshot record.
 pub enum Job {
     Append(Append),
-    Snapshot(actd::pb::walpb::Snapshot),
+    Snapshot(actd_client::pb::walpb::Snapshot),
 }
 
 /// A client's call that waits for a result from this process.

@@ -5,19 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd::{
-    apply::{Error, Response},
-    pb::{
-        etcdserverpb::{
-            CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse,
-            LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
-            ResponseOp, TxnRequest, TxnResponse,
-            compare::TargetUnion,
-            range_request::{SortOrder, SortTarget},
-            request_op, response_op,
-        },
-        record::{KeyValue, RawKeyValue},
+use actd_client::pb::{
+    etcdserverpb::{
+        CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, LeaseRevokeResponse,
+        PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+        TxnResponse,
+        compare::TargetUnion,
+        range_request::{SortOrder, SortTarget},
+        request_op, response_op,
     },
+    record::{KeyValue, RawKeyValue},
+};
+use actd_store::{
+    apply::{Error, Response},
     request::{LoggedRequest, Request},
 };
 use bytes::Bytes;

@@ -2,15 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd::{
+use actd_client::pb::etcdserverpb::{
+    LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, RangeRequest, RequestHeader,
+};
+use actd_replica::raft::{Input, Proposal, ReadRequest};
+use actd_server::node;
+use actd_store::{
     apply::{Error, Outcome, ReplySender, Ticket},
     auth::{self, User},
     cluster::{Change, Members, Version},
     lease::actor::{Control, LeaseMessage, RenewalAnswer, elapsed_ms_rounded_up},
     mvcc::range,
-    node,
-    pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, RangeRequest, RequestHeader},
-    raft::{Input, Proposal, ReadRequest},
     request::{LoggedRequest, Request},
 };
 use bytes::Bytes;
@@ -536,7 +538,7 @@ impl World {
         let view = process.view.load_full();
         let answer = match range::range(&view.kv, &*process.current_store, req) {
             // The server would retry with a newer view, but here the view is always the newest.
-            Err(actd::mvcc::Error::ViewOutdated) => panic!("the newest view refers to deleted rows"),
+            Err(actd_store::mvcc::Error::ViewOutdated) => panic!("the newest view refers to deleted rows"),
             answer => answer.map_err(|e| Error::try_from(e).expect("no injected error")),
         };
         self.respond(op, Answer::Range(answer));
@@ -604,7 +606,7 @@ impl World {
                 // The lease was already deleted. In this case, the applier does not notify the lease expirer, so the
                 // simulation does.
                 Ok(Err(Error::LeaseNotFound)) => {
-                    process.lease_tx.control(Control::Notices(vec![actd::lease::LeaseNotice::Revoked { id }]));
+                    process.lease_tx.control(Control::Notices(vec![actd_store::lease::LeaseNotice::Revoked { id }]));
                 }
                 Ok(Err(Error::Auth(_))) => refused.push(id),
                 Err(TryRecvError::Empty) => process.revocations.push((id, answer)),

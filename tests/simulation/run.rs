@@ -8,11 +8,9 @@ use std::{
     sync::Once,
 };
 
-use actd::{
-    mvcc::range,
-    pb::etcdserverpb::RangeRequest,
-    sim::{self, Bug},
-};
+use actd_client::pb::etcdserverpb::RangeRequest;
+use actd_kit::sim::{self, Bug};
+use actd_store::mvcc::range;
 
 use super::{
     client::FinalCheck,

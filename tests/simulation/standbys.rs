@@ -1,17 +1,17 @@
 //! Standbys, and the replacement of voters. `cluster::repair` decides, as on a server. This file does the work of
-//! `server::standby` and `server::auto_join`, and checks each decision against what has really happened.
+//! `lifecycle::standby` and `lifecycle::auto_join`, and checks each decision against what has really happened.
 //!
 //! Only plans with [`Focus::Standbys`](super::plan::Focus) have standbys. In these plans, no operator changes the members.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
-use actd::{
+use actd_client::pb::raftpb::{Message, MessageType};
+use actd_store::{
     apply::Outcome,
     cluster::{
         Change, Member as ClusterMember, Members,
         repair::{self, Admission, Connection, Repair},
     },
-    pb::raftpb::{Message, MessageType},
 };
 use rand::RngExt;
 use tokio::sync::oneshot::{self, error::TryRecvError};

@@ -5,8 +5,9 @@ use std::{
     sync::atomic::Ordering,
 };
 
-use actd::{actor::shell::Flow, apply, mvcc::view::Sizes, raft, wal};
-
+use actd_kit::actor::shell::Flow;
+use actd_replica::{raft, wal};
+use actd_store::{apply, mvcc::view::Sizes};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::{
@@ -355,7 +356,10 @@ pub struct CompletedJobs {
 }
 
 /// Executes jobs like the log writer: first snapshot records, then all appends in as few writes as possible.
-pub fn execute_log_jobs(writer: &mut actd::wal::Writer, jobs: Vec<Job>) -> Result<CompletedJobs, actd::wal::Error> {
+pub fn execute_log_jobs(
+    writer: &mut actd_replica::wal::Writer,
+    jobs: Vec<Job>,
+) -> Result<CompletedJobs, actd_replica::wal::Error> {
     let mut completed = CompletedJobs::default();
     let (records, appends): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| matches!(job, Job::Snapshot(_)));
     for job in records.into_iter().chain(appends) {

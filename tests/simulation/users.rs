@@ -4,18 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd::{
+use actd_client::pb::{
+    authpb::{Permission, UserAddOptions, permission::Type},
+    etcdserverpb::{
+        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+        AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+        InternalAuthenticateRequest, PutRequest, TxnRequest, request_op,
+    },
+};
+use actd_store::{
     apply::{Error, Response},
     auth::{self, Auth, User},
-    pb::{
-        authpb::{Permission, UserAddOptions, permission::Type},
-        etcdserverpb::{
-            AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-            AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-            AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
-            InternalAuthenticateRequest, PutRequest, TxnRequest, request_op,
-        },
-    },
     request::{LoggedRequest, NewToken, Request},
 };
 use bytes::Bytes;

@@ -3,18 +3,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use actd::{
-    auth::User,
-    pb::{
-        etcdserverpb::{
-            WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-            watch_request::RequestUnion,
-        },
-        record::KeyValue,
+use actd_client::pb::{
+    etcdserverpb::{
+        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        watch_request::RequestUnion,
     },
-    sim,
-    watch::StreamId,
+    record::KeyValue,
 };
+use actd_kit::sim;
+use actd_store::{auth::User, watch::StreamId};
 use bytes::Bytes;
 use prost::Message;
 use rand::{RngExt, rngs::StdRng};
@@ -371,11 +368,11 @@ mod mvccpb_event {
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    use actd::{
-        pb::etcdserverpb::{PutRequest, RequestHeader, RequestOp, ResponseHeader, TxnRequest, request_op::Request},
-        pb::record::RawEvent,
-        request::LoggedRequest,
+    use actd_client::pb::{
+        etcdserverpb::{PutRequest, RequestHeader, RequestOp, ResponseHeader, TxnRequest, request_op::Request},
+        record::RawEvent,
     };
+    use actd_store::request::LoggedRequest;
     use rand::SeedableRng;
 
     use super::*;

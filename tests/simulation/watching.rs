@@ -1,10 +1,8 @@
 //! Simulates the watch streams between the watch hubs of the members and the clients. On a server, `watch/shell.rs`
 //! handles the streams.
 
-use actd::{
-    pb::etcdserverpb::watch_request::RequestUnion,
-    watch::{PublishedView, StreamId},
-};
+use actd_client::pb::etcdserverpb::watch_request::RequestUnion;
+use actd_store::watch::{PublishedView, StreamId};
 use prost::Message as _;
 use rand::RngExt;
 
@@ -65,7 +63,7 @@ impl World {
     }
 
     /// Queues responses for the watchers, which read them one after another.
-    pub fn send_watch_responses(&mut self, m: usize, out: Vec<actd::watch::Outgoing>) {
+    pub fn send_watch_responses(&mut self, m: usize, out: Vec<actd_store::watch::Outgoing>) {
         for outgoing in out {
             let Some(&w) = self.process(m).streams.get(&outgoing.stream) else { continue };
             let read_interval = self.random_number(self.plan.config.read_interval);
@@ -182,7 +180,7 @@ impl World {
 
 impl Process {
     /// Tells the watch hub the current revision if the hub has missed earlier ones.
-    fn publish_current_revision(&mut self, out: &mut Vec<actd::watch::Outgoing>) {
+    fn publish_current_revision(&mut self, out: &mut Vec<actd_store::watch::Outgoing>) {
         self.history.refresh();
         let view = self.view.load_full();
         if view.kv.revision > self.hub.revision() {

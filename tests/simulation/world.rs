@@ -11,13 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd::{
+use actd_client::pb::{raftpb, raftpb::MessageType};
+use actd_kit::disk::sim::Fault as DiskFault;
+use actd_replica::raft::{self, Input};
+use actd_store::{
     apply::{self, Error, Outcome},
     cluster::{Change, Member as ClusterMember, Members},
-    disk::sim::Fault as DiskFault,
     mvcc::hash::HashKv,
-    pb::raftpb::{self, MessageType},
-    raft::{self, Input},
     watch::StreamId,
 };
 use bytes::Bytes;
@@ -119,8 +119,8 @@ pub struct MessageInTransit {
 #[derive(Clone, Debug)]
 pub enum Answer {
     Outcome(Outcome),
-    Range(Result<actd::pb::etcdserverpb::RangeResponse, Error>),
-    Renewed(Result<i64, actd::node::Error>),
+    Range(Result<actd_client::pb::etcdserverpb::RangeResponse, Error>),
+    Renewed(Result<i64, actd_server::node::Error>),
     /// The client got no response, because its connection was closed or refused.
     Broken,
 }

@@ -1,0 +1,52 @@
+//! The types of actd's admin API. Its endpoints use JSON, and are on the same port as gRPC.
+
+pub mod problems;
+
+use problems::Problem;
+use serde::{Deserialize, Serialize};
+
+/// The state of one member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberStatus {
+    pub id: String,
+    pub name: String,
+    pub client_urls: Vec<String>,
+    /// Whether this is the member that has answered the request.
+    pub is_self: bool,
+    /// False if the member did not answer. Then only the fields above, `role` and `error` are set.
+    pub answers: bool,
+    pub error: Option<String>,
+    pub role: String,
+    /// The etcd version that the member speaks.
+    pub version: String,
+    /// The member's release of actd.
+    pub release: String,
+    /// Number of log entries that the leader has, but this member does not. `None` if it is unknown.
+    pub lag_entries: Option<u64>,
+    pub revision: i64,
+    pub store_bytes: u64,
+    pub disk_free_bytes: Option<u64>,
+    pub disk_sync_p99_seconds: Option<f64>,
+    pub requests_per_second: Option<f64>,
+    pub connections: usize,
+    pub problems: Vec<Problem>,
+    /// The last index of this member's log.
+    pub last_index: u64,
+    /// The term of the entry at `last_index`.
+    pub last_term: u64,
+    /// Tells apart clusters with the same cluster id. Empty if it is unknown.
+    pub identity: String,
+}
+
+impl MemberStatus {
+    pub fn is_voter(&self) -> bool {
+        !["learner", "standby"].contains(&self.role.as_str())
+    }
+}
+
+/// The response of `/cluster`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    pub members: Vec<MemberStatus>,
+}

@@ -1,0 +1,216 @@
+//! TLS handshakes in which this process is the server, with clients and other members.
+
+use std::{fmt, future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use rustls::{
+    ServerConfig,
+    server::{Acceptor as HelloReader, NoServerSessionStorage},
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
+    sync::Semaphore,
+    time::timeout,
+};
+use tokio_rustls::LazyConfigAcceptor;
+
+use super::{
+    Error, Identity, Settings, address,
+    der::Certificate,
+    files::CertificateAndKey,
+    stream::{PeekedSocket, Stream, with_etcd_text},
+    verify::ClientVerifier,
+};
+
+/// Time limit for a client's first message, and again for the rest of the handshake. etcd allows 10 s for both
+/// together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for the first byte on a port that accepts connections with and without TLS. It is as long as the limit
+/// for HTTP requests without TLS.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum number of concurrent handshakes. Further handshakes wait in arrival order. With an RSA key, a handshake
+/// takes 1 to 9 ms of CPU time. If all clients reconnect at once after an outage, the limit ensures that at least the
+/// first handshakes finish in time. Without it, all of them might time out.
+const HANDSHAKES_MAX: usize = 500;
+/// After this time, a handshake does not count towards [`HANDSHAKES_MAX`] anymore, because its client may have stopped
+/// responding.
+const HANDSHAKE_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The first byte of every TLS connection. No HTTP request begins with this byte.
+const TLS_FIRST_BYTE: u8 = 0x16;
+
+/// The kind of a listener. Determines which protocols it negotiates, and how it checks certificates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListenerKind {
+    /// gRPC and HTTP for clients.
+    Clients,
+    /// Only gRPC for clients. They must negotiate HTTP/2 in the handshake.
+    Grpc,
+    Metrics,
+    /// HTTP/1.1 for other members.
+    Peers,
+}
+
+impl ListenerKind {
+    fn protocols(self) -> Vec<Vec<u8>> {
+        let names: &[&[u8]] = match self {
+            ListenerKind::Clients | ListenerKind::Metrics => &[b"h2", b"http/1.1"],
+            ListenerKind::Grpc => &[b"h2"],
+            ListenerKind::Peers => &[b"http/1.1"],
+        };
+        names.iter().map(|name| name.to_vec()).collect()
+    }
+}
+
+/// Does the server's part of TLS handshakes. The other side, a client or another member, is called client here.
+///
+/// A handshake takes milliseconds of CPU time. Run [`Acceptor::accept`] on a separate runtime, so that it does not
+/// delay requests.
+pub struct Acceptor {
+    config: Arc<ServerConfig>,
+    listener_kind: ListenerKind,
+    /// Whether a client's certificate must be valid for the address that the client connects from.
+    checks_address: bool,
+    pub(super) handshake_slots: Semaphore,
+    pub(super) timeout: Duration,
+}
+
+impl Acceptor {
+    /// Creates an acceptor. Fails if a certificate or key file in `settings` cannot be used.
+    pub fn new(settings: &Settings, listener_kind: ListenerKind) -> Result<Self, Error> {
+        settings.check()?;
+        if !settings.has_certificate() {
+            return Err(Error::new("TLS needs a certificate and its key; set both files"));
+        }
+        let provider = settings.provider()?;
+        let pair = CertificateAndKey::new(&settings.cert_file, &settings.key_file, provider.clone())?;
+        if !settings.client_cert_file.is_empty() {
+            CertificateAndKey::new(&settings.client_cert_file, &settings.client_key_file, provider.clone())?;
+        }
+        let builder = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&settings.versions())
+            .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?;
+        let builder = if settings.verifies_clients() {
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier::new(settings, &provider)?))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let mut config = builder.with_cert_resolver(Arc::new(pair));
+        config.alpn_protocols = listener_kind.protocols();
+        // Disable the resumption of sessions: it would skip the check whether the client's certificate was revoked.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Self {
+            config: Arc::new(config),
+            listener_kind,
+            checks_address: matches!(listener_kind, ListenerKind::Peers | ListenerKind::Metrics)
+                && !settings.skip_client_san_verification,
+            handshake_slots: Semaphore::new(HANDSHAKES_MAX),
+            timeout: HANDSHAKE_TIMEOUT,
+        })
+    }
+
+    /// Does the handshake. `client_address` is `None` for a Unix socket.
+    pub async fn accept<S>(&self, socket: S, client_address: Option<SocketAddr>) -> Result<Stream<S>, Rejected>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        self.handshake(PeekedSocket { first_byte: None, socket }, client_address).await
+    }
+
+    /// Accepts a connection on a port that clients can use with or without TLS. Does the handshake if the client begins
+    /// one. Otherwise returns an unencrypted stream.
+    pub async fn accept_tls_or_plain<S>(
+        &self,
+        mut socket: S,
+        client_address: Option<SocketAddr>,
+    ) -> Result<Stream<S>, Rejected>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let first = with_time_limit(FIRST_BYTE_TIMEOUT, socket.read_u8()).await;
+        let first = first.map_err(|e| self.rejected(client_address, e))?;
+        let socket = PeekedSocket { first_byte: Some(first), socket };
+        if first == TLS_FIRST_BYTE { self.handshake(socket, client_address).await } else { Ok(Stream::plain(socket)) }
+    }
+
+    async fn handshake<S>(
+        &self,
+        socket: PeekedSocket<S>,
+        client_address: Option<SocketAddr>,
+    ) -> Result<Stream<S>, Rejected>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let hello = with_time_limit(self.timeout, LazyConfigAcceptor::new(HelloReader::default(), socket)).await;
+        let hello = hello.map_err(|e| self.rejected(client_address, e))?;
+        let server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
+
+        // `acquire` fails only if the semaphore is closed, which never happens.
+        let handshake_slot = self.handshake_slots.acquire().await;
+        let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(self.config.clone())));
+        let finished = timeout(HANDSHAKE_SLOT_TIMEOUT, &mut handshake).await;
+        drop(handshake_slot);
+        let stream = match finished {
+            Ok(stream) => stream,
+            Err(_) => handshake.await,
+        };
+        let stream = match stream {
+            Ok(stream) => stream,
+            Err(e) => return Err(Rejected { server_name, ..self.rejected(client_address, e) }),
+        };
+
+        let (_, connection) = stream.get_ref();
+        let certificate = connection.peer_certificates().and_then(|chain| chain.first());
+        let identity = certificate.map(|der| Certificate::parse(der).and_then(|parsed| parsed.identity()));
+        let checked = match &identity {
+            _ if self.listener_kind == ListenerKind::Grpc && connection.alpn_protocol() != Some(b"h2") => {
+                Err("the client did not ask for HTTP/2 (ALPN h2), which gRPC needs".to_owned())
+            }
+            Some(None) => Err("tls: the client's certificate has damaged names".to_owned()),
+            Some(Some(identity)) if self.checks_address => match client_address {
+                Some(address) => address::check(identity, address.ip()).await,
+                None => Ok(()),
+            },
+            _ => Ok(()),
+        };
+        let identity = identity.flatten();
+        match checked {
+            Ok(()) => Ok(Stream::tls(stream, identity)),
+            Err(reason) => {
+                Err(Rejected { server_name, identity, ..self.rejected(client_address, io::Error::other(reason)) })
+            }
+        }
+    }
+
+    fn rejected(&self, client_address: Option<SocketAddr>, error: io::Error) -> Rejected {
+        Rejected {
+            listener_kind: self.listener_kind,
+            client_address,
+            server_name: String::new(),
+            identity: None,
+            error: with_etcd_text(error),
+        }
+    }
+}
+
+impl fmt::Debug for Acceptor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Acceptor").field("listener_kind", &self.listener_kind).finish_non_exhaustive()
+    }
+}
+
+async fn with_time_limit<T>(limit: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let too_late = |_| io::Error::new(io::ErrorKind::TimedOut, "tls: the client did not finish the handshake in time");
+    timeout(limit, step).await.map_err(too_late)?
+}
+
+/// A rejected connection: the reason, and the client's properties for the log.
+#[derive(Debug, thiserror::Error)]
+#[error("{error}")]
+pub struct Rejected {
+    pub listener_kind: ListenerKind,
+    pub client_address: Option<SocketAddr>,
+    /// The server name in the client's first message.
+    pub server_name: String,
+    pub identity: Option<Identity>,
+    pub error: io::Error,
+}

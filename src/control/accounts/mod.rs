@@ -1,0 +1,120 @@
+//! The actor `accounts`: who sends requests, what they may send, and what they have done.
+//!
+//! It owns the [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
+//! It also frees expired tokens. No request for keys waits for it. Requests use [`Accounts`]:
+//!
+//! | a request | how |
+//! |---|---|
+//! | checks budgets | reads an immutable published value, and the atomics of its owner |
+//! | notes its author, or that a prefix was full | adds one of the [`records`], which the actor takes once a second |
+//! | is audited | adds a record, too. Only the first record of a batch wakes the actor |
+//!
+//! The inbox gets changes of budgets and searches for authors. The effects are the files, and calls to members that report
+//! other budgets. Each file has at most one effect in flight.
+//!
+//! Invariants:
+//! 1. Budgets are saved before they are published, and published before their change is answered.
+//! 2. A search for authors finds every write that this member has answered before.
+//! 3. At a clean stop, all records are written.
+//!
+//! If a disk hangs, only the work for its files waits. When too many records wait, further ones are dropped, and those of the
+//! audit log are counted. A panic ends the process. The actor cannot be paused, because it must be able to lift a budget.
+
+pub mod audit;
+pub mod authors;
+pub mod budgets;
+pub mod core;
+pub mod owners;
+pub mod records;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
+
+use actd_kit::actor::{Inbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
+use metrics::Counter;
+use tokio::sync::oneshot;
+
+use self::{
+    audit::{AuditLog, Event, Filter},
+    authors::{Author, Change},
+    budgets::{BudgetChange, PublishedBudgets},
+    core::{Control, Message, Queues, Refusal, Search, Update},
+    owners::Owners,
+    records::{Added, RecordSender},
+};
+
+/// Limit on the changes whose authors are not saved yet: those that are being written, and those of the next second.
+const UNSAVED_CHANGES_MAX: usize = 200_000;
+/// Limit on the refusals that are noted in a second. One is enough to report a prefix as full.
+const REFUSALS_MAX: usize = 10_000;
+/// Limit on the changes of budgets that wait in the inbox, and on those that wait for the disk.
+const UPDATES_MAX: usize = 100;
+const TOO_MANY_UPDATES: &str = "too many changes of budgets are waiting; check the disk of this member and try again";
+
+/// The access of requests to the actor.
+pub struct Accounts {
+    pub owners: Owners,
+    pub budgets: Arc<PublishedBudgets>,
+    pub actor: Sender<Message, Control>,
+    changes: RecordSender<Change>,
+    refusals: RecordSender<Refusal>,
+    /// `None` if there is no audit log.
+    audit_log: Option<AuditLog>,
+}
+
+impl Accounts {
+    /// Also returns what the actor reads. `audit` selects the events of the audit log, and counts those that are dropped.
+    pub fn new(
+        owners: Owners,
+        budgets: Arc<PublishedBudgets>,
+        audit: Option<(Filter, Counter)>,
+    ) -> (Self, Inbox<Message, Control>, Queues) {
+        let (actor, inbox) = Inbox::new("accounts", UPDATES_MAX, usize::MAX);
+        let (changes, changes_rx) = records::queue(UNSAVED_CHANGES_MAX, |_| 1);
+        let (refusals, refusals_rx) = records::queue(REFUSALS_MAX, |_| 1);
+        let (audit_log, lines_rx) = audit.map(|(filter, dropped)| AuditLog::new(filter, dropped)).unzip();
+        let queues = Queues { changes: changes_rx, refusals: refusals_rx, audit_lines: lines_rx };
+        (Self { owners, budgets, actor, changes, refusals, audit_log }, inbox, queues)
+    }
+
+    /// Changes budgets on this member. The others follow within seconds.
+    pub async fn change_budgets(&self, change: BudgetChange) -> Result<(), String> {
+        let (reply, answer) = oneshot::channel();
+        // A refused message is dropped, which ends the wait.
+        let _ = self.actor.try_send(Message::UpdateBudgets(Update::Change(change, reply)));
+        answer.await.unwrap_or_else(|_| Err(TOO_MANY_UPDATES.to_owned()))
+    }
+
+    /// Applies the budgets of the configuration file that have changed since the file was last read.
+    pub fn configure_budgets(&self, tuning: Tuning) {
+        let _ = self.actor.send_unlimited(Message::UpdateBudgets(Update::Configure(tuning)));
+    }
+
+    /// Notes that a write was refused because of the budget of `prefix`.
+    pub fn add_refusal(&self, prefix: &str, owner: Option<&Owner>) {
+        self.refusals.add(|| Refusal { prefix: prefix.to_owned(), owner: owner.cloned() });
+    }
+
+    pub fn add_author(&self, revision: i64, owner: Option<Owner>, address: Option<SocketAddr>) {
+        self.changes.add(|| Change { revision, unix_secs: unix_time().as_secs(), owner, address });
+    }
+
+    /// Returns the authors of these changes, as far as this member knows them. `permit` limits the number of searches.
+    pub async fn find_authors(&self, revisions: BTreeSet<i64>, permit: Permit) -> io::Result<Vec<Author>> {
+        let (reply, answer) = oneshot::channel();
+        let _ = self.actor.send_unlimited(Message::FindAuthors(Search { revisions, reply, permit }));
+        answer.await.map_err(|_| io::Error::other("the member is stopping"))
+    }
+
+    pub fn has_audit_log(&self) -> bool {
+        self.audit_log.is_some()
+    }
+
+    /// Adds an event to the audit log, if there is one. `error` is `None` if its request has succeeded.
+    pub fn audit(&self, event: &Event, error: Option<String>) {
+        if self.audit_log.as_ref().and_then(|log| log.record(event, error)) == Some(Added::First) {
+            self.actor.wake();
+        }
+    }
+}

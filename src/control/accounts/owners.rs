@@ -1,0 +1,343 @@
+//! Finds the owner of each request, and compares what the requests of all owners cost.
+//!
+//! The owner is the user, or else the name in the client's certificate, or else the client's address. A user and a
+//! certificate with the same name are the same owner. If the client is a trusted proxy, the address that it names counts.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_kit::{
+    actor::{Owner, tuning::OwnerBudget},
+    web::clients::source_address,
+};
+use arc_swap::{ArcSwap, ArcSwapOption};
+
+/// The owner of clients with a Unix socket.
+const LOCAL: &str = "local";
+/// If there are more owners, those without connections are forgotten.
+const OWNERS_MAX: usize = 10_000;
+/// From these values on, the load of one owner counts as heavy: rows read in a second, watchers, and the part of the
+/// applier's time.
+const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
+const HEAVY_WATCHERS: f64 = 10_000.0;
+const HEAVY_APPLY_SHARE: f64 = 0.2;
+
+#[derive(Default)]
+pub struct Owners {
+    /// Locked for a new connection or token, which must get its owner at once. Never for each request.
+    known: Mutex<Known>,
+    /// The last two samples, the older one first. The actor publishes them.
+    earlier: ArcSwap<[Option<Arc<Sample>>; 2]>,
+    /// Addresses of proxies that name the address of their clients.
+    trusted_proxies: Vec<IpAddr>,
+}
+
+#[derive(Default)]
+struct Known {
+    by_name: BTreeMap<String, Owner>,
+    last_id: u64,
+    budgets: BTreeMap<String, OwnerBudget>,
+}
+
+/// A copy of all counters by the id of their owner, and its time.
+type Sample = (Instant, BTreeMap<u64, Totals>);
+
+/// What the requests of an owner have cost, since the owner was first seen or per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Totals {
+    pub requests: f64,
+    pub refused: f64,
+    /// Time in which the applier has executed the owner's writes, in seconds.
+    pub apply_seconds: f64,
+    pub written_bytes: f64,
+    pub rows_read: f64,
+    pub sent_bytes: f64,
+    /// Number of watchers now. This is never per second.
+    pub watchers: f64,
+}
+
+/// The kinds of load by which owners are ranked, the most important one first.
+pub const RANKS: [fn(&Totals) -> f64; 5] = [
+    |totals| totals.apply_seconds,
+    |totals| totals.requests,
+    |totals| totals.sent_bytes,
+    |totals| totals.rows_read,
+    |totals| totals.watchers,
+];
+
+impl Totals {
+    fn of(owner: &Owner) -> Self {
+        let usage = &owner.usage;
+        Self {
+            requests: usage.requests.load(Relaxed) as f64,
+            refused: usage.refused.load(Relaxed) as f64,
+            apply_seconds: usage.apply_time().as_secs_f64(),
+            written_bytes: usage.written_bytes.load(Relaxed) as f64,
+            rows_read: usage.rows_read.load(Relaxed) as f64,
+            sent_bytes: usage.sent_bytes.load(Relaxed) as f64,
+            watchers: usage.watchers.load(Relaxed) as f64,
+        }
+    }
+
+    /// Returns the rates since `earlier`.
+    fn per_second_since(&self, earlier: &Self, time: Duration) -> Self {
+        let rate = |now: f64, before: f64| (now - before) / time.as_secs_f64().max(0.001);
+        Self {
+            requests: rate(self.requests, earlier.requests),
+            refused: rate(self.refused, earlier.refused),
+            apply_seconds: rate(self.apply_seconds, earlier.apply_seconds),
+            written_bytes: rate(self.written_bytes, earlier.written_bytes),
+            rows_read: rate(self.rows_read, earlier.rows_read),
+            sent_bytes: rate(self.sent_bytes, earlier.sent_bytes),
+            watchers: self.watchers,
+        }
+    }
+}
+
+/// An owner with its totals, and its rates in the last seconds.
+#[derive(Clone, Debug)]
+pub struct Report {
+    pub name: String,
+    pub totals: Totals,
+    pub per_second: Totals,
+    /// The prefix of most of the owner's recent lists, and of most of its recent watchers.
+    pub listed_prefix: Option<String>,
+    pub watched_prefix: Option<String>,
+}
+
+impl Owners {
+    pub fn new(trusted_proxies: Vec<IpAddr>) -> Self {
+        Self { trusted_proxies, ..Self::default() }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn by_name(&self, name: &str) -> Owner {
+        let mut known = self.known();
+        if let Some(owner) = known.by_name.get(name) {
+            return owner.clone();
+        }
+        if known.by_name.len() >= OWNERS_MAX {
+            known.by_name.retain(|_, owner| owner.is_in_use());
+        }
+        known.last_id += 1;
+        let owner = Owner::new(known.last_id, name);
+        if let Some(budget) = known.budgets.get(name) {
+            owner.set_budget(budget);
+        }
+        known.by_name.insert(name.to_owned(), owner.clone());
+        owner
+    }
+
+    fn by_address(&self, address: Option<IpAddr>) -> Owner {
+        match address {
+            Some(address) => self.by_name(&source_address(address).to_string()),
+            None => self.by_name(LOCAL),
+        }
+    }
+
+    /// Returns the owner of a new connection. `certificate_name` is the common name in the client's certificate.
+    pub fn of_connection(&self, address: Option<IpAddr>, certificate_name: Option<&str>) -> ConnectionOwner {
+        let owner = certificate_name.map_or_else(|| self.by_address(address), |name| self.by_name(name));
+        let is_trusted_proxy = address.is_some_and(|address| self.trusted_proxies.contains(&address.to_canonical()));
+        ConnectionOwner { owner, is_trusted_proxy, last_named: ArcSwapOption::empty() }
+    }
+
+    /// Sets the budgets of owners. All others have no limits.
+    pub fn set_budgets(&self, budgets: BTreeMap<String, OwnerBudget>) {
+        let mut known = self.known();
+        for (name, owner) in &known.by_name {
+            owner.set_budget(&budgets.get(name).copied().unwrap_or_default());
+        }
+        known.budgets = budgets;
+    }
+
+    /// Copies all counters, so that [`Self::reports`] can compute rates. Must run every few seconds.
+    pub fn sample(&self, now: Instant) {
+        let totals = self.known().by_name.values().map(|owner| (owner.id(), Totals::of(owner))).collect();
+        self.earlier.store(Arc::new([self.earlier.load()[1].clone(), Some(Arc::new((now, totals)))]));
+    }
+
+    /// Returns all owners.
+    pub fn reports(&self, now: Instant) -> Vec<Report> {
+        let (samples, known) = (self.earlier.load(), self.known());
+        let earlier = samples.iter().flatten().next().map(Arc::as_ref);
+        let report = |(name, owner): (&String, &Owner)| {
+            let totals = Totals::of(owner);
+            let before = earlier.and_then(|(_, totals)| totals.get(&owner.id())).copied().unwrap_or_default();
+            let period = earlier.map_or(Duration::MAX, |(time, _)| now.saturating_duration_since(*time));
+            Report {
+                name: name.clone(),
+                totals,
+                per_second: totals.per_second_since(&before, period),
+                listed_prefix: owner.usage.listed_prefix.get(),
+                watched_prefix: owner.usage.watched_prefix.get(),
+            }
+        };
+        known.by_name.iter().map(report).collect()
+    }
+}
+
+/// Returns the `count` owners that have the highest values of `rank`, highest first. Omits owners with the value 0.
+pub fn highest(reports: &[Report], rank: impl Fn(&Report) -> f64, count: usize) -> impl Iterator<Item = &Report> {
+    let mut ranked: Vec<_> = reports.iter().map(|report| (rank(report), report)).filter(|(n, _)| *n > 0.0).collect();
+    ranked.sort_by(|(a, first), (b, second)| b.total_cmp(a).then_with(|| first.name.cmp(&second.name)));
+    ranked.into_iter().take(count).map(|(_, report)| report)
+}
+
+/// Returns the owner that has at least `min`, and more than all others together.
+fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> Option<&Report> {
+    let total: f64 = reports.iter().map(&value).sum();
+    reports.iter().find(|report| value(report) >= min && value(report) > total / 2.0)
+}
+
+/// Returns the owner that writes most of the data now. If there is none, returns the one that has written most so far.
+pub fn main_writer(reports: &[Report]) -> Option<String> {
+    let now = main_cause(reports, |report| report.per_second.written_bytes, 0.0);
+    now.or_else(|| main_cause(reports, |report| report.totals.written_bytes, 0.0)).map(|owner| owner.name.clone())
+}
+
+/// Names the owner whose writes keep the applier busy.
+pub fn heavy_writes(reports: &[Report]) -> Option<String> {
+    let owner = main_cause(reports, |report| report.per_second.apply_seconds, HEAVY_APPLY_SHARE)?;
+    Some(format!("the writes of {} take {:.0} % of a core", owner.name, 100.0 * owner.per_second.apply_seconds))
+}
+
+/// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
+pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<String> {
+    let below = |prefix: &Option<String>| {
+        prefix.as_ref().filter(|_| shows_keys).map_or_else(String::new, |prefix| format!(", mostly below {prefix}"))
+    };
+    let lists = main_cause(reports, |report| report.per_second.rows_read, HEAVY_ROWS_PER_SECOND).map(|owner| {
+        format!("{} lists {:.0} keys a second{}", owner.name, owner.per_second.rows_read, below(&owner.listed_prefix))
+    });
+    let watchers = main_cause(reports, |report| report.totals.watchers, HEAVY_WATCHERS).map(|owner| {
+        format!("{} has {:.0} watchers{}", owner.name, owner.totals.watchers, below(&owner.watched_prefix))
+    });
+    lists.into_iter().chain(watchers).collect()
+}
+
+/// Finds the owners of the requests on one connection.
+pub struct ConnectionOwner {
+    /// The owner of requests without a token.
+    owner: Owner,
+    pub is_trusted_proxy: bool,
+    /// The last owner that a token or a proxy has named, with the text that named it. So only the first of many equal
+    /// requests must search for its owner.
+    last_named: ArcSwapOption<(String, Owner)>,
+}
+
+impl ConnectionOwner {
+    /// Returns the owner of a request. `token` belongs to the client's login. `forwarded_for` is the header with which
+    /// a proxy names its client. `user_of` returns the user of a token, or `None` if the token is invalid.
+    pub fn of_request(
+        &self,
+        owners: &Owners,
+        token: Option<&str>,
+        forwarded_for: Option<&str>,
+        user_of: impl FnOnce(&str) -> Option<Arc<str>>,
+    ) -> Owner {
+        let forwarded_for = forwarded_for.filter(|_| self.is_trusted_proxy);
+        let Some(text) = token.or(forwarded_for) else { return self.owner.clone() };
+        if let Some(last) = &*self.last_named.load()
+            && last.0 == text
+        {
+            return last.1.clone();
+        }
+        let owner = match token {
+            Some(token) => user_of(token).map(|user| owners.by_name(&user)),
+            // Each proxy adds the address from which it got the request. Those before it can be forged.
+            None => {
+                let mut addresses = text.rsplit(',').map_while(|address| address.trim().parse::<IpAddr>().ok());
+                let client = addresses.find(|address| !owners.trusted_proxies.contains(address));
+                client.map(|address| owners.by_address(Some(address)))
+            }
+        };
+        let Some(owner) = owner else { return self.owner.clone() };
+        self.last_named.store(Some(Arc::new((text.to_owned(), owner.clone()))));
+        owner
+    }
+
+    pub fn owner_without_token(&self) -> &Owner {
+        &self.owner
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_user_comes_before_the_certificate_and_the_certificate_before_the_address() {
+        let proxy: IpAddr = "10.0.0.9".parse().unwrap();
+        let owners = Owners::new(vec![proxy]);
+        let alice = |token: &str| (token == "token-of-alice").then(|| Arc::from("alice"));
+        let name = |address: IpAddr, certificate, token, forwarded_for| {
+            let connection = owners.of_connection(Some(address), certificate);
+            let owner = connection.of_request(&owners, token, forwarded_for, alice);
+            let again = connection.of_request(&owners, token, forwarded_for, |_| panic!("the owner is known"));
+            assert_eq!(owner.name, again.name);
+            owner.name.clone()
+        };
+        let client: IpAddr = "10.0.0.1".parse().unwrap();
+        assert_eq!(name(client, None, None, None), "10.0.0.1");
+        assert_eq!(name(client, Some("web"), None, None), "web");
+        assert_eq!(name(client, Some("web"), Some("token-of-alice"), None), "alice");
+        assert_eq!(name("2001:db8:1:2:3::4".parse().unwrap(), None, None, None), "2001:db8:1:2::");
+        // Only trusted proxies can name another client.
+        assert_eq!(name(client, None, None, Some("10.0.0.7")), "10.0.0.1");
+        assert_eq!(name(proxy, None, None, Some("1.1.1.1, 10.0.0.7, 10.0.0.9")), "10.0.0.7");
+        let connection = owners.of_connection(Some(client), None);
+        assert_eq!(connection.of_request(&owners, Some("wrong"), None, alice).name, "10.0.0.1");
+        assert_eq!(owners.of_connection(None, None).owner.name, LOCAL);
+    }
+
+    #[test]
+    fn rates_and_ranks_follow_the_counters() {
+        let (owners, start) = (Owners::default(), Instant::now());
+        owners.set_budgets([("b".to_owned(), OwnerBudget { weight: Some(7), ..OwnerBudget::default() })].into());
+        let (a, b) = (owners.by_name("a"), owners.by_name("b"));
+        assert_eq!((a.source(0).weight, b.source(0).weight), (100, 7));
+        a.usage.requests.store(1_000, Relaxed);
+        owners.sample(start);
+        a.usage.requests.store(1_010, Relaxed);
+        b.usage.requests.store(40, Relaxed);
+        b.usage.watchers.store(3, Relaxed);
+        let reports = owners.reports(start + Duration::from_secs(10));
+        let names = |rank: fn(&Report) -> f64, n| highest(&reports, rank, n).map(|r| &*r.name).collect::<Vec<_>>();
+        assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
+        assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
+        assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
+        assert_eq!((heavy_reads(&reports, true).len(), heavy_writes(&reports), main_writer(&reports)), (0, None, None));
+        a.usage.rows_read.store(5_000_000, Relaxed);
+        (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
+        b.usage.watchers.store(30_000, Relaxed);
+        b.usage.add_write(100, Duration::from_secs(5));
+        let reports_under_load = owners.reports(start + Duration::from_secs(10));
+        assert_eq!(heavy_writes(&reports_under_load).unwrap(), "the writes of b take 50 % of a core");
+        let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
+        assert_eq!(heavy_reads(&reports_under_load, true), expected);
+        assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");
+        owners.sample(start);
+        owners.sample(start);
+        assert_eq!(main_writer(&owners.reports(start)), Some("b".to_owned()), "a full store takes no more writes");
+        let b = reports.iter().find(|report| report.name == "b").unwrap();
+        assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
+    }
+
+    #[test]
+    fn owners_without_connections_are_forgotten_when_there_are_many() {
+        let owners = Owners::default();
+        let kept = owners.by_name("kept");
+        kept.usage.requests.store(5, Relaxed);
+        (0..2 * OWNERS_MAX).for_each(|n| _ = owners.by_name(&n.to_string()));
+        assert!(owners.reports(Instant::now()).len() <= OWNERS_MAX);
+        assert_eq!(owners.by_name("kept").usage.requests.load(Relaxed), 5);
+    }
+}

@@ -1,0 +1,354 @@
+//! The actor `backup`. It decides whether this member ships, compresses the changes, and starts each upload, base and
+//! deletion. The design is in [`super`].
+
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_kit::actor::{Actor, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT};
+use actd_replica::backup::{
+    Error, Position,
+    catalog::{Object, SeriesId},
+    settings::ShipperState,
+};
+use actd_store::apply::ViewCell;
+
+use super::{
+    BackupState, Host, Status,
+    messages::{BaseJob, BaseStep, Effect, Message, Tick},
+    queue::{Changes, Queue},
+    recorder::{BackupSender, Compressor},
+    shipper::{DELAY_MAX, Observation, Shipper},
+    timeline::{ClockState, ROUND_GAP_MAX},
+    uploader::{BaseCheck, Uploaded},
+};
+
+/// A member that has just connected has not sent its report yet.
+const FIRST_REPORT_DELAY: Duration = Duration::from_secs(6);
+/// A member that does not say within this time whether it ships counts as unable.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = REPORT_TIMEOUT.saturating_mul(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
+/// missing, a new base is written.
+pub(super) const BASE_CHECK_SECONDS: u64 = 60;
+
+pub struct Wiring {
+    pub host: Box<dyn Host>,
+    pub view: ViewCell,
+    pub state: Arc<BackupState>,
+    pub own: BackupSender,
+    /// Seconds between two bases.
+    pub base_interval: u64,
+}
+
+pub struct Core {
+    wiring: Wiring,
+    start: Instant,
+    shipper: Shipper,
+    /// Whether the last read round has succeeded, and the uptime at the beginning of the last one that has.
+    round: (bool, Duration),
+    /// The members that are being asked for their state, and since when.
+    asking: Option<(Vec<u64>, Instant)>,
+
+    compressor: Compressor,
+    queue: Queue,
+    is_spilling: bool,
+    /// The changes that are being uploaded, or wait for the next attempt.
+    uploading: Option<Changes>,
+    /// The last changes that this member has uploaded.
+    newest: Option<Object>,
+    upload_error: Option<String>,
+
+    /// More than one only if a new series has begun during the work on the old one.
+    base_jobs: usize,
+    /// In these seconds, no check is due.
+    seconds_without_check: Range<u64>,
+    /// Since when the series has no base, so that it cannot be restored.
+    without_base_since: Option<Instant>,
+    /// Whether old objects were deleted after the last base.
+    is_thinned: bool,
+    base_error: Option<String>,
+    rival: Option<SeriesId>,
+
+    /// Set when the member stops.
+    finish: Option<StopSignal>,
+    is_finished: bool,
+}
+
+impl Core {
+    pub fn new(wiring: Wiring, now: Instant) -> Self {
+        Self {
+            wiring,
+            start: now,
+            shipper: Shipper::default(),
+            round: (true, Duration::ZERO),
+            asking: None,
+            compressor: Compressor::default(),
+            queue: Queue::default(),
+            is_spilling: false,
+            uploading: None,
+            newest: None,
+            upload_error: None,
+            base_jobs: 0,
+            seconds_without_check: 0..0,
+            without_base_since: None,
+            is_thinned: false,
+            base_error: None,
+            rival: None,
+            finish: None,
+            is_finished: false,
+        }
+    }
+
+    fn uptime(&self, turn: &Turn<Self>) -> Duration {
+        turn.now.saturating_duration_since(self.start)
+    }
+
+    fn on_tick(&mut self, turn: &mut Turn<Self>) {
+        match self.asking {
+            Some((_, since)) if turn.now < since + ASK_TIMEOUT => return self.flush_if_shipping(),
+            // The answers wait while the actor is paused.
+            Some(_) => return self.decide(&[], &[], turn),
+            None => {}
+        }
+        let (own, needs_reports) = (self.wiring.host.rank(), self.shipper.needs_fresh_reports(self.uptime(turn)));
+        let better = self.wiring.host.peers().into_iter().filter(|peer| peer.rank < own && peer.runs_actd);
+        let better = better.filter(|peer| needs_reports && turn.now >= peer.connected_since + FIRST_REPORT_DELAY);
+        let ids: Vec<u64> = better.map(|peer| peer.rank.member_id).collect();
+        if ids.is_empty() {
+            return self.decide(&[], &[], turn);
+        }
+        self.asking = Some((ids.clone(), turn.now));
+        turn.run(Effect::AskForStates(ids), ASK_TIMEOUT, Message::States(Vec::new()));
+    }
+
+    /// Decides whether this member ships, and publishes the result.
+    fn decide(&mut self, asked: &[u64], answers: &[(u64, ShipperState)], turn: &Turn<Self>) {
+        let (uptime, host) = (self.uptime(turn), &self.wiring.host);
+        let others = host.peers().into_iter().map(|peer| {
+            let answer = answers.iter().find(|(id, _)| *id == peer.rank.member_id).map(|(_, state)| *state);
+            let state = match turn.now < peer.connected_since + FIRST_REPORT_DELAY {
+                // Otherwise all members of a new cluster would write a base.
+                true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
+                true => ShipperState::Unable,
+                false if asked.contains(&peer.rank.member_id) => answer.unwrap_or(ShipperState::Unable),
+                false => peer.state,
+            };
+            (peer.rank, state)
+        });
+        let state = self.shipper.update(&Observation {
+            uptime,
+            rank: host.rank(),
+            others: others.collect(),
+            is_current: self.round.0,
+            confirmed_at: self.round.1,
+            is_healthy: host.is_healthy(),
+            lacks_key: host.lacks_key(),
+            applied_index: self.wiring.view.load().applied_index,
+            uploaded_index: self.newest.map_or(0, |newest| newest.to.index),
+            has_failed: self.upload_error.is_some(),
+        });
+        let is_shipping = self.shipper.is_shipping;
+        if self.wiring.own.is_recording.swap(is_shipping, Relaxed) != is_shipping {
+            match is_shipping {
+                true => tracing::info!(url = self.wiring.state.url, "this member ships the backup"),
+                false => tracing::info!("another member ships the backup from now on"),
+            }
+        }
+        let (problem, rival) = if is_shipping { (self.problem(turn.now), self.rival) } else { (None, None) };
+        self.wiring.state.status.store(Arc::new(Status { state, problem, rival }));
+        self.flush_if_shipping();
+    }
+
+    /// Returns what is wrong with the backup of a member that ships it.
+    fn problem(&self, now: Instant) -> Option<String> {
+        if let Some(seconds) = self.shipper.delay.map(|delay| delay.as_secs()) {
+            return Some(match self.upload_error.as_deref() {
+                None if self.wiring.host.clock_state() == ClockState::Wrong => {
+                    format!("it has no times for {seconds} s, because the clock of this member differs from the others")
+                }
+                None if !self.round.0 => {
+                    format!(
+                        "for {seconds} s, no quorum has confirmed that this member has all writes and the right time"
+                    )
+                }
+                error => format!("nothing was written for {seconds} s: {}", error.unwrap_or("the target is slow")),
+            });
+        }
+        if let Some(error) = &self.base_error {
+            return Some(format!("cannot write a base or delete old objects: {error}"));
+        }
+        let time = self.without_base_since.map(|since| now - since).filter(|time| *time >= DELAY_MAX)?;
+        Some(format!("its first base is not complete after {} s", time.as_secs()))
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.finish.is_some() || self.is_finished
+    }
+
+    fn flush_if_shipping(&self) {
+        if self.shipper.is_shipping {
+            self.flush(false);
+        }
+    }
+
+    fn flush(&self, is_last: bool) {
+        // The second is read first, so that the position contains all changes before it.
+        let (second, position) = (self.wiring.state.timeline.last_second(), Position::of(&self.wiring.view.load()));
+        let (inbox, flush) = (&self.wiring.own.sender, Message::Flush { position, second, is_last });
+        let _ = if is_last { inbox.send_unlimited(flush) } else { inbox.try_send(flush) };
+    }
+
+    fn upload_next(&mut self, turn: &mut Turn<Self>) {
+        if self.uploading.is_none() {
+            self.uploading = self.queue.take();
+            self.upload(turn);
+        }
+        if !self.is_spilling
+            && let Some(blocks) = self.queue.blocks_to_spill()
+        {
+            self.is_spilling = true;
+            turn.run(Effect::Spill(blocks), NO_TIMEOUT, Message::Spilled(None));
+        }
+    }
+
+    fn upload(&self, turn: &mut Turn<Self>) {
+        // An upload cannot be cancelled. If it hangs, the shipper notices that the backup is late.
+        if let Some(changes) = &self.uploading {
+            turn.run(Effect::Upload(changes.clone()), NO_TIMEOUT, Message::RetryUpload);
+        }
+    }
+
+    fn on_uploaded(&mut self, result: Result<Uploaded, Error>, turn: &mut Turn<Self>) {
+        let is_last = self.uploading.as_ref().is_some_and(|changes| changes.is_last);
+        let Uploaded { newest, first_base, may_have_gap } = match result {
+            Ok(uploaded) => uploaded,
+            Err(e @ (Error::Key { .. } | Error::Storage(_))) if is_last => {
+                tracing::warn!("cannot complete the backup: {e}");
+                return self.finish = None;
+            }
+            Err(e) => {
+                self.upload_error = Some(e.to_string());
+                return turn.after(RETRY_PAUSE, Message::RetryUpload);
+            }
+        };
+        (self.newest, self.uploading, self.upload_error, self.is_finished) = (newest, None, None, is_last);
+        if may_have_gap {
+            self.seconds_without_check = 0..0;
+        }
+        if let Some((state, newest)) = first_base.zip(newest) {
+            self.without_base_since.get_or_insert(turn.now);
+            self.start_base_job(BaseJob::WriteFirstBase(newest.series, state), turn);
+        }
+        if !is_last {
+            self.check_base_if_due(turn);
+            self.upload_next(turn);
+        }
+    }
+
+    /// Begins the regular work at the beginning of each interval, and every [`BASE_CHECK_SECONDS`].
+    fn check_base_if_due(&mut self, turn: &mut Turn<Self>) {
+        let (now, interval) = (turn.unix_time.as_secs(), self.wiring.base_interval);
+        // A base is named after the time at which it is taken, so the member must not be behind.
+        let is_current = self.wiring.state.timeline.last_second().abs_diff(now) <= ROUND_GAP_MAX.as_secs();
+        let is_due = is_current
+            && !self.seconds_without_check.contains(&now)
+            && self.base_jobs == 0
+            && !self.wiring.host.is_store_damaged();
+        let Some(newest) = self.newest.filter(|_| is_due) else { return };
+        let since = now - now % interval;
+        self.seconds_without_check = now..(now + BASE_CHECK_SECONDS).min(since + interval);
+        self.start_base_job(BaseJob::Check { newest, since }, turn);
+    }
+
+    fn start_base_job(&mut self, job: BaseJob, turn: &mut Turn<Self>) {
+        self.base_jobs += 1;
+        turn.run(Effect::Base(job), NO_TIMEOUT, Message::BaseStep(Err(Error::Failed("timeout".to_owned()))));
+    }
+
+    fn on_base_step(&mut self, result: Result<BaseStep, Error>, turn: &mut Turn<Self>) {
+        self.base_jobs -= 1;
+        let step = match result {
+            Ok(step) => step,
+            // A damaged store is a problem of its own, and says nothing about the target.
+            Err(e) => return self.base_error = (!self.wiring.host.is_store_damaged()).then(|| e.to_string()),
+        };
+        match step {
+            BaseStep::Checked(_, BaseCheck::NoBase) => _ = self.without_base_since.get_or_insert(turn.now),
+            BaseStep::Checked(..) => self.without_base_since = None,
+            BaseStep::FirstBaseWritten | BaseStep::BaseWritten(_) => {
+                (self.without_base_since, self.is_thinned) = (None, false);
+            }
+            BaseStep::OldObjectsDeleted(_) => self.is_thinned = true,
+            BaseStep::RivalFound(rival) => self.rival = rival,
+        }
+        let may_delete = !self.is_thinned && self.wiring.host.clock_state() == ClockState::Agreed;
+        let next = match step {
+            BaseStep::FirstBaseWritten | BaseStep::RivalFound(_) => return self.base_error = None,
+            BaseStep::Checked(series, BaseCheck::NoBase | BaseCheck::Outdated) => BaseJob::WriteBase(series),
+            BaseStep::Checked(series, _) | BaseStep::BaseWritten(series) if may_delete => {
+                BaseJob::DeleteOldObjects(series)
+            }
+            BaseStep::Checked(series, _) | BaseStep::BaseWritten(series) | BaseStep::OldObjectsDeleted(series) => {
+                BaseJob::FindRival(series)
+            }
+        };
+        self.start_base_job(next, turn);
+    }
+}
+
+impl Actor for Core {
+    type Message = Message;
+    type Control = Tick;
+    type Effect = Effect;
+
+    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
+        match message {
+            Message::Batch { from_index, to, records } => {
+                if self.compressor.add(from_index, to, &records, &mut self.queue) {
+                    self.upload_next(turn);
+                }
+            }
+            Message::States(answers) => {
+                if let Some((asked, _)) = self.asking.take().filter(|_| !self.is_stopping()) {
+                    self.decide(&asked, &answers, turn);
+                }
+            }
+            Message::Flush { position, second, is_last } => {
+                self.compressor.on_tick(position, second, is_last, &mut self.queue);
+                self.upload_next(turn);
+            }
+            Message::Finish(_) if self.wiring.host.lacks_key() => {}
+            // Every member does this, because it may have acknowledged writes that the shipping member has not received.
+            Message::Finish(signal) => {
+                self.finish = Some(signal);
+                self.flush(true);
+            }
+            Message::Spilled(blocks) => {
+                self.is_spilling = false;
+                if let Some(blocks) = blocks {
+                    self.queue.on_spilled(blocks);
+                    self.upload_next(turn);
+                }
+            }
+            Message::Uploaded(result) => self.on_uploaded(result, turn),
+            Message::RetryUpload => self.upload(turn),
+            Message::BaseStep(result) => self.on_base_step(result, turn),
+        }
+        // Changes are useless without a base.
+        if self.is_finished && (self.without_base_since.is_none() || self.base_jobs == 0) {
+            self.finish = None;
+        }
+    }
+
+    fn on_control(&mut self, tick: Tick, turn: &mut Turn<Self>) -> Flow {
+        if !self.is_stopping() {
+            self.round = (tick.is_current, self.uptime(turn).saturating_sub(tick.confirmed_age));
+            self.on_tick(turn);
+        }
+        Flow::Continue
+    }
+}

@@ -1,0 +1,94 @@
+//! Decides which old objects of a backup are deleted.
+//!
+//! A cluster deletes only objects of its own history. They must be too old by two measures: by the clock, and by the number
+//! of later intervals that have a base. So a jump of the clock, or a long time in which the cluster did not run, ages the
+//! backup by one interval at most.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use actd_kit::sim::{self, Bug};
+use actd_replica::backup::{
+    ancestry::{Ancestry, Lineage},
+    catalog::Object,
+    settings::KeepRule,
+};
+
+/// What must be known about a series. Its changes are too many to list them each time.
+pub struct SeriesSummary {
+    /// From old to new.
+    pub bases: Vec<Object>,
+    pub last_second: u64,
+    pub last_revision: i64,
+}
+
+/// The objects of a series that are deleted.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Obsolete {
+    pub bases: Vec<Object>,
+    /// Changes are deleted if they end before this second, and not after this index.
+    pub changes_before: u64,
+    pub changes_up_to_index: u64,
+    /// The base that makes these objects unnecessary. It must be read and checked before they are deleted.
+    pub replacement: Option<Object>,
+}
+
+/// Returns the obsolete objects of each series. `all` must belong to one history. The end of a series is never obsolete,
+/// however old it is, unless a later series has reached its revision.
+pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
+    let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
+    bases.sort_by_key(|base| base.order());
+    let mut kept = BTreeSet::new();
+    for (interval, period) in &rule.bases {
+        let newest_first = first_of_each_interval(&bases, *interval).into_iter().rev().zip(0..);
+        let recent = newest_first.filter(|(base, later)| later * interval < *period || base.to_second + period >= now);
+        kept.extend(recent.map(|(base, _)| base.name()));
+    }
+    // All seconds from this base on stay, whatever the clock says.
+    let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
+    let intervals = if sim::has(Bug::BackupThinnedByClock) { 0 } else { intervals };
+    let Some(limit) = first_of_each_interval(&bases, rule.base_interval()).into_iter().nth_back(intervals) else {
+        return all.iter().map(|_| Obsolete::default()).collect();
+    };
+    let oldest_second = now.saturating_sub(rule.every_second_for).min(limit.to_second);
+    let is_old = |base: &Object| base.to_second <= oldest_second && base.order() <= limit.order();
+    let obsolete_of = |series: &SeriesSummary| {
+        let not_kept = |bases: &[Object]| bases.iter().filter(|base| !kept.contains(&base.name())).copied().collect();
+        let replaces_it = |other: &&SeriesSummary| {
+            other.last_second > series.last_second && other.last_revision >= series.last_revision
+        };
+        let successor = all.iter().filter(replaces_it).filter_map(|other| other.bases.last()).max_by_key(|b| b.order());
+        if series.last_second < oldest_second && series.bases.iter().all(is_old) && successor.is_some() {
+            let (bases, replacement) = (not_kept(&series.bases), successor.copied());
+            return Obsolete { bases, changes_before: u64::MAX, changes_up_to_index: u64::MAX, replacement };
+        }
+        // The oldest second is restored from the last base before it.
+        series.bases.iter().rposition(is_old).map_or_else(Obsolete::default, |i| Obsolete {
+            bases: not_kept(&series.bases[..i]),
+            changes_before: series.bases[i].to_second,
+            changes_up_to_index: series.bases[i].to.index,
+            replacement: Some(series.bases[i]),
+        })
+    };
+    all.iter().map(obsolete_of).collect()
+}
+
+/// Returns a function that tells whether an object belongs to no other history than `own`. The other histories are those
+/// in `objects`. After a disk was copied, the objects from before the copy belong to both.
+pub fn only_own<'a>(
+    objects: impl Iterator<Item = &'a Object>,
+    own: &Lineage,
+    ancestry: &Ancestry,
+) -> Box<dyn Fn(&Object) -> bool> {
+    let mut other_ends = BTreeMap::new();
+    for end in objects.map(|object| object.to).filter(|end| own.excludes(*end)) {
+        let last_index = other_ends.entry(end.epoch).or_default();
+        *last_index = end.index.max(*last_index);
+    }
+    let others: Vec<_> = other_ends.into_iter().map(|(epoch, index)| ancestry.lineage(epoch, index)).collect();
+    Box::new(move |object| others.iter().all(|other| other.excludes(object.to)))
+}
+
+fn first_of_each_interval<'a>(bases: &[&'a Object], interval: u64) -> Vec<&'a Object> {
+    let mut seen = BTreeSet::new();
+    bases.iter().copied().filter(|base| seen.insert(base.to_second / interval)).collect()
+}

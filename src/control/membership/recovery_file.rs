@@ -1,0 +1,67 @@
+//! Receives the request of `actdctl recover` to continue the cluster with this member only.
+//!
+//! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
+//! member accepts the request by renaming the file, and starts again. `lifecycle::data` then changes the log.
+
+use std::{fs, io, path::Path};
+
+use actd_store::cluster::repair::Recovery;
+use anyhow::Context;
+
+use super::json_file;
+
+/// Name of the request's file after this member has accepted it.
+const ACCEPTED_FILE: &str = "recover.accepted.json";
+
+/// Returns the request in `json` if it was made for this member and this state of its log.
+fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
+    let request = serde_json::from_slice::<Recovery>(json).ok();
+    request.filter(|request| (request.member_id, request.last_index) == (member_id, last_index))
+}
+
+/// Accepts the request in `dir`. Returns false if there is no valid one.
+pub fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
+    let path = dir.join(Recovery::FILE);
+    match fs::read(&path).ok().and_then(|json| parse(&json, member_id, last_index)) {
+        Some(_) => fs::rename(&path, dir.join(ACCEPTED_FILE)).map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// Returns the accepted request. Ignores a request that was made for another state of the log.
+pub fn accepted(member_dir: &Path, member_id: u64, last_index: u64) -> anyhow::Result<Option<Recovery>> {
+    let path = member_dir.join(ACCEPTED_FILE);
+    let json = match fs::read(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let request = parse(&json, member_id, last_index);
+    if request.is_none() {
+        tracing::warn!("ignored the request of `actdctl recover`, because the log has changed since then");
+    }
+    Ok(request)
+}
+
+pub fn delete_accepted(member_dir: &Path) -> anyhow::Result<()> {
+    json_file::delete(&member_dir.join(ACCEPTED_FILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_used_once_and_only_for_its_member_and_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let (member_dir, request) = (dir.path(), Recovery { member_id: 1, last_index: 9, ..Recovery::default() });
+        for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
+            fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
+            assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None, "the running member has not accepted it");
+            let accepted = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| accept(member_dir, id, index).unwrap());
+            assert_eq!(accepted, [false, false, true]);
+            assert_eq!(super::accepted(member_dir, 1, last_index).unwrap(), expected);
+            delete_accepted(member_dir).unwrap();
+            assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The core of the monitor: decides when to measure what, and what follows from the results.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::AlarmType;
+use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL};
+use actd_replica::raft::{self, RaftSender};
+use actd_store::{
+    apply::{View, ViewCell},
+    cluster::ids::hex,
+    mvcc::{growth, prefix_sizes},
+};
+
+use super::{
+    Effect, Handle, Health, Message, Period, Timer,
+    load::{CLIENTS, SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
+    problems::{Bottleneck, Detector, DiskObservation, Observation, log_changes},
+};
+use crate::monitor::{history::History, periods, periods::Recorder};
+
+/// Interval between two copies of the counters. Rates and quantiles are computed from the older one of the last two
+/// copies, so they cover the last 5 to 10 seconds.
+const COUNTERS_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the largest prefixes are measured, and certificates are read again.
+const MINUTE: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
+/// If raft is overloaded, it does not respond within this time.
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(50);
+/// Timeouts of effects that read memory, and of those that need a disk or much time. Neither is longer than the interval of
+/// its effects, so hanging ones do not pile up, and never use all of [`Actor::EFFECTS_MAX`].
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+const LONG_TIMEOUT: Duration = Duration::from_secs(50);
+/// The proposal has a shorter timeout of its own, unless the election timeout is very long.
+const ALARM_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub struct Wiring {
+    pub member_id: u64,
+    /// Limit on the size of the store. `None` means no limit.
+    pub quota_bytes: Option<u64>,
+    pub view: ViewCell,
+    pub raft: RaftSender,
+    pub raft_status: Arc<raft::Status>,
+    pub handle: Arc<Handle>,
+}
+
+pub struct Monitor {
+    wiring: Wiring,
+    started_at: Instant,
+    health: Health,
+    detector: Detector,
+    recorder: Recorder,
+    samples_since_search: usize,
+    certificates: Vec<(String, Duration)>,
+    /// Whether a quorum of other members has disk space, so that this member need not store log entries.
+    others_have_space: bool,
+}
+
+impl Actor for Monitor {
+    type Message = Message;
+    type Control = ();
+    type Effect = Effect;
+
+    fn on_start(&mut self, turn: &mut Turn<Self>) {
+        for timer in [Timer::Load, Timer::Disks, Timer::Counters, Timer::Minute] {
+            on_timer(timer, &self.recorder, turn);
+        }
+        await_period_end(turn);
+        self.await_exceeded_quota(turn);
+    }
+
+    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
+        match message {
+            Message::Timer(timer) => on_timer(timer, &self.recorder, turn),
+            Message::QuotaExceeded => self.on_exceeded_quota(turn),
+            Message::RaftInspected(inspection) => {
+                self.health.load.inspection = inspection;
+                turn.run(Effect::SampleLoad, SHORT_TIMEOUT, Message::LoadSampled(None));
+            }
+            Message::LoadSampled(sample) => self.on_sample(sample.as_ref(), turn),
+            Message::Observed(observation) => self.search_problems(*observation, turn),
+            Message::DisksRead(disks) => {
+                if let Some(disks) = disks {
+                    self.protect_disks(disks);
+                }
+                let interval = if self.health.is_space_short() { SAMPLE_INTERVAL } else { QUIET_INTERVAL };
+                turn.at_next_tick(interval, Message::Timer(Timer::Disks));
+            }
+            Message::CertificatesRead(certificates) => self.certificates = certificates,
+            Message::CountersCopied(counters) => self.update(|health| health.load.add_counters(counters)),
+            Message::PeriodMeasured(period) => self.add_period(period, turn),
+            Message::HistorySaved(records) => {
+                self.update(|health| Arc::make_mut(&mut health.history).mark_saved(&records));
+            }
+            Message::PrefixesMeasured(sizes) => {
+                self.update(|health| Arc::make_mut(&mut health.growth).add_sample(sizes));
+            }
+            Message::AlarmRaised(result) => {
+                if let Err(e) = result {
+                    tracing::warn!("cannot raise the NOSPACE alarm: {e}; retrying when the next write is refused");
+                }
+                self.await_exceeded_quota(turn);
+            }
+            Message::NoResult => {}
+        }
+    }
+
+    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
+        Flow::Continue
+    }
+}
+
+/// Starts the effects of a timer. The timers for load and disks are set again when the result has arrived, because their
+/// intervals depend on it.
+fn on_timer(timer: Timer, recorder: &Recorder, turn: &mut Turn<Monitor>) {
+    match timer {
+        Timer::Load => turn.run(Effect::InspectRaft, INSPECT_TIMEOUT, Message::RaftInspected(None)),
+        Timer::Disks => turn.run(Effect::ReadDisks, LONG_TIMEOUT, Message::DisksRead(None)),
+        Timer::Counters => {
+            turn.at_next_tick(COUNTERS_INTERVAL, Message::Timer(timer));
+            turn.run(Effect::CopyCounters, SHORT_TIMEOUT, Message::NoResult);
+            turn.run(Effect::TidyMetrics, SHORT_TIMEOUT, Message::NoResult);
+        }
+        Timer::History => {
+            await_period_end(turn);
+            turn.run(Effect::MeasurePeriod(recorder.last_period.clone()), SHORT_TIMEOUT, Message::NoResult);
+        }
+        Timer::Minute => {
+            turn.after(MINUTE, Message::Timer(timer));
+            turn.run(Effect::ReadCertificates, LONG_TIMEOUT, Message::NoResult);
+            turn.run(Effect::MeasurePrefixes, LONG_TIMEOUT, Message::NoResult);
+        }
+    }
+}
+
+fn await_period_end(turn: &mut Turn<Monitor>) {
+    turn.after(periods::time_until_period_end(turn.unix_time.as_millis() as u64), Message::Timer(Timer::History));
+}
+
+impl Monitor {
+    /// Protects `disks` at once: a member that starts with a full disk must not accept all entries that it has missed.
+    pub fn new(wiring: Wiring, history: History, disks: Vec<DiskObservation>, now: Instant) -> Self {
+        let mut monitor = Self {
+            recorder: Recorder::new(now, wiring.raft_status.leader_changes.load(Relaxed)),
+            wiring,
+            started_at: now,
+            health: Health { history: Arc::new(history), ..Health::default() },
+            detector: Detector::default(),
+            samples_since_search: 0,
+            certificates: Vec::new(),
+            others_have_space: true,
+        };
+        monitor.protect_disks(disks);
+        monitor
+    }
+
+    /// Changes the health, and publishes it.
+    fn update<T>(&mut self, change: impl FnOnce(&mut Health) -> T) -> T {
+        let result = change(&mut self.health);
+        self.wiring.handle.health.store(Arc::new(self.health.clone()));
+        result
+    }
+
+    /// The load is sampled ten times a second while the member is busy, otherwise once. Problems are searched once a second.
+    fn on_sample(&mut self, sample: Option<&Sample>, turn: &mut Turn<Self>) {
+        let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
+        let is_busy =
+            sample.is_some_and(|sample| self.update(|health| health.load.add(sample, &raft, &view, turn.now)));
+        if self.samples_since_search == 0 {
+            turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
+        }
+        self.samples_since_search = if is_busy { (self.samples_since_search + 1) % SAMPLES_PER_SECOND } else { 0 };
+        turn.at_next_tick(if is_busy { SAMPLE_INTERVAL } else { QUIET_INTERVAL }, Message::Timer(Timer::Load));
+    }
+
+    fn search_problems(&mut self, observed: Observation, turn: &Turn<Self>) {
+        let now = self.complete(observed, turn);
+        let problems = self.detector.update(&now);
+        let before = self.update(|health| {
+            // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.
+            health.lacks_space_quorum = now.lacks_space_quorum();
+            std::mem::replace(&mut health.problems, problems)
+        });
+        self.others_have_space = now.others_have_space();
+        if now.is_disk_full
+            && self.wiring.raft_status.read().is_leader
+            && let Some((to, false)) = now.successor
+        {
+            tracing::info!(to = format!("{to:x}"), "transferring leadership, because the disk is almost full");
+            self.wiring.raft.control(raft::Control::TransferLeadership { to });
+        }
+        log_changes(&before, &self.health.problems);
+    }
+
+    /// Adds what the monitor knows itself to the result of [`Effect::Observe`].
+    fn complete(&self, mut observed: Observation, turn: &Turn<Self>) -> Observation {
+        let Wiring { member_id, quota_bytes, .. } = self.wiring;
+        let (raft, view, load) = (self.wiring.raft_status.read(), self.wiring.view.load(), &self.health.load);
+        for member in &mut observed.members {
+            member.matched = load.matched_index(member.id);
+            if member.id == member_id {
+                member.is_disk_full = self.health.is_disk_full;
+            }
+        }
+        let store_bytes = view.store_bytes();
+        let is_half_full = quota_bytes.is_some_and(|quota| store_bytes > quota / 2);
+        let [largest_prefix, growing_prefix] = if is_half_full { self.public_prefixes(&view) } else { [None, None] };
+        Observation {
+            uptime: turn.now.saturating_duration_since(self.started_at),
+            unix_time: turn.unix_time,
+            own_id: member_id,
+            leader: raft.leader,
+            is_leadership_transferred: raft.is_leadership_transferred,
+            missing_voters: view.members.missing_voters(),
+            replacements: view.members.replacements().cloned().collect(),
+            last_index: raft.last_index,
+            commit: raft.commit,
+            lost_by_cluster: raft.lost_by_cluster,
+            applied: view.applied_index,
+            has_corrupt_alarm: view.alarms.is_active(AlarmType::Corrupt),
+            has_space_alarm: view.alarms.is_active(AlarmType::Nospace),
+            store_bytes,
+            quota_bytes,
+            largest_prefix,
+            growing_prefix,
+            disks: self.health.disks.clone(),
+            is_disk_full: self.health.is_disk_full,
+            paused_actors: load.paused_actors().map(str::to_owned).collect(),
+            bottleneck: load.bottleneck().filter(|(actor, _)| *actor != CLIENTS).map(|(actor, _)| Bottleneck {
+                actor: match view.members.iter().find(|member| actor == format!("peer-{}", hex(member.id))) {
+                    Some(member) => format!("the member {}", member.name),
+                    None => format!("the actor {actor}"),
+                },
+                wait_time: load.wait_time(actor),
+                reason: load.explain_wait(actor),
+            }),
+            certificates: self.certificates.clone(),
+            split: self.wiring.handle.split.load().as_deref().cloned(),
+            ..observed
+        }
+    }
+
+    /// Returns the prefix that has most of the data, and the one that causes most of the growth. Returns neither while
+    /// authentication is enabled, because the names of keys are then not for everyone.
+    fn public_prefixes(&self, view: &View) -> [Option<String>; 2] {
+        if view.auth.is_enabled() {
+            return [None, None];
+        }
+        let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
+        let growing = self.health.growth.fastest_growing().map(|(prefix, _)| text(prefix));
+        let largest = prefix_sizes::largest_prefix(&view.kv.index).map(|(prefix, _)| text(&prefix));
+        [largest, growing.filter(|prefix| !prefix.is_empty())]
+    }
+
+    /// While a disk is almost full, this member accepts no writes of its clients. It accepts log entries only if the quorum
+    /// needs it, and only as many as fit. It still votes.
+    fn protect_disks(&mut self, disks: Vec<DiskObservation>) {
+        let was_full = self.health.is_disk_full;
+        let is_full = disks.iter().any(|disk| disk.is_full(was_full));
+        self.update(|health| (health.disks, health.is_disk_full) = (disks, is_full));
+        // Entries that are not applied yet will need more of the space that is free now.
+        let is_applying = self.wiring.view.load().applied_index < self.wiring.raft_status.read().commit;
+        let bytes = match (was_full, is_full) {
+            (false, false) => return,
+            (true, false) => None,
+            (_, true) if is_applying || self.others_have_space => Some(0),
+            (_, true) => self.health.disks.iter().map(DiskObservation::room_for_entries).min(),
+        };
+        self.wiring.raft.control(raft::Control::LimitEntries(bytes));
+    }
+
+    /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is most
+    /// interesting.
+    fn add_period(&mut self, period: Period, turn: &mut Turn<Self>) {
+        let longest_wait = self.health.load.take_longest_wait();
+        let (status, store_bytes) = (&self.wiring.raft_status, self.wiring.view.load().store_bytes());
+        let point = self.recorder.end_period(period, longest_wait, status, store_bytes, turn.now);
+        let start = periods::ended_period(turn.unix_time.as_millis() as u64);
+        self.update(|health| Arc::make_mut(&mut health.history).add(start, point));
+        if self.recorder.begin_save(turn.now) {
+            turn.run(Effect::SaveHistory(self.health.history.clone()), LONG_TIMEOUT, Message::NoResult);
+        }
+    }
+
+    fn await_exceeded_quota(&self, turn: &mut Turn<Self>) {
+        let handle = self.wiring.handle.clone();
+        turn.when(async move { handle.quota_exceeded.notified().await }, Message::QuotaExceeded);
+    }
+
+    /// Raises this member's NOSPACE alarm, unless it is already active.
+    fn on_exceeded_quota(&self, turn: &mut Turn<Self>) {
+        let view = self.wiring.view.load();
+        if view.alarms.list(AlarmType::Nospace as i32).iter().any(|alarm| alarm.member_id == self.wiring.member_id) {
+            return self.await_exceeded_quota(turn);
+        }
+        tracing::warn!(
+            quota = self.wiring.quota_bytes,
+            "the store has reached its quota; raising the NOSPACE alarm: writes are refused until space is freed and the alarm is disarmed"
+        );
+        turn.run(Effect::RaiseSpaceAlarm, ALARM_TIMEOUT, Message::AlarmRaised(Err("timeout".to_owned())));
+    }
+}

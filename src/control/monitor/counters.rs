@@ -1,0 +1,64 @@
+//! Copies of the member's counters, from which rates and quantiles of the last seconds are computed.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_kit::{
+    actor::{
+        Registry,
+        placement::{self, InboxLimit},
+        stats::Snapshot,
+    },
+    metrics::BucketCounts,
+};
+use actd_store::request::stages::STAGE_NAMES;
+
+/// A copy of all counters at one moment. Rates are computed from the difference between this copy and the current
+/// values.
+#[derive(Clone, Debug)]
+pub struct EarlierCounters {
+    pub copied_at: Instant,
+    pub actors: BTreeMap<&'static str, Work>,
+    /// The total busy time of each thread.
+    pub threads: BTreeMap<Arc<str>, Duration>,
+    /// For each stage of a write, the number of writes and their total time.
+    pub stages: [(u64, Duration); STAGE_NAMES.len()],
+    pub calls: u64,
+    /// The number of log syncs, by duration.
+    pub log_syncs: BucketCounts,
+    /// Index of the newest applied log entry.
+    pub applied_index: u64,
+}
+
+/// The work that an actor has done since the process started.
+#[derive(Clone, Debug, Default)]
+pub struct Work {
+    pub messages: u64,
+    pub busy_time: Duration,
+    /// Waiting times of all types of messages together.
+    pub wait_times: BucketCounts,
+    pub service_times: BucketCounts,
+}
+
+impl Work {
+    pub fn of(actor: &Snapshot, registry: &Registry) -> Self {
+        let mut work = Self { messages: actor.messages, busy_time: busy_time(actor, registry), ..Self::default() };
+        for kind in &actor.kinds {
+            work.wait_times.add(&kind.wait_times.counts());
+            work.service_times.add(&kind.service_times.counts());
+        }
+        work
+    }
+}
+
+/// Returns the total time for which an actor has worked. For an RPC runtime, this is the busy time of its thread,
+/// because the runtime does most of its work outside of actor messages.
+pub fn busy_time(actor: &Snapshot, registry: &Registry) -> Duration {
+    let serves_clients = placement::actor_info(actor.name).inbox_limit == InboxLimit::Clients;
+    let threads = if serves_clients { registry.threads() } else { Vec::new() };
+    let thread = threads.iter().find(|thread| *thread.name == *actor.name);
+    thread.map_or(actor.turns.1, |thread| thread.busy_time())
+}

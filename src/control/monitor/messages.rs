@@ -1,0 +1,77 @@
+//! The messages and effects of the monitor.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use actd_kit::actor;
+use actd_replica::raft::Inspection;
+
+use super::{
+    Period,
+    counters::EarlierCounters,
+    load::Sample,
+    problems::{DiskObservation, Observation},
+};
+use crate::monitor::history::{History, Record};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timer {
+    Load,
+    Disks,
+    Counters,
+    History,
+    Minute,
+}
+
+/// In results, `None` stands for a timeout.
+pub enum Message {
+    Timer(Timer),
+    QuotaExceeded,
+    RaftInspected(Option<Inspection>),
+    LoadSampled(Option<Sample>),
+    Observed(Box<Observation>),
+    DisksRead(Option<Vec<DiskObservation>>),
+    /// The files with certificates, and when they expire: time since 1970.
+    CertificatesRead(Vec<(String, Duration)>),
+    CountersCopied(Arc<EarlierCounters>),
+    PeriodMeasured(Period),
+    /// The records that are in the file now.
+    HistorySaved(Vec<Record>),
+    PrefixesMeasured(BTreeMap<Vec<u8>, u64>),
+    AlarmRaised(Result<(), String>),
+    /// An effect has ended without a result. Its timer repeats it.
+    NoResult,
+}
+
+impl actor::Message for Message {
+    /// Begins with the timers, in their order.
+    const KINDS: &'static [&'static str] = &["load", "disks", "counters", "history", "minute", "quota", "result"];
+
+    fn kind(&self) -> usize {
+        match self {
+            Self::Timer(timer) => *timer as usize,
+            Self::QuotaExceeded => 5,
+            _ => 6,
+        }
+    }
+}
+
+pub enum Effect {
+    /// Asks raft for its state. Also measures the delays of the threads.
+    InspectRaft,
+    /// Reads how much work waits. Also lets the window of proposals follow the load.
+    SampleLoad,
+    /// Reads the fields of an [`Observation`] that belong to other parts of the member. Must not wait for anything, because
+    /// the disk guard learns from it which members have space.
+    Observe,
+    ReadDisks,
+    ReadCertificates,
+    CopyCounters,
+    /// Sorts the samples of the metrics' histograms into buckets. The exporter keeps each sample in memory until then.
+    TidyMetrics,
+    /// Measures the period that follows this one.
+    MeasurePeriod(Period),
+    SaveHistory(Arc<History>),
+    MeasurePrefixes,
+    /// Proposes the NOSPACE alarm of this member.
+    RaiseSpaceAlarm,
+}

@@ -1,0 +1,116 @@
+//! The actor `monitor`: measures the load, finds problems, guards the disks, and keeps the history of load and key sizes.
+//!
+//! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
+//! Its messages are its own timers, the notice that a write has exceeded the quota, and the results of its effects.
+//!
+//! | timer | interval | effects |
+//! |---|---|---|
+//! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems |
+//! | disks | 1 s, or 100 ms while space is short | read the free space |
+//! | counters | 5 s | copy the counters for rates, tidy up the metrics |
+//! | history | 10 s | measure the period; once a minute, write the file |
+//! | minute | 60 s | read the certificates, measure the largest prefixes |
+//!
+//! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::monitor`.
+//!
+//! - **An effect hangs.** No timer waits for the effects of another one, and disks, certificates and the history each have a
+//!   worker of their own. So the disk guard and the search for problems go on, with the last known values.
+//! - **A pause** is refused, because it would switch off the disk guard.
+//! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
+//! - **A panic** ends the process.
+
+mod core;
+pub mod counters;
+pub mod files;
+pub mod history;
+pub mod load;
+mod messages;
+pub mod periods;
+pub mod problems;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use actd_client::admin::problems::Problem;
+use actd_store::mvcc::growth::GrowthHistory;
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use tokio::sync::Notify;
+
+pub use self::{
+    core::{Monitor, Wiring},
+    messages::{Effect, Message, Timer},
+};
+use self::{load::Load, problems::DiskObservation};
+use crate::monitor::history::History;
+pub use crate::monitor::periods::Period;
+
+/// While less than this multiple of the reserve is free, space counts as short. Much can be written in a second.
+const SHORT_SPACE_RESERVES: u64 = 8;
+
+/// What the monitor knows about this member and its cluster.
+#[derive(Clone, Default)]
+pub struct Health {
+    pub load: Load,
+    /// All problems that exist now, the worst first.
+    pub problems: Vec<Problem>,
+    /// The disks that could be read.
+    pub disks: Vec<DiskObservation>,
+    /// Whether so little disk space is left that this member accepts no writes.
+    pub is_disk_full: bool,
+    /// Whether the disks of so many members are almost full that no quorum has space for new data.
+    pub lacks_space_quorum: bool,
+    /// The load in the last hour and the last day.
+    pub history: Arc<History>,
+    /// The sizes of the largest prefixes in the last hour.
+    pub growth: Arc<GrowthHistory>,
+}
+
+impl Health {
+    /// Returns whether this member refuses new data for lack of disk space.
+    pub fn lacks_space(&self) -> bool {
+        self.is_disk_full || self.lacks_space_quorum
+    }
+
+    /// Returns whether a disk could fill up within a second.
+    pub fn is_space_short(&self) -> bool {
+        self.disks.iter().any(|disk| disk.free_bytes / SHORT_SPACE_RESERVES < disk.reserve_bytes)
+    }
+
+    /// Returns the free space of the fullest disk. `None` if no disk could be read.
+    pub fn disk_free_bytes(&self) -> Option<u64> {
+        self.disks.iter().map(|disk| disk.free_bytes).min()
+    }
+
+    /// Returns the ids of the problems that this member tells the others.
+    pub fn reported_problems(&self) -> Vec<String> {
+        let ids = self.problems.iter().map(|problem| &problem.id);
+        ids.filter(|id| problems::REPORTED_TO_OTHERS.iter().any(|kind| kind.id == id.as_str())).cloned().collect()
+    }
+}
+
+/// Connects the monitor with the other parts of a member. It can be used before the actor has started.
+#[derive(Default)]
+pub struct Handle {
+    health: ArcSwap<Health>,
+    /// Not a message, because thousands of refused writes must count as one notice.
+    quota_exceeded: Notify,
+    split: ArcSwapOption<String>,
+}
+
+impl Handle {
+    /// Returns the newest state. Takes no lock.
+    pub fn health(&self) -> Guard<Arc<Health>> {
+        self.health.load()
+    }
+
+    /// Reports that a write was refused because of the quota, or has exceeded it. The monitor then raises the NOSPACE alarm.
+    pub fn report_exceeded_quota(&self) {
+        self.quota_exceeded.notify_one();
+    }
+
+    /// Sets the description of another cluster that has the id of this one.
+    pub fn set_split(&self, split: Option<String>) {
+        self.split.store(split.map(Arc::new));
+    }
+}

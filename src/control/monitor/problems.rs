@@ -1,0 +1,65 @@
+//! Finds the problems of this member and its cluster, once a second. Everything that tells an operator about problems
+//! uses this list: the dashboard, `actdctl top` and `doctor`, `/readyz?verbose`, the log and the alerts.
+//!
+//! [`Detector`] decides which problems exist. The texts are in `telemetry::problems`.
+//!
+//! - **Short disturbances** are no problem: most kinds are reported after one or two seconds, and end two seconds after
+//!   they were last seen.
+//! - **Other members.** `/cluster` shows all members side by side. The member that gets the request asks the others on
+//!   their peer ports, for at most a second. Members also tell each other every few seconds which release they run,
+//!   whether their disk is full, and which other problems they have.
+//! - **A disk that is almost full** (`--disk-reserve-bytes`): the member refuses new data of its clients before it is
+//!   proposed. While a quorum of others has space, it also drops log entries of the leader, and hands over the
+//!   leadership. It still votes, and continues by itself when there is space again. If no quorum has space, all members
+//!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. This does not
+//!   free a disk that the store has filled, because a merge needs space. Such a member must be replaced. A write or
+//!   sync that has failed ends the process.
+
+mod detector;
+pub mod memory;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use actd_client::admin::problems::{
+    DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, SLOW_REQUESTS, STORE_DAMAGED, Severity, WRITES_PAUSED,
+};
+use actd_kit::logs::timestamp;
+pub use detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
+use memory::{IndexHistory, LeaderChanges};
+
+/// The problems that a member tells the others, because clients of all members may notice them.
+pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 6] =
+    [&ENTRIES_LOST, &DISK_HANGS, &STORE_DAMAGED, &WRITES_PAUSED, &DISK_SLOW, &SLOW_REQUESTS];
+
+/// Logs the problems that have begun or ended.
+pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {
+    let is_in = |list: &[Problem], problem: &Problem| list.iter().any(|other| other.id == problem.id);
+    for problem in now.iter().filter(|problem| !is_in(before, problem)) {
+        let Problem { id, text, effect, advice, .. } = problem;
+        match problem.severity {
+            Severity::Critical => tracing::error!(problem = id, effect, advice, "{text}"),
+            Severity::Warning => tracing::warn!(problem = id, effect, advice, "{text}"),
+            Severity::Note => tracing::info!(problem = id, effect, advice, "{text}"),
+        }
+    }
+    for problem in before.iter().filter(|problem| !is_in(now, problem)) {
+        tracing::info!(problem = problem.id, since = problem.since, "this problem has ended: {}", problem.text);
+    }
+}
+
+/// Formats a time since 1970, in whole seconds: `2026-12-23T12:03:07Z`.
+pub fn format_time(unix_time: Duration) -> String {
+    format!("{}Z", timestamp(unix_time).get(..19).unwrap_or_default())
+}
+
+/// Formats a size with one unit: `1.5 GiB`.
+fn format_bytes(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let (mut size, mut unit) = (bytes as f64, 0);
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        (size, unit) = (size / 1024.0, unit + 1);
+    }
+    if unit > 0 && size < 10.0 { format!("{size:.1} {}", UNITS[unit]) } else { format!("{size:.0} {}", UNITS[unit]) }
+}

@@ -1,0 +1,550 @@
+//! Decides which problems exist, from one [`Observation`] each second. The result depends only on what happened in the
+//! last minutes, and for the leader in the last hour. Counters since the start of the process are compared with their
+//! earlier values.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use actd_client::admin::{
+    problems as kinds,
+    problems::{PROBLEM_KINDS, Problem, ProblemKind},
+};
+use actd_store::cluster::repair::Replacement;
+
+use super::{IndexHistory, LeaderChanges, format_bytes, format_time};
+
+/// Refusals of the last minute count.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
+/// A single wrong password is no problem, but this number of refusals in [`REFUSAL_PERIOD`] is.
+const REFUSALS_MIN: u64 = 5;
+/// The disk is slow if the average sync of the log takes longer than this, in several observations in a row.
+const SYNC_TIME_MAX: Duration = Duration::from_millis(50);
+const SLOW_OBSERVATIONS_MIN: u32 = 2;
+/// If there was no sync for this time, it is unknown whether the disk is slow.
+const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
+/// The disk does not respond if one write of the log, including its sync, takes longer than this.
+const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
+/// The disk does not respond if one sync of the store takes longer than this.
+const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
+/// A member is behind if it lacks log entries that are older than this.
+const LAG_MAX: Duration = Duration::from_secs(3);
+/// Requests are slow if they wait longer than this for one actor.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+/// Percentage of the quota from which the store counts as almost full.
+const QUOTA_PERCENT_MAX: u64 = 80;
+/// The growth of the store is computed from sizes of at most this age.
+const GROWTH_PERIOD: Duration = Duration::from_secs(600);
+const GROWTH_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Before this time has passed, the growth of the store is unknown.
+const GROWTH_PERIOD_MIN: Duration = Duration::from_secs(60);
+const CERTIFICATE_DAYS_MIN: u64 = 30;
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A member should be connected to the others after this time.
+const START_TIME: Duration = Duration::from_secs(5);
+/// A problem ends if it was not observed for this time.
+const END_DELAY: Duration = Duration::from_secs(2);
+
+/// What is known about the member and its cluster at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct Observation {
+    /// Time since the process started.
+    pub uptime: Duration,
+    /// Time since 1970.
+    pub unix_time: Duration,
+    pub own_id: u64,
+    /// Id of the leader, or 0 if no leader is known.
+    pub leader: u64,
+    /// Whether the current leader was chosen by the previous one, for example because that one stopped.
+    pub is_leadership_transferred: bool,
+    pub members: Vec<MemberObservation>,
+    /// The member that should take over the leadership from this one, and whether its disk is full.
+    pub successor: Option<(u64, bool)>,
+    /// Number of voters that were removed, and whose place no standby has taken yet.
+    pub missing_voters: usize,
+    pub replacements: Vec<Replacement>,
+    pub last_index: u64,
+    pub commit: u64,
+    pub applied: u64,
+    /// The index of an entry that is committed here, but that a leader has replaced.
+    pub lost_by_cluster: Option<u64>,
+    pub has_corrupt_alarm: bool,
+    pub has_space_alarm: bool,
+    /// The error of a read that has found damaged data.
+    pub store_damage: Option<String>,
+    pub store_bytes: u64,
+    pub quota_bytes: Option<u64>,
+    /// The prefix below which most of the data is.
+    pub largest_prefix: Option<String>,
+    /// The prefix below which the data grows most.
+    pub growing_prefix: Option<String>,
+    /// The owner that has written most of the data.
+    pub main_writer: Option<String>,
+    /// Texts that name the owners behind many writes, behind many lists or watchers, and behind full prefixes.
+    pub heavy_writes: Option<String>,
+    pub heavy_reads: Vec<String>,
+    pub full_prefixes: Vec<String>,
+    pub disks: Vec<DiskObservation>,
+    /// Whether this member accepts no writes, because one of the disks is almost full.
+    pub is_disk_full: bool,
+    /// Number of log syncs since the start, and their total time.
+    pub log_syncs: (u64, Duration),
+    /// Time since the current write of the log began. Zero if there is none.
+    pub log_write_time: Duration,
+    /// Time since the current sync of the store began. Zero if there is none.
+    pub store_sync_time: Duration,
+    /// The actors that an operator has paused.
+    pub paused_actors: Vec<String>,
+    /// The actor for which most requests wait.
+    pub bottleneck: Option<Bottleneck>,
+    /// Number of refused requests and connections since the start, by reason.
+    pub refusals: BTreeMap<String, u64>,
+    /// The files with certificates, and when they expire: time since 1970.
+    pub certificates: Vec<(String, Duration)>,
+    /// Why the continuous backup is late, if this member ships it.
+    pub backup_problem: Option<String>,
+    /// The series of another cluster that writes to the same backup.
+    pub backup_rival: Option<String>,
+    /// Describes another cluster that has the id of this one.
+    pub split: Option<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct MemberObservation {
+    pub id: u64,
+    /// Never empty: a member that has not started yet is described by its address.
+    pub name: String,
+    pub is_learner: bool,
+    pub is_standby: bool,
+    /// Always true for this member.
+    pub is_connected: bool,
+    /// The member's log matches the leader's log up to this index. Only the leader knows this.
+    pub matched: Option<u64>,
+    /// The member's peer URLs, if it runs but they do not lead to its process.
+    pub wrong_urls: Option<String>,
+    /// How many revisions the member had more than this one after the same log entry. `None` if that is unknown now.
+    pub revision_difference: Option<i32>,
+    /// The member's release of actd. `None` if it is unknown, or if the member runs etcd.
+    pub release: Option<String>,
+    pub is_disk_full: bool,
+    /// The ids of the problems that the member reports about itself. Empty for this member.
+    pub problems: Vec<String>,
+    /// How the settings of its backup differ from those of this member.
+    pub backup_difference: Option<&'static str>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct DiskObservation {
+    pub path: String,
+    pub free_bytes: u64,
+    /// The member accepts no writes while less than this is free.
+    pub reserve_bytes: u64,
+}
+
+impl DiskObservation {
+    /// Returns whether the member must accept no writes. `was_full` is the previous result: the member continues only if
+    /// there is some more space, so that it does not stop again at once.
+    pub fn is_full(&self, was_full: bool) -> bool {
+        self.free_bytes < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
+    }
+
+    /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
+    pub fn room_for_entries(&self) -> usize {
+        /// Stays free for the next segment of the log and the next table of the store.
+        const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
+        /// An entry is written to the log, to the store's journal, and to tables, which are merged.
+        const COPIES: u64 = 4;
+        /// Enough for deletions and membership changes, but not for the batches with which a member catches up.
+        const SMALL_ENTRIES_BYTES: u64 = 4 << 10;
+        let usable = self.free_bytes.saturating_sub(UNTOUCHED_BYTES_MAX.min(self.reserve_bytes / 2));
+        let small = if self.free_bytes >= 1 << 20 { SMALL_ENTRIES_BYTES } else { 0 };
+        usize::try_from((usable / COPIES).max(small)).unwrap_or(usize::MAX)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Bottleneck {
+    pub actor: String,
+    /// Average time that a request waits. `None` if no requests are completed.
+    pub wait_time: Option<Duration>,
+    pub reason: String,
+}
+
+/// A problem that was observed, perhaps for too short a time to be reported.
+struct Observed {
+    details: String,
+    /// Uptime at the first and at the last observation.
+    first: Duration,
+    last: Duration,
+    first_unix_time: Duration,
+}
+
+#[derive(Default)]
+pub struct Detector {
+    /// The keys are positions in [`PROBLEM_KINDS`].
+    observed: BTreeMap<usize, Observed>,
+    leader_changes: LeaderChanges,
+    last_indexes: IndexHistory,
+    commits: IndexHistory,
+    /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
+    refusals: VecDeque<(Duration, BTreeMap<String, u64>)>,
+    /// Uptime and size of the store in the last [`GROWTH_PERIOD`].
+    store_sizes: VecDeque<(Duration, u64)>,
+    log_syncs: (u64, Duration),
+    /// Average time of the last log syncs, and the uptime at which they were observed.
+    last_syncs: (Duration, Duration),
+    /// Number of observations in a row with slow log syncs. Those without syncs do not count.
+    slow_observations: u32,
+    /// The last known [`MemberObservation::revision_difference`] of each member.
+    revision_differences: BTreeMap<u64, i32>,
+}
+
+/// Returns how long a problem must exist before it is reported. Short disturbances are normal. `first` is the uptime at
+/// which the problem was first observed.
+fn delay(kind: &ProblemKind, first: Duration) -> Duration {
+    Duration::from_millis(match kind.id {
+        // The members of a cluster do not start at the same moment.
+        "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
+        "no_quorum" | "no_leader" | "slow_requests" => 1_000,
+        "member_away" => 2_000,
+        // After a partition, connections in the two directions do not open at the same moment.
+        "wrong_address" => 3_000,
+        // A replacement takes a moment, and so does the first report of a leader.
+        "voter_missing" | "leader_runs_etcd" => 5_000,
+        _ => 0,
+    })
+}
+
+impl Detector {
+    /// Returns all problems that exist now, the worst first.
+    pub fn update(&mut self, now: &Observation) -> Vec<Problem> {
+        self.last_indexes.add(now.uptime, now.last_index);
+        self.commits.add(now.uptime, now.commit);
+        self.leader_changes.update(now);
+        let mut found = Vec::new();
+        find_member_problems(now, &mut found);
+        find_replacement_problems(now, &mut found);
+        self.find_different_revisions(now, &mut found);
+        self.find_lag(now, &mut found);
+        self.find_disk_problems(now, &mut found);
+        self.find_store_problems(now, &mut found);
+        self.find_refusals(now, &mut found);
+        find_other_problems(now, &mut found);
+        found.extend(self.leader_changes.problem());
+        found.extend(now.split.clone().map(|details| (&kinds::CLUSTER_SPLIT, details)));
+        found.extend(
+            now.backup_rival
+                .as_ref()
+                .map(|series| (&kinds::BACKUP_SHARED, format!("it writes to the series {series}"))),
+        );
+        found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
+        for (kind, details) in found {
+            let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
+            let new = Observed {
+                details: String::new(),
+                first: now.uptime,
+                last: now.uptime,
+                first_unix_time: now.unix_time,
+            };
+            let observed = self.observed.entry(position).or_insert(new);
+            (observed.details, observed.last) = (details, now.uptime);
+        }
+        self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
+        let reported = self.observed.iter().map(|(position, observed)| (PROBLEM_KINDS[*position], observed));
+        let reported =
+            reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
+        reported.map(|(kind, o)| Problem::new(kind, format_time(o.first_unix_time), &o.details)).collect()
+    }
+
+    /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
+    fn find_different_revisions(&mut self, now: &Observation, found: &mut Findings) {
+        let known = std::mem::take(&mut self.revision_differences);
+        let mut texts = Vec::new();
+        for member in &now.members {
+            let Some(difference) = member.revision_difference.or(known.get(&member.id).copied()) else { continue };
+            self.revision_differences.insert(member.id, difference);
+            if difference != 0 {
+                let direction = if difference > 0 { "ahead of" } else { "behind" };
+                let (count, own) = (difference.unsigned_abs(), now.name_of(now.own_id));
+                texts.push(format!("{} is {count} {direction} {own}", member.name));
+            }
+        }
+        if !texts.is_empty() {
+            found.push((&kinds::DIFFERENT_REVISIONS, texts.join(", ")));
+        }
+    }
+
+    /// Finds members that lack log entries of some seconds ago, and an applier that is as far behind.
+    fn find_lag(&self, now: &Observation, found: &mut Findings) {
+        let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
+        let mut late = Vec::new();
+        for member in now.members.iter().filter(|member| member.is_connected && member.id != now.own_id) {
+            if let Some((matched, age)) = member.matched.and_then(|m| Some((m, lag(&self.last_indexes, m)?))) {
+                late.push(lag_text(&member.name, now.last_index.saturating_sub(matched), age));
+            }
+        }
+        if let Some(age) = lag(&self.commits, now.applied) {
+            late.push(lag_text(now.name_of(now.own_id), now.commit.saturating_sub(now.applied), age));
+        }
+        if !late.is_empty() {
+            found.push((&kinds::MEMBER_BEHIND, late.join(", ")));
+        }
+    }
+
+    fn find_disk_problems(&mut self, now: &Observation, found: &mut Findings) {
+        let (count, time) = (now.log_syncs.0 - self.log_syncs.0, now.log_syncs.1.saturating_sub(self.log_syncs.1));
+        self.log_syncs = now.log_syncs;
+        if let Some(average) = time.checked_div(count as u32) {
+            self.last_syncs = (average, now.uptime);
+            self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
+        }
+        let (sync_time, synced_at) = self.last_syncs;
+        if now.log_write_time > LOG_WRITE_TIME_MAX {
+            let seconds = now.log_write_time.as_secs();
+            found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
+        } else if now.store_sync_time > STORE_SYNC_TIME_MAX {
+            let seconds = now.store_sync_time.as_secs();
+            found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
+        } else if self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - synced_at <= SYNC_AGE_MAX {
+            found.push((&kinds::DISK_SLOW, format!("a sync of the log takes {} ms", sync_time.as_millis())));
+        }
+        // Nothing is known about the disks if they do not respond.
+        let Some(fullest) = now.disks.iter().min_by_key(|disk| disk.free_bytes.saturating_sub(disk.reserve_bytes))
+        else {
+            return;
+        };
+        let (free, reserve) = (fullest.free_bytes, fullest.reserve_bytes);
+        let details = format!("{} free at {}, reserve {}", format_bytes(free), fullest.path, format_bytes(reserve));
+        if now.is_disk_full {
+            found.push((&kinds::DISK_FULL, details));
+        } else if free < 2 * reserve {
+            found.push((&kinds::DISK_FILLS, details));
+        }
+    }
+
+    fn find_store_problems(&mut self, now: &Observation, found: &mut Findings) {
+        found.extend(now.store_damage.clone().map(|details| (&kinds::STORE_DAMAGED, details)));
+        if now.has_corrupt_alarm {
+            found.push((&kinds::CORRUPT, String::new()));
+        }
+        if self.store_sizes.back().is_none_or(|(time, _)| now.uptime - *time >= GROWTH_SAMPLE_INTERVAL) {
+            self.store_sizes.push_back((now.uptime, now.store_bytes));
+        }
+        while self.store_sizes.front().is_some_and(|(time, _)| now.uptime - *time > GROWTH_PERIOD) {
+            self.store_sizes.pop_front();
+        }
+        let Some(quota) = now.quota_bytes else {
+            // Another member has a quota.
+            if now.has_space_alarm {
+                found.push((&kinds::STORE_FULL, String::new()));
+            }
+            return;
+        };
+        let is_almost_full = now.store_bytes >= quota / 100 * QUOTA_PERCENT_MAX;
+        let details = || {
+            let mut details = format!("{} of {}", format_bytes(now.store_bytes), format_bytes(quota));
+            if let Some(bytes_per_minute) = self.growth_per_minute(now).filter(|growth| *growth > 0) {
+                details += &format!(", grows by {} a minute", format_bytes(bytes_per_minute));
+                if let Some(prefix) = &now.growing_prefix {
+                    details += &format!(" (mostly below {prefix})");
+                }
+                let minutes_left = quota.saturating_sub(now.store_bytes) / bytes_per_minute;
+                if (1..600).contains(&minutes_left) {
+                    details += &format!(" and is full in {minutes_left} minutes");
+                }
+            }
+            if let Some(writer) = &now.main_writer {
+                details += &format!(", mostly written by {writer}");
+            }
+            if let Some(prefix) = &now.largest_prefix {
+                details += &format!(", most of it below {prefix}");
+            }
+            details
+        };
+        match now.has_space_alarm {
+            true if is_almost_full => found.push((&kinds::STORE_FULL, details())),
+            true => found.push((&kinds::SPACE_ALARM_LEFT, details())),
+            false if is_almost_full => found.push((&kinds::STORE_FILLS, details())),
+            false => {}
+        }
+    }
+
+    /// Returns by how many bytes the store grows per minute. `None` if the process has not run long enough.
+    fn growth_per_minute(&self, now: &Observation) -> Option<u64> {
+        let (time, bytes) = self.store_sizes.front()?;
+        let period = (now.uptime - *time).max(Duration::from_secs(1));
+        (period >= GROWTH_PERIOD_MIN).then(|| now.store_bytes.saturating_sub(*bytes) * 60 / period.as_secs())
+    }
+
+    fn find_refusals(&mut self, now: &Observation, found: &mut Findings) {
+        while self.refusals.front().is_some_and(|(time, _)| now.uptime - *time > REFUSAL_PERIOD) {
+            self.refusals.pop_front();
+        }
+        let earlier = self.refusals.front().map(|(_, counts)| counts);
+        let recent = now.refusals.iter().map(|(reason, count)| {
+            (reason, count - earlier.and_then(|earlier| earlier.get(reason)).copied().unwrap_or(0))
+        });
+        let recent = recent.filter(|(_, count)| *count >= REFUSALS_MIN);
+        let texts: Vec<_> = recent.map(|(reason, count)| format!("{reason} ({count} in the last minute)")).collect();
+        if !texts.is_empty() {
+            found.push((&kinds::REQUESTS_REFUSED, texts.join(", ")));
+        }
+        self.refusals.push_back((now.uptime, now.refusals.clone()));
+    }
+}
+
+/// The problems of one observation, with their details.
+type Findings = Vec<(&'static ProblemKind, String)>;
+
+fn lag_text(name: &str, entries: u64, age: Duration) -> String {
+    format!("{name} by {} s ({entries} log entries)", age.as_secs())
+}
+
+impl Observation {
+    /// Returns the number of connected voters that fulfil a condition, and the size of a quorum.
+    fn count_voters(&self, condition: impl Fn(&MemberObservation) -> bool) -> (usize, usize) {
+        let voters = || self.members.iter().filter(|member| !member.is_learner);
+        (voters().filter(|member| member.is_connected && condition(member)).count(), voters().count() / 2 + 1)
+    }
+
+    /// Returns whether this member is connected to a quorum, which includes itself.
+    pub fn has_quorum(&self) -> bool {
+        let (connected, quorum) = self.count_voters(|_| true);
+        connected >= quorum
+    }
+
+    /// Returns whether so many other members have free disk space that they form a quorum without this member.
+    pub fn others_have_space(&self) -> bool {
+        let (count, quorum) = self.count_voters(|member| member.id != self.own_id && !member.is_disk_full);
+        count >= quorum
+    }
+
+    /// Returns whether a quorum is connected, but the disks of too many of these members are almost full.
+    pub fn lacks_space_quorum(&self) -> bool {
+        let (with_space, quorum) = self.count_voters(|member| !member.is_disk_full);
+        self.has_quorum() && with_space < quorum
+    }
+
+    pub(super) fn name_of(&self, id: u64) -> &str {
+        let member = self.members.iter().find(|member| member.id == id);
+        member.map_or("a removed member", |member| &member.name)
+    }
+}
+
+/// Finds members that are not connected or report problems.
+fn find_member_problems(now: &Observation, found: &mut Findings) {
+    let names = |members: Vec<&MemberObservation>| {
+        members.iter().map(|member| now.name_of(member.id)).collect::<Vec<_>>().join(", ")
+    };
+    let voters = now.members.iter().filter(|member| !member.is_learner);
+    let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| member.is_connected);
+    let quorum = (connected.len() + missing.len()) / 2 + 1;
+    let is_voter = connected.iter().any(|member| member.id == now.own_id);
+    if connected.len() < quorum && is_voter {
+        let needed = quorum - connected.len();
+        found.push((&kinds::NO_QUORUM, format!("{} missing, {needed} of them needed", names(missing))));
+    } else {
+        if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
+            found.push((&kinds::NO_LEADER, String::new()));
+        }
+        let away: Vec<_> = now.members.iter().filter(|member| !member.is_connected).collect();
+        if !away.is_empty() {
+            let details = match connected.len() - quorum.min(connected.len()) {
+                0 => "if one more fails, all writes fail".to_owned(),
+                spare => format!("{spare} more may fail"),
+            };
+            found.push((&kinds::MEMBER_AWAY, format!("{} missing, {details}", names(away))));
+        }
+    }
+    if let Some(index) = now.lost_by_cluster {
+        let details = format!("{} has entries {index} to {}", now.name_of(now.own_id), now.commit);
+        found.push((&kinds::ENTRIES_LOST, details));
+    }
+    let elsewhere = now.members.iter().filter_map(|m| Some(format!("{} is not at {}", m.name, m.wrong_urls.as_ref()?)));
+    let elsewhere: Vec<_> = elsewhere.collect();
+    if !elsewhere.is_empty() {
+        found.push((&kinds::WRONG_ADDRESS, elsewhere.join(", ")));
+    }
+    let with_full_disk: Vec<_> =
+        now.members.iter().filter(|member| member.is_disk_full && member.id != now.own_id).collect();
+    if !with_full_disk.is_empty() {
+        let kind = if now.lacks_space_quorum() { &kinds::DISKS_FULL } else { &kinds::MEMBER_DISK_FULL };
+        found.push((kind, names(with_full_disk)));
+    }
+    let reported = now.members.iter().filter(|member| member.is_connected).filter_map(|member| {
+        let worst = PROBLEM_KINDS.iter().find(|kind| member.problems.iter().any(|id| id == kind.id))?;
+        Some(format!("{}: {}", member.name, worst.title))
+    });
+    let reported: Vec<_> = reported.collect();
+    if !reported.is_empty() {
+        found.push((&kinds::MEMBER_TROUBLE, reported.join(", ")));
+    }
+    let describe = |member: &MemberObservation| Some(format!("{} {}", member.name, member.backup_difference?));
+    let differences: Vec<_> = now.members.iter().filter(|member| member.is_connected).filter_map(describe).collect();
+    if !differences.is_empty() {
+        found.push((&kinds::BACKUP_SETTINGS_DIFFER, differences.join(", ")));
+    }
+    let releases: Vec<_> = now.members.iter().filter_map(|member| Some((member, member.release.as_ref()?))).collect();
+    if releases.iter().any(|(_, release)| *release != releases[0].1) {
+        let texts: Vec<_> = releases.iter().map(|(m, release)| format!("{} {release}", now.name_of(m.id))).collect();
+        found.push((&kinds::DIFFERENT_RELEASES, texts.join(", ")));
+    }
+}
+
+/// Finds replacements that are recent, incomplete or impossible.
+fn find_replacement_problems(now: &Observation, found: &mut Findings) {
+    if now.missing_voters > 0 {
+        let voters = now.members.iter().filter(|member| !member.is_learner).count();
+        found.push((&kinds::VOTER_MISSING, format!("{voters} of {} are left", voters + now.missing_voters)));
+    }
+    let is_recent =
+        |replaced: &&Replacement| now.unix_time.as_secs().saturating_sub(replaced.unix_secs) < DAY.as_secs();
+    let mut recent: Vec<_> = now.replacements.iter().filter(is_recent).collect();
+    recent.sort_by_key(|replaced| (replaced.unix_secs, &replaced.name));
+    if !recent.is_empty() {
+        let texts: Vec<_> = recent.iter().map(|replaced| format!("{} {}", replaced.name, replaced.reason)).collect();
+        found.push((&kinds::MEMBER_REPLACED, texts.join(", ")));
+    }
+    let leader = now.members.iter().find(|member| member.id == now.leader && member.is_connected);
+    if let Some(leader) = leader.filter(|leader| leader.release.is_none())
+        && now.members.iter().any(|member| member.is_standby)
+    {
+        found.push((&kinds::LEADER_RUNS_ETCD, leader.name.clone()));
+    }
+}
+
+/// Finds paused actors, slow requests, greedy owners and certificates that expire soon.
+fn find_other_problems(now: &Observation, found: &mut Findings) {
+    let is_needed = |actor: &&String| ["raft", "wal", "apply"].contains(&actor.as_str());
+    let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
+    for (kind, actors) in [(&kinds::WRITES_PAUSED, needed), (&kinds::ACTOR_PAUSED, other)] {
+        if !actors.is_empty() {
+            found.push((kind, actors.into_iter().cloned().collect::<Vec<_>>().join(", ")));
+        }
+    }
+    if let Some(Bottleneck { actor, wait_time, reason }) = &now.bottleneck
+        && wait_time.is_none_or(|time| time > WAIT_MAX)
+    {
+        let time = match wait_time {
+            Some(time) if *time < Duration::from_secs(1) => format!("{} ms", time.as_millis()),
+            _ => "more than a second".to_owned(),
+        };
+        let loads: String = now.heavy_writes.iter().chain(&now.heavy_reads).map(|load| format!("; {load}")).collect();
+        found.push((&kinds::SLOW_REQUESTS, format!("they wait {time} for {actor}, because {reason}{loads}")));
+    }
+    for (kind, texts) in [(&kinds::PREFIX_FULL, &now.full_prefixes), (&kinds::HEAVY_READS, &now.heavy_reads)] {
+        if !texts.is_empty() {
+            found.push((kind, texts.join("; ")));
+        }
+    }
+    let with_day = |(file, end): &(String, Duration)| format!("{file} on {}", &format_time(*end)[..10]);
+    let (expired, valid): (Vec<_>, Vec<_>) = now.certificates.iter().partition(|(_, end)| *end <= now.unix_time);
+    let expires_soon = |(_, end): &&(String, Duration)| *end - now.unix_time < CERTIFICATE_DAYS_MIN as u32 * DAY;
+    let soon: Vec<_> = valid.into_iter().filter(expires_soon).collect();
+    for (kind, files) in [(&kinds::CERTIFICATE_EXPIRED, expired), (&kinds::CERTIFICATE_EXPIRES, soon)] {
+        if !files.is_empty() {
+            found.push((kind, files.into_iter().map(with_day).collect::<Vec<_>>().join(", ")));
+        }
+    }
+}

@@ -1,0 +1,324 @@
+use std::time::Duration;
+
+use actd_client::admin::problems::{PROBLEM_KINDS, Problem, Severity};
+use actd_store::cluster::repair::Replacement;
+
+use super::detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
+
+/// The ids of the members in these tests. Member 1 is the one that looks for problems.
+const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
+
+/// A healthy cluster of three members, led by member 1.
+fn healthy() -> Observation {
+    let member = |(id, name): (u64, &str)| MemberObservation {
+        id,
+        name: name.to_owned(),
+        is_connected: true,
+        matched: Some(100),
+        release: Some("0.1.0".to_owned()),
+        ..MemberObservation::default()
+    };
+    Observation {
+        unix_time: Duration::from_secs(1_800_000_000),
+        own_id: 1,
+        leader: 1,
+        members: NAMES.map(member).to_vec(),
+        last_index: 100,
+        commit: 100,
+        applied: 100,
+        quota_bytes: Some(2 << 30),
+        ..Observation::default()
+    }
+}
+
+/// A detector with a clock.
+#[derive(Default)]
+struct Run {
+    detector: Detector,
+    seconds: u64,
+}
+
+impl Run {
+    /// Observes the same state each second, for `seconds`. Returns the problems at the end.
+    fn observe(&mut self, seconds: u64, observation: &Observation) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for _ in 0..seconds {
+            self.seconds += 1;
+            let time = Duration::from_secs(self.seconds);
+            let now = Observation { uptime: time, unix_time: observation.unix_time + time, ..observation.clone() };
+            problems = self.detector.update(&now);
+        }
+        problems
+    }
+}
+
+fn ids(problems: &[Problem]) -> Vec<&str> {
+    problems.iter().map(|problem| problem.id.as_str()).collect()
+}
+
+/// Checks that a healthy cluster has no problems, that the change causes exactly `expected` within five seconds, and that
+/// the problem is gone three seconds after its end. Returns the text of the first problem.
+fn check(expected: &[&str], change: impl FnOnce(&mut Observation)) -> String {
+    let mut run = Run::default();
+    assert_eq!(ids(&run.observe(60, &healthy())), [""; 0]);
+    let mut changed = healthy();
+    change(&mut changed);
+    let problems = run.observe(4, &changed);
+    assert_eq!(ids(&problems), expected);
+    assert_eq!(ids(&run.observe(3, &healthy())), [""; 0], "{expected:?} did not end");
+    problems[0].text.clone()
+}
+
+#[test]
+fn members_that_are_not_connected() {
+    let disconnect = |now: &mut Observation, names: &[&str]| {
+        now.members.iter_mut().filter(|m| names.contains(&m.name.as_str())).for_each(|m| m.is_connected = false);
+    };
+    let text = check(&["member_away"], |now| disconnect(now, &["b"]));
+    assert_eq!(text, "Not all members are connected: b missing, if one more fails, all writes fail");
+    let text = check(&["no_quorum"], |now| disconnect(now, &["b", "c"]));
+    assert_eq!(text, "No quorum: too few members are connected: b, c missing, 1 of them needed");
+    let text = check(&["member_away"], |now| {
+        now.members[2].is_learner = true;
+        disconnect(now, &["c"]);
+    });
+    assert!(text.contains("c missing"), "{text}");
+}
+
+#[test]
+fn short_disturbances_are_no_problem() {
+    let mut run = Run::default();
+    run.observe(10, &healthy());
+    let mut election = healthy();
+    election.leader = 0;
+    assert_eq!(ids(&run.observe(1, &election)), [""; 0]);
+    assert_eq!(ids(&run.observe(3, &election)), ["no_leader"]);
+
+    // At the start, members wait longer for each other.
+    let mut alone = healthy();
+    alone.members.iter_mut().for_each(|member| member.is_connected = member.id == 1);
+    let mut run = Run::default();
+    assert_eq!(ids(&run.observe(5, &alone)), [""; 0]);
+    assert_eq!(ids(&run.observe(2, &alone)), ["no_quorum"]);
+}
+
+#[test]
+fn the_disk() {
+    check(&["disk_hangs"], |now| now.log_write_time = Duration::from_secs(3));
+    check(&["disk_hangs"], |now| now.store_sync_time = Duration::from_secs(11));
+    let disk = |free_mib: u64| {
+        vec![DiskObservation { path: "/data".to_owned(), free_bytes: free_mib << 20, reserve_bytes: 256 << 20 }]
+    };
+    let text = check(&["disk_full"], |now| (now.disks, now.is_disk_full) = (disk(200), true));
+    assert_eq!(text, "The disk is almost full: 200 MiB free at /data, reserve 256 MiB");
+    check(&["disk_fills"], |now| now.disks = disk(400));
+
+    let mut was_full = false;
+    for (free_mib, is_full) in [(300, false), (250, true), (270, true), (330, false), (270, false)] {
+        was_full = disk(free_mib)[0].is_full(was_full);
+        assert_eq!(was_full, is_full, "{free_mib} MiB");
+    }
+}
+
+#[test]
+fn only_the_last_syncs_decide_whether_the_disk_is_slow() {
+    let mut run = Run::default();
+    let mut now = healthy();
+    let mut sync = |run: &mut Run, seconds, count, time| {
+        let mut problems = Vec::new();
+        for _ in 0..seconds {
+            now.log_syncs = (now.log_syncs.0 + count, now.log_syncs.1 + time * count as u32);
+            problems = run.observe(1, &now);
+        }
+        ids(&problems).iter().map(|id| id.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(sync(&mut run, 1000, 5_000, Duration::from_micros(200)), [""; 0]);
+    assert_eq!(sync(&mut run, 4, 10, Duration::from_millis(100)), ["disk_slow"]);
+    assert_eq!(sync(&mut run, 4, 0, Duration::ZERO), ["disk_slow"], "no new syncs");
+    assert_eq!(sync(&mut run, 20, 0, Duration::ZERO), [""; 0], "the last syncs are too old");
+    assert_eq!(sync(&mut run, 1, 10, Duration::from_micros(200)), [""; 0]);
+    assert_eq!(sync(&mut run, 1, 1, Duration::from_millis(100)), [""; 0], "a single slow sync");
+    assert_eq!(sync(&mut run, 5, 0, Duration::ZERO), [""; 0]);
+    assert_eq!(sync(&mut run, 4, 10, Duration::from_millis(100)), ["disk_slow"]);
+    assert_eq!(sync(&mut run, 4, 5_000, Duration::from_micros(200)), [""; 0]);
+}
+
+#[test]
+fn the_store_and_its_quota() {
+    let size = |now: &mut Observation, mib: u64| now.store_bytes = mib << 20;
+    check(&["store_fills"], |now| size(now, 1800));
+    let text = check(&["store_full"], |now| {
+        size(now, 2048);
+        (now.has_space_alarm, now.largest_prefix) = (true, Some("/jobs/".to_owned()));
+    });
+    assert!(text.starts_with("The store is full (alarm NOSPACE): 2.0 GiB of 2.0 GiB, grows by"), "{text}");
+    assert!(text.ends_with("a minute, most of it below /jobs/"), "{text}");
+    check(&["space_alarm_left"], |now| now.has_space_alarm = true);
+    check(&["corrupt"], |now| now.has_corrupt_alarm = true);
+
+    let (mut run, mut now) = (Run::default(), healthy());
+    let mut problems = Vec::new();
+    for minute in 0..10 {
+        size(&mut now, 1700 + 12 * minute);
+        problems = run.observe(60, &now);
+    }
+    assert!(problems[0].text.contains("grows by 1"), "{}", problems[0].text);
+    assert!(problems[0].text.contains("is full in 2"), "{}", problems[0].text);
+}
+
+#[test]
+fn members_that_are_behind() {
+    let mut run = Run::default();
+    let mut now = healthy();
+    let mut problems = Vec::new();
+    // New entries arrive each second. Member c does not receive them.
+    for _ in 0..10 {
+        (now.last_index, now.commit, now.applied) = (now.last_index + 10, now.commit + 10, now.applied + 10);
+        now.members[1].matched = Some(now.last_index - 1);
+        problems = run.observe(1, &now);
+    }
+    assert_eq!(ids(&problems), ["member_behind"]);
+    assert_eq!(problems[0].text, "A member is behind the others: c by 9 s (100 log entries)");
+    // After the last write, the age of the missing entries still grows.
+    assert!(run.observe(10, &now)[0].text.contains("c by 19 s"));
+    now.members.iter_mut().for_each(|member| member.matched = Some(now.last_index));
+    assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
+    now.commit += 50;
+    assert!(run.observe(5, &now)[0].text.contains("a by 4 s (50 log entries)"), "its own applier does not work");
+}
+
+#[test]
+fn changes_of_the_leader_and_their_cause() {
+    let leader = |id, change: fn(&mut Observation)| {
+        let mut now = healthy();
+        now.leader = id;
+        change(&mut now);
+        now
+    };
+    let mut run = Run::default();
+    run.observe(10, &leader(2, |_| ()));
+    run.observe(2, &leader(0, |now| now.members[1].is_connected = false));
+    let problems = run.observe(10, &leader(3, |_| ()));
+    assert_eq!((ids(&problems), problems[0].severity), (vec!["leader_changed"], Severity::Note));
+    assert!(
+        problems[0].text.contains("from b to c at") && problems[0].text.ends_with("because b was not connected"),
+        "{problems:?}"
+    );
+    run.observe(10, &leader(1, |now| now.is_leadership_transferred = true));
+    assert!(run.observe(1, &leader(1, |_| ()))[0].text.contains("from b to c"), "planned changes do not count");
+    run.observe(2, &leader(2, |_| ()));
+    assert!(run.observe(1, &leader(2, |_| ()))[0].text.contains("2 times, last from a to b"));
+    let problems = run.observe(5, &leader(3, |_| ()));
+    assert_eq!(ids(&problems), ["leader_unstable"]);
+    assert!(problems[0].text.contains("sent no heartbeats in time"), "{problems:?}");
+    assert_eq!(ids(&run.observe(3610, &leader(3, |_| ()))), [""; 0], "changes are forgotten after an hour");
+}
+
+#[test]
+fn refused_requests_of_the_last_minute() {
+    let mut run = Run::default();
+    let mut now = healthy();
+    now.refusals.insert("etcdserver: permission denied".to_owned(), 1000);
+    run.observe(1, &now);
+    assert_eq!(ids(&run.observe(90, &now)), [""; 0], "they were refused long ago");
+    now.refusals.insert("etcdserver: permission denied".to_owned(), 1020);
+    let problems = run.observe(5, &now);
+    assert_eq!(
+        problems[0].text,
+        "Requests of clients are refused: etcdserver: permission denied (20 in the last minute)"
+    );
+    assert_eq!(ids(&run.observe(60, &now)), [""; 0]);
+}
+
+#[test]
+fn other_problems() {
+    check(&["writes_paused", "actor_paused"], |now| now.paused_actors = vec!["compactor".into(), "apply".into()]);
+    let wait = |millis| {
+        let wait_time = Some(Duration::from_millis(millis));
+        Some(Bottleneck {
+            actor: "apply".to_owned(),
+            wait_time,
+            reason: "committed requests wait to be executed".to_owned(),
+        })
+    };
+    let text = check(&["slow_requests"], |now| {
+        (now.bottleneck, now.heavy_writes) = (wait(300), Some("alice writes much".to_owned()));
+    });
+    assert!(text.ends_with("because committed requests wait to be executed; alice writes much"), "{text}");
+    let text = check(&["heavy_reads"], |now| now.heavy_reads = vec!["bob has 10000 watchers".to_owned()]);
+    assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
+    check(&["prefix_full"], |now| now.full_prefixes = vec!["writes of bob are refused".to_owned()]);
+    let mut now = healthy();
+    now.bottleneck = wait(50);
+    assert_eq!(ids(&Run::default().observe(5, &now)), [""; 0]);
+    let file = |now: &mut Observation, days: u64| {
+        now.certificates = vec![("server.crt".to_owned(), now.unix_time + Duration::from_secs(days * 24 * 3600))];
+    };
+    check(&["certificate_expires"], |now| file(now, 20));
+    check(&["certificate_expired"], |now| file(now, 0));
+    let text = check(&["different_releases"], |now| now.members[2].release = Some("0.2.0".to_owned()));
+    assert!(text.ends_with("a 0.1.0, b 0.1.0, c 0.2.0"), "{text}");
+    let text = check(&["member_trouble"], |now| now.members[2].problems = vec!["disk_slow".to_owned()]);
+    assert_eq!(text, "Another member has a problem: c: The disk is slow");
+    check(&["member_disk_full"], |now| now.members[2].is_disk_full = true);
+    check(&["disks_full"], |now| now.members[1..].iter_mut().for_each(|member| member.is_disk_full = true));
+}
+
+#[test]
+fn the_worst_problem_comes_first() {
+    let mut now = healthy();
+    now.members[1].is_connected = false;
+    now.paused_actors = vec!["wal".to_owned()];
+    let problems = Run::default().observe(7, &now);
+    assert_eq!(ids(&problems), ["writes_paused", "member_away"]);
+    assert!(PROBLEM_KINDS.iter().any(|kind| kind.id == problems[0].id && problems[0].text.starts_with(kind.title)));
+}
+
+#[test]
+fn replacements_are_reported_for_a_day_and_while_they_are_incomplete() {
+    let replaced = |unix_secs| Replacement {
+        name: "d".to_owned(),
+        reason: "was gone for 600 s".to_owned(),
+        unix_secs,
+        ..Replacement::default()
+    };
+    let text = check(&["member_replaced"], |now| now.replacements = vec![replaced(now.unix_time.as_secs())]);
+    assert_eq!(text, "A member was replaced in the last day: d was gone for 600 s");
+    let incomplete = Observation { missing_voters: 2, replacements: vec![replaced(1)], ..healthy() };
+    let mut run = Run::default();
+    assert_eq!(run.observe(3, &incomplete), []);
+    assert_eq!(ids(&run.observe(3, &incomplete)), ["voter_missing"]);
+}
+
+#[test]
+fn a_leader_that_runs_etcd_is_reported_only_if_there_is_a_standby() {
+    let mut now = Observation { leader: 2, ..healthy() };
+    now.members[1].release = None;
+    assert_eq!(Run::default().observe(10, &now), []);
+    (now.members[2].is_learner, now.members[2].is_standby) = (true, true);
+    assert_eq!(ids(&Run::default().observe(10, &now)), ["leader_runs_etcd"]);
+}
+
+#[test]
+fn different_revisions_are_reported_until_they_are_known_to_be_equal() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    (now.members[1].revision_difference, now.members[2].revision_difference) = (Some(-71), Some(2));
+    let text = "Members have different revisions after the same log entry: b is 71 behind a, c is 2 ahead of a";
+    assert_eq!(run.observe(1, &now)[0].text, text);
+    assert_eq!(run.observe(60, &healthy())[0].text, text, "no newer comparison was possible");
+    now.members.pop();
+    now.members[1].revision_difference = Some(0);
+    assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
+}
+
+#[test]
+fn a_member_that_is_not_at_its_peer_url() {
+    let text = check(&["wrong_address"], |now| now.members[1].wrong_urls = Some("http://b:2380".to_owned()));
+    assert_eq!(text, "A member is not the process at its peer URL: b is not at http://b:2380");
+}
+
+#[test]
+fn entries_that_the_cluster_has_lost() {
+    let text = check(&["entries_lost"], |now| (now.lost_by_cluster, now.leader) = (Some(61), 0));
+    assert_eq!(text, "The cluster has lost committed log entries that a member still has: a has entries 61 to 100");
+}

@@ -1,0 +1,521 @@
+//! Looks at keys as they were at an earlier time: `get --at`, `diff` and `undo`. They read from the running store while
+//! it has the revision, and otherwise from the continuous backup.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write as _},
+    io::{BufRead, IsTerminal},
+    sync::Arc,
+};
+
+use actd_client::{
+    Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
+    pb::etcdserverpb::{LeaseTimeToLiveRequest, MemberListRequest, RangeResponse},
+};
+use actd_replica::backup::{
+    CLOCK_DIFFERENCE_MAX,
+    catalog::{Goal, Plan},
+    format_second,
+    replay::replay,
+    unix_time,
+};
+use actd_store::{
+    lease::Leases,
+    mvcc::{self, KeyRange, Revision},
+    storage::{Bucket, MemStorage, Storage, WriteBatch},
+};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::times::past_second;
+use crate::{
+    backup::{Backup, KEY_FILE, SERIES, ask_member},
+    command::{Call, Command, Exit, Flag},
+    connect::Target,
+    go::quote,
+    output::{Format, decoded, write},
+};
+
+pub const AT: Flag = Flag::text("at", "", "read the data as of this time, such as '2026-12-23 12:03:07' or '10m ago'");
+pub const BACKUP_URL: Flag =
+    Flag::text("backup-url", "", "backup for times that the store no longer has (default: that of the cluster)");
+
+pub static DIFF: Command = Command::new(
+    "diff --from TIME [--to TIME] [--prefix PREFIX]",
+    "Shows which keys were created (+), changed (~) and deleted (-) between two times.\n\n\
+     For example: diff --from '10m ago' --prefix /config/",
+)
+.flags(&[
+    Flag::text("from", "", "the earlier time, such as '2026-12-23 12:03:07' or '10m ago'"),
+    Flag::text("to", "", "the later time (default: now)"),
+    Flag::text("prefix", "", "only keys with this prefix"),
+    BACKUP_URL,
+    KEY_FILE,
+    SERIES,
+])
+.remote(|call| Box::pin(diff(call)));
+
+pub static UNDO: Command = Command::new(
+    "undo --prefix PREFIX (--since TIME | --revision REVISION)",
+    "Reverts the keys with a prefix to their values at a time or revision, and deletes newer keys.\n\nShows what it \
+     would write, and asks first. Keys that somebody changes after that stay as they are. Keys whose lease has ended are \
+     not reverted.",
+)
+.flags(&[
+    Flag::text("prefix", "", "the keys to revert; '' means all"),
+    Flag::text("since", "", "undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'"),
+    Flag::int("revision", "0", "revision to go back to; to undo a change that `blame` shows, use the one before it"),
+    Flag::switch("only-deleted", "only put back deleted keys; do not change or delete existing ones"),
+    Flag::switch("dry-run", "only show what would be written"),
+    Flag::switch("yes", "do not ask"),
+    BACKUP_URL,
+    KEY_FILE,
+    SERIES,
+])
+.remote(|call| Box::pin(undo(call)));
+
+/// Keys are read in pages of this number.
+const PAGE_KEYS: i64 = 500;
+/// Limits of one transaction of `undo`. They are below the defaults of the server.
+const TXN_KEYS_MAX: usize = 100;
+const TXN_BYTES_MAX: usize = 512 << 10;
+/// Longer values are shortened in the output.
+const SHOWN_VALUE_BYTES: usize = 100;
+
+/// A state in the past.
+#[derive(Clone, Copy)]
+enum Moment {
+    Second(u64),
+    Revision(i64),
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Second(second) => f.write_str(&format_second(*second)),
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+        }
+    }
+}
+
+/// What a member knows about a second.
+struct Answer {
+    endpoint: String,
+    body: Value,
+    /// By how much its clock is ahead of the local one, at least and at most.
+    clock_ahead_ms: Option<(i64, i64)>,
+}
+
+/// The running cluster and its backup.
+struct History<'a> {
+    call: &'a Call,
+    target: Target,
+    /// Opened when it is needed.
+    backup: Option<Backup>,
+    /// Whether the result is written to the cluster. Then it must be known to come from this cluster, and from exactly the given time.
+    is_for_undo: bool,
+}
+
+impl<'a> History<'a> {
+    async fn new(call: &'a Call) -> Result<Self, Exit> {
+        Ok(Self { call, target: call.target().await?, backup: None, is_for_undo: false })
+    }
+
+    async fn client(&self) -> Result<Client, Exit> {
+        Ok(self.call.client_of(self.target.clone()).await?.with_timeout(self.call.timeout()))
+    }
+
+    /// Asks all members what they know about `second`. Returns the answers of those that respond.
+    async fn ask_members(&self, client: &Client, second: u64) -> Result<Vec<Answer>, actd_client::Error> {
+        let list = match client.member_list(MemberListRequest::default()).await {
+            Err(actd_client::Error::PermissionDenied(_)) => Default::default(),
+            response => response?,
+        };
+        let listed = list.members.into_iter().filter_map(|member| member.client_urls.into_iter().next());
+        let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
+        let ask = |endpoint: String| async move {
+            let sent = unix_time().as_millis() as i64;
+            let body = ask_member(self.call, self.target.clone(), endpoint.clone(), second).await.ok()?;
+            let ahead = |field: &str, local: i64| Some(body[field].as_i64()? - local);
+            let clock_ahead_ms = ahead("answered_ms", unix_time().as_millis() as i64).zip(ahead("received_ms", sent));
+            Some(Answer { endpoint, body, clock_ahead_ms })
+        };
+        let answers = join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten();
+        let (mut given, mut others): (Vec<Answer>, Vec<Answer>) =
+            answers.partition(|answer| self.target.endpoints.contains(&answer.endpoint));
+        // Another cluster may answer at a listed URL, for example at the default one on localhost.
+        let listing = json!({ "cluster_id": format!("{:x}", list.header.map_or(0, |header| header.cluster_id)) });
+        others.retain(|other| match given.is_empty() {
+            true => is_same_cluster(&listing, &other.body),
+            false => given.iter().any(|given| is_same_cluster(&given.body, &other.body)),
+        });
+        given.append(&mut others);
+        Ok(given)
+    }
+
+    /// Reads with `from_store` at the revision of `moment`. If the store does not have it, reads `request` from the backup.
+    async fn read(
+        &mut self,
+        moment: Moment,
+        request: RangeRequest,
+        from_store: impl AsyncFn(&Client, RangeRequest) -> Result<RangeResponse, actd_client::Error>,
+    ) -> Result<RangeResponse, Exit> {
+        let mut answers = Vec::new();
+        let found = async {
+            let client = self.call.lazy_client(self.target.clone())?.with_timeout(self.call.timeout());
+            let read = async {
+                client.log_in().await?;
+                // Check the user's permission with the cluster before reading these keys from the backup.
+                let RangeRequest { key, range_end, .. } = request.clone();
+                let (count_only, serializable) = (true, true);
+                client.range(RangeRequest { key, range_end, count_only, serializable, ..Default::default() }).await?;
+                let second = if let Moment::Second(second) = moment { second } else { 0 };
+                answers = self.ask_members(&client, second).await?;
+                let revision = match moment {
+                    // A member that was behind reports a lower revision, so the highest counts.
+                    Moment::Second(_) => answers.iter().filter_map(|answer| answer.body["revision"].as_i64()).max(),
+                    Moment::Revision(revision) => Some(revision),
+                };
+                let Some(revision) = revision else { return Ok(None) };
+                from_store(&client, request.clone().at_revision(revision)).await.map(Some)
+            };
+            Ok::<_, Exit>(read.await)
+        };
+        let found = found.await?;
+        if let Moment::Second(_) = moment {
+            check_clocks(&answers)?;
+        }
+        let reason = match found {
+            Ok(Some(response)) => return Ok(response),
+            Ok(None) => {
+                "no member knows the revision at this time (they were not running, were behind, or run etcd)".to_owned()
+            }
+            Err(actd_client::Error::Compacted(_)) => "the store has compacted it".to_owned(),
+            Err(
+                e @ (actd_client::Error::NoLeader(_)
+                | actd_client::Error::Timeout(_)
+                | actd_client::Error::Unavailable(_)),
+            ) => Exit::from(e).text,
+            Err(e) => return Err(e.into()),
+        };
+        self.read_backup(moment, &request, &answers).await.map_err(|e| {
+            Exit::failed(format!("cannot read {moment}: {reason}, and {}{}", e.text, oldest_in_store(&answers)))
+        })
+    }
+
+    async fn read_backup(
+        &mut self,
+        moment: Moment,
+        request: &RangeRequest,
+        answers: &[Answer],
+    ) -> Result<RangeResponse, Exit> {
+        let backup = match &mut self.backup {
+            Some(backup) => backup,
+            None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await?),
+        };
+        if self.is_for_undo || !answers.is_empty() {
+            backup.retain_own(&answers.iter().map(|answer| &answer.body).collect::<Vec<_>>())?;
+        }
+        let goal = match moment {
+            Moment::Second(second) => Goal::Second(second),
+            Moment::Revision(revision) => Goal::Revision(revision),
+        };
+        let (plan, response) = read_range(backup, goal, request)?;
+        if plan.goal != goal {
+            let end = format_second(plan.second);
+            // An earlier state would also undo good writes.
+            if self.is_for_undo {
+                return Err(Exit::failed(format!("the backup ends at {end}, so it may lack the writes in between")));
+            }
+            eprintln!("The backup ends at {end}.");
+        }
+        Ok(response)
+    }
+
+    /// Returns the keys with `prefix` at `moment`, or now.
+    async fn keys(&mut self, prefix: &str, moment: Option<Moment>) -> Result<BTreeMap<Bytes, KeyValue>, Exit> {
+        let request = RangeRequest::prefix(prefix);
+        let response = match moment {
+            Some(moment) => self.read(moment, request, read_pages).await?,
+            None => read_pages(&self.client().await?, request).await?,
+        };
+        Ok(response.kvs.iter().map(decoded).map(|kv| (kv.key.clone(), kv)).collect())
+    }
+}
+
+/// Fails if the clocks of two members differ so much that a time means different states to them.
+fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
+    let clocks = || answers.iter().filter_map(|answer| Some((answer.clock_ahead_ms?, &answer.endpoint)));
+    let latest = clocks().map(|((at_least, _), endpoint)| (at_least, endpoint)).max();
+    let earliest = clocks().map(|((_, at_most), endpoint)| (at_most, endpoint)).min();
+    match latest.zip(earliest) {
+        Some(((late, ahead), (early, behind))) if late - early > CLOCK_DIFFERENCE_MAX.as_millis() as i64 => {
+            Err(Exit::failed(format!(
+                "cannot tell which revision belongs to this time: the clock of {behind} is {:.1} s behind that of {ahead}; \
+                 correct the clocks, or name a revision (`get --rev`, `undo --revision`)",
+                (late - early) as f64 / 1e3
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Compares two answers to `/revision`. Older releases do not tell all fields, and 0 means unknown.
+fn is_same_cluster(a: &Value, b: &Value) -> bool {
+    ["cluster_id", "identity", "epoch"].into_iter().all(|field| {
+        let [a, b] = [a, b].map(|answer| answer[field].as_str().unwrap_or("0"));
+        a == b || a == "0" || b == "0"
+    })
+}
+
+/// Returns a line that tells how far back the store reaches, according to the answers of the members.
+fn oldest_in_store(answers: &[Answer]) -> String {
+    let second = answers.iter().filter_map(|answer| answer.body["next_readable_second"].as_u64()).min();
+    match (second, answers.iter().filter_map(|answer| answer.body["oldest_revision"].as_i64()).max()) {
+        (Some(second), Some(revision)) => format!(
+            "\nThe next time that the store has is {}. Its oldest revision is {revision}.",
+            format_second(second)
+        ),
+        (None, Some(revision)) => format!("\nThe oldest revision that the store has is {revision}."),
+        (_, None) => String::new(),
+    }
+}
+
+/// Reads a range in pages, all at the same revision.
+async fn read_pages(client: &Client, request: RangeRequest) -> Result<RangeResponse, actd_client::Error> {
+    let (mut request, mut all) = (request.with_limit(PAGE_KEYS), RangeResponse::default());
+    loop {
+        let mut page = client.range(request.clone()).await?;
+        all.kvs.append(&mut page.kvs);
+        let Some(last) = all.kvs.last().filter(|_| page.more) else { return Ok(all) };
+        request.key = [&decoded(last).key[..], &[0]].concat().into();
+        if request.revision == 0 {
+            request.revision = page.header.map_or(0, |header| header.revision);
+        }
+    }
+}
+
+fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result<(Plan, RangeResponse), Exit> {
+    let range = KeyRange::new(&request.key, &request.range_end);
+    let (plan, (revision, rows)) = backup.read(goal, |target, plan, on_progress| {
+        let mut rows = BTreeMap::new();
+        let replayed = replay(target, plan, on_progress, &mut |row_key, row| {
+            let Some(record) = KeyValue::decode(row.clone()).ok().filter(|record| range.contains(&record.key)) else {
+                return Ok(());
+            };
+            match Revision::from_row_key(row_key) {
+                // Copies, because slices would keep whole blocks in memory.
+                Some((_, false)) => _ = rows.insert(record.key.to_vec(), (row_key.to_vec(), row.to_vec())),
+                _ => _ = rows.remove(&record.key[..]),
+            }
+            Ok(())
+        })?;
+        Ok((replayed.revision, rows))
+    })?;
+    // A store with these rows applies the options of the request, such as its order and limit.
+    let (storage, mut batch) = (Arc::new(MemStorage::new()), WriteBatch::default());
+    rows.into_values().for_each(|(key, row)| batch.put(Bucket::Key, key, row));
+    let read = || {
+        storage.commit(batch)?;
+        let view = mvcc::Store::open(storage.clone(), &mut Leases::default())?.view();
+        mvcc::range::range(&mvcc::View { revision, ..view }, &*storage, request)
+    };
+    Ok((plan, read().map_err(|e| Exit::failed(e.to_string()))?))
+}
+
+/// Executes `get --at`.
+pub async fn get(call: &Call, request: RangeRequest) -> Result<RangeResponse, Exit> {
+    if request.revision != 0 {
+        return Err(Exit::bad_args("choose either --at or --rev"));
+    }
+    let moment = Moment::Second(past_second(call, AT.name)?);
+    History::new(call).await?.read(moment, request, async |client, request| client.range(request).await).await
+}
+
+/// A key whose value or lease differs between two times.
+struct Difference {
+    key: Bytes,
+    old: Option<KeyValue>,
+    new: Option<KeyValue>,
+}
+
+fn differences(mut old: BTreeMap<Bytes, KeyValue>, mut new: BTreeMap<Bytes, KeyValue>) -> Vec<Difference> {
+    let keys: BTreeSet<Bytes> = old.keys().chain(new.keys()).cloned().collect();
+    let content = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| (kv.value.clone(), kv.lease));
+    let all = keys.into_iter().map(|key| Difference { old: old.remove(&key), new: new.remove(&key), key });
+    all.filter(|difference| content(&difference.old) != content(&difference.new)).collect()
+}
+
+/// Formats differences as lines that begin with `+`, `~` or `-`.
+fn format_differences(differences: &[Difference]) -> String {
+    let value = |kv: &KeyValue| {
+        let mut text = quote(&kv.value[..kv.value.len().min(SHOWN_VALUE_BYTES)]);
+        if kv.value.len() > SHOWN_VALUE_BYTES {
+            let _ = write!(text, "… ({} bytes)", kv.value.len());
+        }
+        if kv.lease != 0 {
+            let _ = write!(text, " (lease {:x})", kv.lease);
+        }
+        text
+    };
+    let line = |Difference { key, old, new }: &Difference| match (old.as_ref().map(value), new.as_ref().map(value)) {
+        (Some(old), Some(new)) => format!("~ {} {old} -> {new}\n", format_key(key)),
+        (None, new) => format!("+ {} {}\n", format_key(key), new.unwrap_or_default()),
+        (Some(old), None) => format!("- {} {old}\n", format_key(key)),
+    };
+    differences.iter().map(line).collect()
+}
+
+/// Quotes a key only if it has unusual characters.
+fn format_key(key: &[u8]) -> String {
+    if key.iter().all(u8::is_ascii_graphic) { String::from_utf8_lossy(key).into_owned() } else { quote(key) }
+}
+
+fn count_keys(count: usize) -> String {
+    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
+}
+
+async fn diff(call: Call) -> Result<(), Exit> {
+    if !call.given.args.is_empty() || !call.given.is_set("from") {
+        return Err(Exit::bad_args("expected: diff --from TIME [--to TIME] [--prefix PREFIX]"));
+    }
+    let (from, format) = (past_second(&call, "from")?, Format::of(&call)?);
+    let to = (!["", "now"].contains(&call.given.text("to"))).then(|| past_second(&call, "to")).transpose()?;
+    if to.is_some_and(|to| to < from) {
+        return Err(Exit::bad_args("--to is earlier than --from"));
+    }
+    let (mut history, prefix) = (History::new(&call).await?, call.given.text("prefix"));
+    let [from, to] = [Some(from), to].map(|second| second.map(Moment::Second));
+    let found = differences(history.keys(prefix, from).await?, history.keys(prefix, to).await?);
+    if format != Format::Json {
+        return write(format_differences(&found).as_bytes());
+    }
+    let record = |kv: &KeyValue| json!({ "value": BASE64_STANDARD.encode(&kv.value), "mod_revision": kv.mod_revision, "lease": kv.lease });
+    let to_json = |Difference { key, old, new }: &Difference| json!({ "key": BASE64_STANDARD.encode(key), "old": old.as_ref().map(record), "new": new.as_ref().map(record) });
+    write(format!("{}\n", json!({ "differences": found.iter().map(to_json).collect::<Vec<_>>() })).as_bytes())
+}
+
+async fn undo(call: Call) -> Result<(), Exit> {
+    let given = &call.given;
+    if !given.args.is_empty() || !given.is_set("prefix") || given.is_set("since") == given.is_set("revision") {
+        return Err(Exit::bad_args("expected: undo --prefix PREFIX, and either --since TIME or --revision REVISION"));
+    }
+    let moment = match given.int("revision") {
+        _ if given.is_set("since") => Moment::Second(past_second(&call, "since")?),
+        revision @ 1.. => Moment::Revision(revision),
+        _ => return Err(Exit::bad_args("--revision must be at least 1")),
+    };
+    let mut history = History { is_for_undo: true, ..History::new(&call).await? };
+    let prefix = given.text("prefix");
+    let (then, client) = (history.keys(prefix, Some(moment)).await?, history.client().await?);
+    let mut all = differences(history.keys(prefix, None).await?, then);
+    all.retain(|difference| difference.old.is_none() || !given.is_on("only-deleted"));
+    let (writes, expired) = split_by_lease(&client, all).await?;
+    let mut text = format_differences(&writes);
+    for Difference { key, .. } in &expired {
+        let _ = writeln!(text, "{} is not reverted, because its lease has ended", format_key(key));
+    }
+    if writes.is_empty() {
+        let word = if given.is_set("since") { "since" } else { "after" };
+        return write(format!("{text}Nothing to undo {word} {moment}.\n").as_bytes());
+    }
+    text += &summary(&writes, moment);
+    write(text.as_bytes())?;
+    if given.is_on("dry-run") {
+        return Ok(());
+    }
+    if !given.is_on("yes") && !is_confirmed()? {
+        return Err(Exit::failed("nothing was written; answer y, or use --yes"));
+    }
+    let (mut written, mut conflicts) = (0, Vec::new());
+    let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
+    let conflict = |key: &Bytes| format!("{} is not reverted, because it was changed meanwhile\n", format_key(key));
+    write(
+        format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)).as_bytes(),
+    )?;
+    result.map_err(|e| Exit::failed(format!("{}; run the command again for the other keys", Exit::from(e).text)))?;
+    match conflicts.len() {
+        0 => Ok(()),
+        count => Err(Exit::failed(format!("{} changed meanwhile", count_keys(count)))),
+    }
+}
+
+/// Counts each kind of write by itself, because a single deletion is easily missed in a long list.
+fn summary(writes: &[Difference], moment: Moment) -> String {
+    let put_back = writes.iter().filter(|write| write.old.is_none()).count();
+    let deleted = writes.iter().filter(|write| write.new.is_none()).count();
+    let (all, changed) = (count_keys(writes.len()), writes.len() - put_back - deleted);
+    let text = format!("This reverts {all} to {moment}: it puts back {put_back}, changes {changed}");
+    match deleted {
+        0 => format!("{text}, and deletes none.\n"),
+        _ => format!("{text}, and DELETES {deleted}.\nWith --only-deleted, all existing keys stay as they are.\n"),
+    }
+}
+
+/// Separates the keys whose lease no longer exists. Without it, a lock or the address of a dead service would stay forever.
+async fn split_by_lease(client: &Client, all: Vec<Difference>) -> Result<(Vec<Difference>, Vec<Difference>), Exit> {
+    let lease = |difference: &Difference| difference.new.as_ref().map_or(0, |kv| kv.lease);
+    let mut ended = BTreeSet::new();
+    for id in all.iter().map(lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+        if client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await?.ttl < 0 {
+            ended.insert(id);
+        }
+    }
+    Ok(all.into_iter().partition(|difference| !ended.contains(&lease(difference))))
+}
+
+pub fn is_confirmed() -> Result<bool, Exit> {
+    write(if std::io::stdin().is_terminal() { b"Continue? [y/N] " } else { b"Continue? [y/N]\n" })?;
+    let answer = std::io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default();
+    Ok(["y", "yes"].contains(&&*answer.trim().to_lowercase()))
+}
+
+/// Writes each key only if it is still as it was shown. Counts the written keys, and collects the others.
+async fn write_all(
+    client: &Client,
+    mut rest: &[Difference],
+    written: &mut usize,
+    conflicts: &mut Vec<Bytes>,
+) -> Result<(), actd_client::Error> {
+    while !rest.is_empty() {
+        let mut bytes = 0;
+        let fits = |difference: &&Difference| {
+            bytes += 2 * difference.key.len() + difference.new.as_ref().map_or(0, |kv| kv.value.len());
+            bytes <= TXN_BYTES_MAX
+        };
+        let batch;
+        (batch, rest) = rest.split_at(rest.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
+        match write_together(client, batch).await {
+            Ok(true) => *written += batch.len(),
+            // Find out which keys were changed. The server may also have lower limits for transactions.
+            Ok(false) | Err(actd_client::Error::Other(_)) => {
+                for single in batch.chunks(1) {
+                    match write_together(client, single).await? {
+                        true => *written += 1,
+                        false => conflicts.push(single[0].key.clone()),
+                    }
+                }
+            }
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
+}
+
+async fn write_together(client: &Client, batch: &[Difference]) -> Result<bool, actd_client::Error> {
+    let unchanged = |Difference { key, old, .. }: &Difference| {
+        Compare::changed_at(key, old.as_ref().map_or(0, |kv| kv.mod_revision))
+    };
+    let txn =
+        batch.iter().fold(
+            TxnRequest::when(batch.iter().map(unchanged)),
+            |txn, Difference { key, new, .. }| match new {
+                Some(kv) => txn.then(PutRequest::new(key, &kv.value).with_lease(kv.lease)),
+                None => txn.then(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+            },
+        );
+    Ok(client.txn(txn).await?.succeeded)
+}

@@ -1,0 +1,296 @@
+//! The command `restore`: creates the data directories of a new cluster from the continuous backup.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use actd_kit::go::Url;
+use actd_replica::{
+    backup::{
+        self,
+        catalog::{Goal, Plan},
+        create_budgets_file, current_second, format_second,
+        replay::{Interruption, Replayed, replay},
+        target::Target,
+    },
+    snapshot::export::{CONSISTENT_INDEX, Export, TERM},
+};
+use actd_store::{
+    cluster::bootstrap::{InitialCluster, NewCluster},
+    lease::Leases,
+    mvcc::{
+        self, Revision,
+        store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
+    },
+    storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
+};
+use bytes::Bytes;
+
+use super::times::{self, past_second};
+use crate::{
+    backup::{Backup, FROM, KEY_FILE, SERIES, blocking},
+    command::{Call, Command, Exit, Flag},
+    files::{export::write_database, restore},
+    output::write,
+};
+
+pub static RESTORE: Command = Command::new(
+    "restore --from URL [--at TIME]",
+    "Creates the data directories of a new cluster from the continuous backup.\n\nExamples:\n  \
+     actdctl restore --from s3://bucket/etcd --at '2026-12-23 12:03:07'\n  \
+     actdctl restore --from file:///backup --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,…\n\n\
+     To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all.",
+)
+.flags(&[
+    FROM,
+    Flag::text("at", "", "time to go back to, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)"),
+    Flag::int("revision", "0", "revision to go back to"),
+    Flag::text("initial-cluster", "", "all members of the new cluster: name=url,… (default: one on localhost)"),
+    Flag::text("name", "", "create the directory of this member only"),
+    Flag::text("data-dir", "", "directory to create for one member (default: NAME.etcd), or parent of those of several"),
+    Flag::text("initial-cluster-token", "", "text that makes the IDs of the new cluster unique (default: a new one)"),
+    Flag::text("format", "actd", "actd, or etcd for directories on which etcd starts, too"),
+    Flag::uint("bump-revision", "0", "add this to the revision and compact all older ones, so that clients discard cached data; Kubernetes needs this"),
+    KEY_FILE,
+    SERIES,
+])
+.remote(|call| Box::pin(restore(call)));
+
+/// Number of rows that are committed together, and of keys in one step of a compaction.
+const BATCH_ROWS: usize = 10_000;
+
+/// The checked flags.
+struct Settings {
+    goal: Goal,
+    cluster: InitialCluster,
+    token: String,
+    /// The names and data directories of the members to create.
+    members: Vec<(String, PathBuf)>,
+    /// Whether other members are restored by other commands.
+    is_one_of_several: bool,
+    is_for_etcd: bool,
+    revision_bump: i64,
+}
+
+fn settings(call: &Call) -> Result<Settings, Exit> {
+    let given = &call.given;
+    if !given.args.is_empty() {
+        return Err(Exit::bad_args(
+            "restore has no arguments; use --from=URL, or `actdctl snapshot restore` for a file",
+        ));
+    }
+    let goal = match (given.is_set("at"), given.is_set("revision")) {
+        (true, true) => return Err(Exit::bad_args("choose either --at or --revision")),
+        (true, false) => Goal::Second(past_second(call, "at")?),
+        (false, true) => Goal::Revision(given.int("revision")),
+        (false, false) => Goal::Newest,
+    };
+    let is_for_etcd = match given.text("format") {
+        format @ ("actd" | "etcd") => format == "etcd",
+        other => return Err(Exit::bad_args(format!("--format must be actd or etcd, not {other:?}"))),
+    };
+    let name = Some(given.text("name")).filter(|name| !name.is_empty());
+    let listed = match given.text("initial-cluster") {
+        "" => format!("{}=http://localhost:2380", name.unwrap_or("default")),
+        listed => listed.to_owned(),
+    };
+    let cluster = InitialCluster::parse(&listed, |url| Url::parse(url).map(|url| url.to_string()));
+    let cluster = cluster.map_err(|e| Exit::bad_args(format!("--initial-cluster is invalid: {e}")))?;
+    if cluster.has_duplicate_url() {
+        return Err(Exit::bad_args("--initial-cluster contains a URL twice"));
+    }
+    let names: Vec<&str> = cluster.names().filter(|listed| name.is_none_or(|name| name == *listed)).collect();
+    if names.is_empty() {
+        return Err(Exit::bad_args(format!("--initial-cluster has no member {}", given.text("name"))));
+    }
+    // Members that begin with different data would never notice it.
+    let is_one_of_several = names.len() < cluster.names().count();
+    let is_fixed = given.is_set("revision") || times::is_same_everywhere(given.text("at"));
+    if is_one_of_several && !(is_fixed && given.is_set("initial-cluster-token")) {
+        return Err(Exit::bad_args(
+            "all members must get the same data and IDs, so --name needs --initial-cluster-token, and --revision or --at \
+             with a time zone, as in 2026-12-23T12:03:07Z",
+        ));
+    }
+    let members = names.iter().map(|name| {
+        let dir = match given.text("data-dir") {
+            dir if names.len() == 1 && !dir.is_empty() => PathBuf::from(dir),
+            parent => Path::new(parent).join(format!("{name}.etcd")),
+        };
+        restore::check_is_free(&dir).map(|()| ((*name).to_owned(), dir))
+    });
+    let members = members.collect::<Result<_, _>>()?;
+    // With a new token, the restored cluster ignores members of the old one that come back.
+    let token = match given.text("initial-cluster-token") {
+        "" => format!("restored-{}-{}", current_second(), std::process::id()),
+        token => token.to_owned(),
+    };
+    let revision_bump = i64::try_from(given.uint("bump-revision")).ok().filter(|bump| *bump <= i64::MAX / 2);
+    let revision_bump = revision_bump.ok_or_else(|| Exit::bad_args("--bump-revision is too large"))?;
+    Ok(Settings { goal, cluster, token, members, is_one_of_several, is_for_etcd, revision_bump })
+}
+
+async fn restore(call: Call) -> Result<(), Exit> {
+    let settings = settings(&call)?;
+    let mut backup = Backup::open(&call, FROM.name).await?;
+    let result = create_members(&settings, &mut backup);
+    for (_, dir) in &settings.members {
+        let _ = fs::remove_dir_all(dir.join(RESTORE_DIR));
+        // This removes the data directory only if it is empty.
+        let _ = fs::remove_dir(dir);
+    }
+    let (plan, revision) = result?;
+    let time = format_second(plan.second);
+    let mut text = match settings.goal {
+        Goal::Revision(_) => format!("Restored revision {revision} (written at about {time}) from {}.\n", backup.url),
+        _ => format!("Restored {time} (revision {revision}) from {}.\n", backup.url),
+    };
+    if plan.goal != settings.goal {
+        text += "The backup ends at this time.\n";
+    }
+    text += "Start each member with its usual --listen-… and --advertise-… flags, and:\n\n";
+    for (name, dir) in &settings.members {
+        text += &format!("  --name={name} --data-dir={}\n", dir.display());
+    }
+    write(text.as_bytes())
+}
+
+/// Returns the plan that was read, and the revision in the backup.
+fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64), Exit> {
+    let new_cluster = settings.cluster.new_cluster(&settings.token);
+    let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(RESTORE_DIR)).collect();
+    // No member starts while it has this directory. Otherwise the last ones could form an empty cluster after an interruption.
+    for temp_dir in &temp_dirs {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(temp_dir);
+        created.map_err(|e| Exit::failed(format!("cannot create {}: {e}", temp_dir.display())))?;
+    }
+    let store_name = new_cluster.entries().len().to_string();
+    let (plan, (stores, store, replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
+        if settings.is_one_of_several && plan.goal != settings.goal {
+            let (end, revision) = (format_second(plan.second), plan.objects.last().map_or(0, |last| last.to.revision));
+            let text = format!("the backup ends at {end}; use --revision={revision} for all members");
+            return Err(backup::Error::Failed(text));
+        }
+        let _ = fs::remove_dir_all(temp_dirs[0].join("member"));
+        let stores = StoreDir::open(&temp_dirs[0])?;
+        let store = stores.create_incomplete(&store_name, &Options { value_cache_bytes: 0, ..Options::default() })?;
+        let replayed = load_keys(&store, target, plan, on_progress)?;
+        Ok((stores, Arc::new(store), replayed))
+    })?;
+    match replayed.interruption {
+        // A deleted user or permission must not come back.
+        Some(Interruption { has_changed_users: true, revisions: (before, after), .. }) => {
+            let earlier =
+                if before < after { format!(", or --revision={before} from before it") } else { String::new() };
+            return Err(Exit::failed(format!(
+                "cannot restore this state: the backup was interrupted then, and users or roles have changed at an unknown \
+                 time during the interruption; restore --revision={after} from after it{earlier}"
+            )));
+        }
+        Some(Interruption { has_changed_leases: true, .. }) => {
+            eprintln!(
+                "Warning: the backup was interrupted at this time, so leases and v2 keys are from before the interruption"
+            );
+        }
+        _ => {}
+    }
+    let (revision, budgets) = (replayed.revision, replayed.budgets.clone());
+    let finish = || {
+        add_other_rows(&store, replayed, &new_cluster, settings.revision_bump)?;
+        store.sync()?;
+        let first_member = temp_dirs[0].join("member");
+        if settings.is_for_etcd {
+            DirBuilder::new().mode(0o700).create(first_member.join("snap"))?;
+            write_database(&Export::take(&*store)?, &first_member.join("snap/db"))?;
+            drop((store, stores));
+            fs::remove_dir_all(first_member.join("store"))?;
+        } else {
+            drop(store);
+            stores.complete(&store_name)?;
+            stores.switch_to(&store_name)?;
+        }
+        if let Some(json) = budgets {
+            create_budgets_file(&first_member, &json)?;
+        }
+        for temp_dir in &temp_dirs[1..] {
+            let _ = fs::remove_dir_all(temp_dir.join("member"));
+            copy_dir(&first_member, &temp_dir.join("member"))?;
+        }
+        for ((name, dir), temp_dir) in settings.members.iter().zip(&temp_dirs) {
+            let member_dir = temp_dir.join("member");
+            restore::write_log(
+                &new_cluster,
+                name,
+                &member_dir.join("wal"),
+                settings.is_for_etcd.then(|| member_dir.join("snap")),
+            )?;
+            fs::rename(member_dir, dir.join("member"))?;
+            File::open(dir)?.sync_all()?;
+        }
+        anyhow::Ok(())
+    };
+    blocking(finish).map_err(|e| Exit::failed(format!("cannot create the data directories: {e:#}")))?;
+    Ok((plan, revision))
+}
+
+fn load_keys(
+    store: &FjallStorage,
+    target: &Target,
+    plan: &Plan,
+    on_progress: Box<dyn Fn(u64)>,
+) -> Result<Replayed, backup::Error> {
+    store.load_key_rows(|write| replay(target, plan, on_progress, &mut |key, value| Ok(write(key, value)?)))
+}
+
+/// Writes users, leases and the like, with the members of the new cluster instead of the old ones.
+fn add_other_rows(
+    store: &Arc<FjallStorage>,
+    replayed: Replayed,
+    cluster: &NewCluster,
+    revision_bump: i64,
+) -> anyhow::Result<()> {
+    let Replayed { revision, mut rows, .. } = replayed;
+    rows.retain(|(bucket, _), _| !matches!(bucket, Bucket::Members | Bucket::MembersRemoved | Bucket::Alarm));
+    let member_rows = restore::members(cluster)?.1.into_iter();
+    rows.extend(member_rows.filter_map(|(key, value)| Some(((Bucket::Members, key), value?))));
+    let meta = |key: &'static [u8]| (Bucket::Meta, Bytes::from_static(key));
+    for (key, number) in [(CONSISTENT_INDEX, cluster.entries().len() as u64), (TERM, 1)] {
+        rows.insert(meta(key), number.to_be_bytes().to_vec().into());
+    }
+    if revision_bump > 0 {
+        rows.insert(meta(SCHEDULED_COMPACT_KEY), Revision::new(revision + revision_bump, 0).to_row_key(false).into());
+    }
+    let has_compacted_rows = rows.get(&meta(SCHEDULED_COMPACT_KEY)) > rows.get(&meta(FINISHED_COMPACT_KEY));
+    let writes: Vec<_> = rows.into_iter().map(|((bucket, key), value)| (bucket, key, Some(value))).collect();
+    for chunk in writes.chunks(BATCH_ROWS) {
+        store.commit(WriteBatch { writes: chunk.to_vec() })?;
+    }
+    // The backup also has the rows that were compacted after its base. With them, the store could exceed its quota.
+    if has_compacted_rows {
+        let mut keys = mvcc::Store::open(store.clone(), &mut Leases::default())?;
+        while keys.is_cleaning() {
+            keys.delete_obsolete_rows(BATCH_ROWS);
+            store.commit(keys.take_batch().0)?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a directory, and syncs the copy.
+fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &copy)?;
+        } else {
+            fs::copy(entry.path(), &copy)?;
+            File::open(copy)?.sync_all()?;
+        }
+    }
+    File::open(to)?.sync_all()
+}

@@ -1,0 +1,208 @@
+//! The command `cluster restart-plan`: guides through a restart of all members, one after another.
+//!
+//! It reads `/metrics` and `/health`, because members that run etcd have them, too, and because they need no login.
+
+use std::{ffi::OsStr, time::Duration};
+
+use actd_client::pb::etcdserverpb::{Member, MemberListRequest};
+use futures_util::future::{join_all, try_join_all};
+use http::Method;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    connect::Target,
+    http::request,
+    keys::concurrency::run_program,
+    output::write,
+};
+
+pub static RESTART_PLAN: Command = Command::new(
+    "restart-plan [-- program [args]]",
+    "Prints the order in which to restart all members, and waits for a healthy cluster before each restart.\n\nThe \
+     program must restart one member and exit. It gets the member's name in the variable MEMBER. Without a program, \
+     the command tells you which member is next, and waits until you have restarted it.\n\nExample:\n  \
+     actdctl cluster restart-plan -- sh -c 'ssh $MEMBER sudo systemctl restart etcd'",
+)
+.flags(&[
+    Flag::switch("dry-run", "only print the order"),
+    Flag::duration(
+        "health-timeout",
+        "5m",
+        "time limit for the cluster to become healthy, before and after each restart",
+    ),
+])
+.runs_program()
+.remote(|call| Box::pin(restart_plan(call)));
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The start time that a process reports can change by this much when the clock of its machine is adjusted.
+const START_TIME_JITTER_SECONDS: f64 = 2.0;
+
+/// The metrics of one member that this command needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct State {
+    start_time: f64,
+    is_leader: bool,
+    committed: f64,
+    applied: f64,
+}
+
+impl State {
+    fn parse(metrics: &str) -> Option<Self> {
+        let value = |name: &str| {
+            metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
+        };
+        Some(Self {
+            start_time: value("process_start_time_seconds")?,
+            is_leader: value("etcd_server_is_leader")? > 0.0,
+            committed: value("etcd_server_proposals_committed_total")?,
+            applied: value("etcd_server_proposals_applied_total")?,
+        })
+    }
+}
+
+/// Sorts the members that are not restarted yet: learners first, and the leader last. So the leader changes only once.
+fn sort(members: &mut [&Member], leader: u64) {
+    members.sort_by_key(|member| (!member.is_learner, member.id == leader, &member.name));
+}
+
+struct Cluster {
+    target: Target,
+    members: Vec<Member>,
+    health_timeout: Duration,
+}
+
+impl Cluster {
+    /// Returns a page of the member, from the first of its URLs that responds.
+    async fn get(&self, member: &Member, path: &str) -> Result<String, String> {
+        let mut error = format!("the member {:x} has never started", member.id);
+        for url in &member.client_urls {
+            let target = Target { endpoints: vec![url.clone()], ..self.target.clone() };
+            match request(Some(REQUEST_TIMEOUT), &target, None, (Method::GET, path), String::new()).await {
+                Ok(body) => return Ok(String::from_utf8_lossy(&body).into_owned()),
+                Err(exit) => error = format!("{}: {}", member.name, exit.text),
+            }
+        }
+        Err(error)
+    }
+
+    async fn state(&self, member: &Member) -> Result<State, String> {
+        State::parse(&self.get(member, "/metrics").await?)
+            .ok_or_else(|| format!("{}: metrics are missing", member.name))
+    }
+
+    /// Returns the id of the leader if all members are healthy and have applied what was committed before this call.
+    async fn check_health(&self) -> Result<u64, String> {
+        let states = async || try_join_all(self.members.iter().map(|member| self.state(member))).await;
+        let before = states().await?;
+        let (leader, state) = self.members.iter().zip(before).find(|(_, s)| s.is_leader).ok_or("there is no leader")?;
+        // Some releases of etcd never call a learner healthy.
+        let voters = self.members.iter().filter(|member| !member.is_learner);
+        join_all(voters.map(|member| self.get(member, "/health"))).await.into_iter().try_for_each(|r| r.map(drop))?;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            match self.members.iter().zip(states().await?).find(|(_, now)| now.applied < state.committed) {
+                None => return Ok(leader.id),
+                Some((member, _)) if Instant::now() > deadline => return Err(format!("{} is behind", member.name)),
+                Some(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Waits until the cluster is healthy. Returns the id of the leader.
+    async fn wait_for_health(&self) -> Result<u64, Exit> {
+        let began = Instant::now();
+        loop {
+            match self.check_health().await {
+                Ok(leader) => return Ok(leader),
+                Err(reason) if began.elapsed() > self.health_timeout => {
+                    return Err(Exit::failed(format!(
+                        "the cluster is not healthy, so restart no further member: {reason}"
+                    )));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Waits until the member has another process than in `before`. `is_announced` is true if a program has reported the
+    /// restart. Otherwise an operator does it, who may take any time.
+    async fn wait_for_restart(&self, member: &Member, before: State, is_announced: bool) -> Result<(), Exit> {
+        let (began, mut is_expected) = (Instant::now(), is_announced);
+        loop {
+            match self.state(member).await.map(|now| (now.start_time - before.start_time).abs()) {
+                Ok(change) if change > if is_expected { 0.0 } else { START_TIME_JITTER_SECONDS } => return Ok(()),
+                Ok(_) => {}
+                Err(_) => is_expected = true,
+            }
+            if is_announced && began.elapsed() > self.health_timeout {
+                return Err(Exit::failed(format!("{} has not started again; look at its log", member.name)));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn restart_plan(call: Call) -> Result<(), Exit> {
+    let (target, program) = (call.target().await?, call.given.program.clone().unwrap_or_default());
+    let client = call.client_of(target.clone()).await?.with_timeout(call.timeout());
+    let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
+    let cluster = Cluster { target, members, health_timeout: call.given.duration("health-timeout").to_std() };
+    let mut waiting: Vec<&Member> = cluster.members.iter().collect();
+    if let Err(reason) = cluster.check_health().await {
+        eprintln!("Waiting for a healthy cluster: {reason}");
+    }
+    let leader = cluster.wait_for_health().await?;
+    sort(&mut waiting, leader);
+    let describe = |member: &&Member| match member.is_learner {
+        true => format!("{} (learner)", member.name),
+        false if member.id == leader => format!("{} (leader)", member.name),
+        false => member.name.clone(),
+    };
+    write(format!("Order: {}\n", waiting.iter().map(describe).collect::<Vec<_>>().join(", ")).as_bytes())?;
+    if waiting.iter().filter(|member| !member.is_learner).count() < 3 {
+        write(b"With fewer than three voters, the cluster does not work while one of them restarts.\n")?;
+    }
+    if call.given.is_on("dry-run") {
+        return Ok(());
+    }
+    while !waiting.is_empty() {
+        let member = waiting.remove(0);
+        let before = cluster.state(member).await.map_err(Exit::failed)?;
+        if program.is_empty() {
+            write(format!("Restart {} now. Stop it with SIGTERM.\n", member.name).as_bytes())?;
+        } else {
+            write(format!("Restarting {}.\n", member.name).as_bytes())?;
+            // Not ETCD_NAME: a server that the program starts would refuse this variable beside its flag `--name`.
+            run_program(&program, &[("MEMBER", OsStr::new(&member.name))]).await?;
+        }
+        cluster.wait_for_restart(member, before, !program.is_empty()).await?;
+        sort(&mut waiting, cluster.wait_for_health().await?);
+        write(format!("{} is back, and all members are healthy.\n", member.name).as_bytes())?;
+    }
+    write(b"All members have restarted.\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn learners_restart_first_and_the_leader_last() {
+        let member = |id, name: &str, is_learner| Member { id, name: name.to_owned(), is_learner, ..Member::default() };
+        let members = [member(1, "a", false), member(2, "c", false), member(3, "b", false), member(4, "s", true)];
+        let mut order: Vec<&Member> = members.iter().collect();
+        sort(&mut order, 1);
+        assert_eq!(order.iter().map(|member| &member.name[..]).collect::<Vec<_>>(), ["s", "b", "c", "a"]);
+    }
+
+    #[test]
+    fn metrics_are_read_in_the_notation_of_etcd() {
+        let metrics = "# HELP etcd_server_is_leader x\netcd_server_is_leader 1\nprocess_start_time_seconds 1.79e+09\n\
+                       etcd_server_proposals_committed_total 12\netcd_server_proposals_applied_total 11\n";
+        let expected = State { start_time: 1.79e9, is_leader: true, committed: 12.0, applied: 11.0 };
+        assert_eq!((State::parse(metrics), State::parse("")), (Some(expected), None));
+    }
+}

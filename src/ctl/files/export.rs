@@ -1,0 +1,115 @@
+//! The command `export`: converts the data directory of an actd member to a data directory for etcd.
+
+use std::{
+    fs::{self, DirBuilder, File, OpenOptions},
+    io::Write,
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    path::Path,
+};
+
+use actd_client::pb::{raftpb, snappb};
+use actd_replica::{
+    snapshot::{export::Export, v2_member_tree},
+    wal::{self, Wal},
+};
+use actd_store::storage::{Options, StoreDir};
+use prost::Message;
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    output::write,
+};
+
+pub static EXPORT: Command = Command::new(
+    "export <directory> --data-dir {data dir}",
+    "Creates a data directory for etcd from that of a member of actd.\n\nStop the member first. Then start etcd on \
+     the new directory, with the same flags.",
+)
+.flags(&[Flag::text("data-dir", "", "data directory of the member")])
+.local(|call| Box::pin(export(call)));
+
+/// Suffix of the new directory's name until the directory is complete.
+const INCOMPLETE_SUFFIX: &str = ".exporting";
+
+async fn export(call: Call) -> Result<(), Exit> {
+    let source_dir = call.given.text("data-dir");
+    if call.given.args.len() != 1 || source_dir.is_empty() {
+        return Err(Exit::bad_args("export needs the directory to create, and --data-dir"));
+    }
+    let target_dir = call.given.arg(0);
+    let target_dir = target_dir.trim_end_matches('/');
+    if Path::new(target_dir).exists() {
+        return Err(Exit::bad_args(format!("{target_dir} exists already")));
+    }
+    let incomplete_dir = format!("{target_dir}{INCOMPLETE_SUFFIX}");
+    let result = build_data_dir(Path::new(source_dir), Path::new(&incomplete_dir)).and_then(|index| {
+        fs::rename(&incomplete_dir, target_dir)?;
+        Ok(index)
+    });
+    match result {
+        Ok(index) => write(format!("Exported {source_dir} up to log entry {index} to {target_dir}\n").as_bytes()),
+        Err(e) => {
+            let _ = fs::remove_dir_all(&incomplete_dir);
+            Err(Exit::failed(format!("cannot export {source_dir}: {e:#}")))
+        }
+    }
+}
+
+/// Converts the data directory `source_dir` to the new directory `target_dir`. Returns the index of the last log entry
+/// whose effect is in the new database.
+fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
+    anyhow::ensure!(source_dir.join("member/store/CURRENT").exists(), "it has no store of actd");
+    let stores = StoreDir::open(source_dir)?;
+    let _ = fs::remove_dir_all(target_dir);
+    let (snap_dir, log_dir) = (target_dir.join("member/snap"), target_dir.join("member/wal"));
+    for dir in [&snap_dir, &log_dir] {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    }
+    let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
+    let export = Export::take(&store)?;
+    write_database(&export, &snap_dir.join("db"))?;
+
+    for segment in fs::read_dir(source_dir.join("member/wal"))? {
+        let segment = segment?;
+        if segment.path().extension().is_some_and(|extension| extension == "wal") {
+            fs::copy(segment.path(), log_dir.join(segment.file_name()))?;
+        }
+    }
+    let (log, recovered) = Wal::open(wal::Options::new(&log_dir))?;
+    log.close()?;
+    // Write a `.snap` file for the newest snapshot record in the log. etcd up to version 3.6 requires this file.
+    let (index, term) = (recovered.snapshot.index(), recovered.snapshot.term());
+    if index > 0 {
+        let conf_state = Some(export.members().conf_state());
+        let metadata = raftpb::SnapshotMetadata { conf_state, index: Some(index), term: Some(term) };
+        let data = Some(v2_member_tree::encode(export.members()).into());
+        write_snap(&snap_dir, &raftpb::Snapshot { data, metadata: Some(metadata) })?;
+    }
+    Ok(export.index())
+}
+
+/// Writes and syncs a database file for etcd.
+pub fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !export.has_v2_keys()?,
+        "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API with `actdctl \
+         migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that cluster"
+    );
+    let mut database = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    // `measure` asks the callback whether the client is still connected. An export has no client, so the callback
+    // always returns true.
+    let layout = export.measure(&mut || true)?;
+    export.send(&layout, &mut |chunk| Ok(database.write_all(&chunk)?))?;
+    Ok(database.sync_all()?)
+}
+
+/// Writes and syncs a `.snap` file.
+pub fn write_snap(dir: &Path, snapshot: &raftpb::Snapshot) -> anyhow::Result<()> {
+    let metadata = snapshot.metadata.clone().unwrap_or_default();
+    let data = snapshot.encode_to_vec();
+    let framed = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
+    let mut file = File::create(dir.join(format!("{:016x}-{:016x}.snap", metadata.term(), metadata.index())))?;
+    file.write_all(&framed.encode_to_vec())?;
+    file.sync_all()?;
+    Ok(File::open(dir)?.sync_all()?)
+}

@@ -1,0 +1,264 @@
+//! The command `snapshot restore`: creates the data directory of a new cluster from a backup. Both etcd and actd can
+//! start with this directory.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+use actd_client::pb::{etcdserverpb::Metadata, raftpb, record::KeyValue, walpb};
+use actd_kit::go::Url;
+use actd_replica::{
+    snapshot::{
+        Error, backup,
+        export::{CONF_STATE, CONSISTENT_INDEX, TERM, conf_state_json},
+        rewrite::{BucketChanges, Changes},
+        v2_member_tree,
+    },
+    wal::{self, Wal},
+};
+use actd_store::{
+    cluster::{
+        Change as MemberChange, Members,
+        bootstrap::{InitialCluster, NewCluster},
+        ids::hex,
+    },
+    mvcc::{Revision, store::SCHEDULED_COMPACT_KEY},
+    storage::{Bucket, WriteBatch, layout::RESTORE_DIR},
+};
+use bytes::Bytes;
+use prost::Message;
+use serde_json::json;
+
+use super::export::write_snap;
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    files::{self, copy_database, read_status, stat_error},
+    output::write,
+};
+
+pub static RESTORE: Command = Command::new(
+    "restore <filename> --data-dir {output dir} [options]",
+    "Creates a data directory from a backup.\n\nRun it once for each member of the new cluster, with the same list \
+     of members and the same token.",
+)
+.flags(&[
+    Flag::text("data-dir", "", "directory to create (default: NAME.etcd)"),
+    Flag::text("wal-dir", "", "directory for the log, if it is to be outside of the data directory"),
+    Flag::text("name", "default", "name of this member"),
+    Flag::text("initial-cluster", "default=http://localhost:2380", "all members of the new cluster: name=url,…"),
+    Flag::text("initial-cluster-token", "etcd-cluster", "text that makes the IDs of the new cluster unique"),
+    Flag::text("initial-advertise-peer-urls", "http://localhost:2380", "addresses of this member in --initial-cluster"),
+    Flag::switch("skip-hash-check", "accept a file without a valid digest, such as a copied database"),
+    Flag::uint("bump-revision", "0", "add this to the revision, so that it is higher than any that clients have seen"),
+    Flag::switch("mark-compacted", "make clients discard cached data; required with --bump-revision"),
+    Flag::uint("initial-memory-map-size", "10737418240", "no effect"),
+])
+.local(|call| Box::pin(restore(call)));
+
+/// The checked settings of a restore.
+struct RestorePlan {
+    /// Path of the backup file.
+    backup: String,
+    data_dir: PathBuf,
+    /// Directory for the log. Empty if the log belongs in the data directory.
+    wal_dir: PathBuf,
+    name: String,
+    cluster: InitialCluster,
+    token: String,
+    /// Number that is added to the revision of the backup.
+    revision_bump: i64,
+}
+
+fn plan(call: &Call) -> Result<RestorePlan, Exit> {
+    let given = &call.given;
+    if given.args.len() != 1 {
+        return Err(Exit::bad_args("snapshot restore requires exactly one argument"));
+    }
+    let revision_bump =
+        i64::try_from(given.uint("bump-revision")).map_err(|_| Exit::bad_args("--bump-revision is too large"))?;
+    if (revision_bump > 0) != given.is_on("mark-compacted") {
+        let text = if revision_bump > 0 {
+            "--mark-compacted required if --revision-bump > 0"
+        } else {
+            "--mark-compacted disallowed if --revision-bump is 0"
+        };
+        return Err(Exit::bad_args(text));
+    }
+    let name = given.text("name").to_owned();
+    let parse = |text: &str| Url::parse(text).map(|url| url.to_string());
+    let cluster =
+        InitialCluster::parse(given.text("initial-cluster"), parse).map_err(|e| Exit::failed(e.to_string()))?;
+    if !cluster.has_member(&name) {
+        let text = format!("couldn't find local name {name:?} in the initial cluster configuration");
+        return Err(Exit::failed(text));
+    }
+    let advertised =
+        given.list("initial-advertise-peer-urls").iter().map(|url| parse(url)).collect::<Result<Vec<_>, _>>();
+    let advertised = advertised.map_err(Exit::failed)?;
+    cluster.check_advertised_urls(&name, &advertised, str::to_owned).map_err(|e| Exit::failed(e.to_string()))?;
+    let data_dir = match given.text("data-dir") {
+        "" => PathBuf::from(format!("{name}.etcd")),
+        dir => PathBuf::from(dir),
+    };
+    check_is_free(&data_dir)?;
+    let wal_dir = given.text("wal-dir");
+    if !wal_dir.is_empty() && Path::new(wal_dir).exists() {
+        return Err(Exit::failed(format!("wal-dir {wal_dir:?} exists")));
+    }
+    let (backup, token) = (given.arg(0), given.text("initial-cluster-token").to_owned());
+    Ok(RestorePlan { backup, data_dir, wal_dir: PathBuf::from(wal_dir), name, cluster, token, revision_bump })
+}
+
+/// Checks that a data directory is empty or does not exist.
+pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
+    let is_free = match fs::read_dir(data_dir) {
+        // Files of an interrupted restore are ignored and overwritten.
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == RESTORE_DIR)),
+        Err(e) => e.kind() == io::ErrorKind::NotFound,
+    };
+    match is_free {
+        true => Ok(()),
+        false => {
+            Err(Exit::failed(format!("data-dir {:?} not empty or could not be read", data_dir.display().to_string())))
+        }
+    }
+}
+
+async fn restore(call: Call) -> Result<(), Exit> {
+    let plan = plan(&call)?;
+    let path = &plan.backup;
+    fs::metadata(path).map_err(|e| Exit::failed(stat_error(path, &e)))?;
+    let file = files::open_database(path).map_err(|e| Exit::failed(format!("{path}: {e}")))?;
+    if !call.given.is_on("skip-hash-check") {
+        match backup::verify_digest(&*file) {
+            Ok(true) => {}
+            Ok(false) => return Err(Exit::failed("snapshot missing hash but --skip-hash-check=false")),
+            Err(e @ Error::Digest { .. }) => return Err(Exit::failed(e.to_string())),
+            Err(e) => return Err(Exit::failed(format!("{path}: {e}"))),
+        }
+    }
+    let result = build_member(&plan);
+    if result.is_err() {
+        let _ = fs::remove_dir_all(plan.data_dir.join(RESTORE_DIR));
+        // This call removes the data directory only if it is empty.
+        let _ = fs::remove_dir(&plan.data_dir);
+        if !plan.wal_dir.as_os_str().is_empty() {
+            let _ = fs::remove_dir_all(&plan.wal_dir);
+        }
+    }
+    result.map_err(|e| Exit::failed(format!("cannot restore {path}: {e:#}")))?;
+    if call.tool == "etcdutl" {
+        print_log_lines(&plan);
+        return Ok(());
+    }
+    write(summary(&plan).as_bytes())
+}
+
+/// Returns a text that says what was restored, and what to do next.
+fn summary(plan: &RestorePlan) -> String {
+    let RestorePlan { backup, data_dir, wal_dir, name, cluster, .. } = plan;
+    let mut text = format!("Restored {backup} to the data directory {} of the member {name}.\n", data_dir.display());
+    let others: Vec<&str> = cluster.names().filter(|other| other != name).collect();
+    if !others.is_empty() {
+        text += &format!(
+            "Restore the same file for the other members, too, with the same --initial-cluster and \
+             --initial-cluster-token: {}.\n",
+            others.join(", ")
+        );
+    }
+    text +=
+        &format!("Then start the member, with its usual --listen-… and --advertise-… flags:\n\n  actd --name={name}");
+    text += &format!(" --data-dir={}", data_dir.display());
+    if !wal_dir.as_os_str().is_empty() {
+        text += &format!(" --wal-dir={}", wal_dir.display());
+    }
+    text + "\n"
+}
+
+/// Prints the log lines that etcdutl writes and that scripts may search for.
+fn print_log_lines(plan: &RestorePlan) {
+    let now = time::OffsetDateTime::now_utc().replace_nanosecond(0).unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
+    let now = now.format(&time::format_description::well_known::Rfc3339).unwrap_or_default();
+    let line = |message: &str, fields: serde_json::Value| eprintln!("{now}\tinfo\t{message}\t{fields}");
+    let new_cluster = plan.cluster.new_cluster(&plan.token);
+    for member in &new_cluster.members {
+        let (cluster, id) = (hex(new_cluster.cluster_id), hex(member.id));
+        line(
+            "added member",
+            json!({ "cluster-id": cluster, "added-peer-id": id, "added-peer-peer-urls": member.peer_urls }),
+        );
+    }
+    line("restored snapshot", json!({ "path": plan.backup, "data-dir": plan.data_dir }));
+}
+
+fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
+    let temp_dir = plan.data_dir.join(RESTORE_DIR);
+    let _ = fs::remove_dir_all(&temp_dir);
+    let snap = temp_dir.join("member/snap");
+    DirBuilder::new().recursive(true).mode(0o700).create(&snap)?;
+    let new_cluster = plan.cluster.new_cluster(&plan.token);
+    let index = new_cluster.entries().len() as u64;
+
+    let (members, member_rows) = members(&new_cluster)?;
+    let conf_state = members.conf_state();
+    let mut changes = Changes::from([
+        (Bucket::Members.name(), BucketChanges { drops_old_rows: true, rows: member_rows }),
+        (Bucket::MembersRemoved.name(), BucketChanges { drops_old_rows: true, rows: BTreeMap::new() }),
+    ]);
+    let meta = changes.entry(Bucket::Meta.name()).or_default();
+    meta.rows.insert(Bytes::from_static(CONSISTENT_INDEX), Some(Bytes::copy_from_slice(&index.to_be_bytes())));
+    meta.rows.insert(Bytes::from_static(TERM), Some(Bytes::copy_from_slice(&1u64.to_be_bytes())));
+    meta.rows.insert(Bytes::from_static(CONF_STATE), Some(conf_state_json(&conf_state).into()));
+    if plan.revision_bump > 0 {
+        // Raise the current revision by adding an empty row with the higher revision. Mark all older revisions as
+        // compacted, so that clients must discard their cached data.
+        let newest = Revision::new(read_status(&plan.backup)?.revision + plan.revision_bump, 0).to_row_key(false);
+        meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(Bytes::copy_from_slice(&newest)));
+        let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
+        changes.entry(Bucket::Key.name()).or_default().rows.insert(Bytes::copy_from_slice(&newest), Some(placeholder));
+    }
+    copy_database(&plan.backup, &snap.join("db"), &changes)?;
+
+    let wal_dir = if plan.wal_dir.as_os_str().is_empty() { temp_dir.join("member/wal") } else { plan.wal_dir.clone() };
+    write_log(&new_cluster, &plan.name, &wal_dir, Some(snap))?;
+
+    fs::rename(temp_dir.join("member"), plan.data_dir.join("member"))?;
+    fs::remove_dir(&temp_dir)?;
+    Ok(File::open(&plan.data_dir)?.sync_all()?)
+}
+
+/// Writes the log of a member whose data contains the first entries of `new_cluster`. With `snap_dir`, also writes a
+/// `.snap` file, from which etcd up to version 3.6 reads the member list.
+pub fn write_log(
+    new_cluster: &NewCluster,
+    name: &str,
+    wal_dir: &Path,
+    snap_dir: Option<PathBuf>,
+) -> anyhow::Result<()> {
+    let (entries, members) = (new_cluster.entries(), members(new_cluster)?.0);
+    let (index, term, conf_state) = (Some(entries.len() as u64), Some(1), Some(members.conf_state()));
+    if let Some(snap_dir) = snap_dir {
+        let metadata = Some(raftpb::SnapshotMetadata { conf_state: conf_state.clone(), index, term });
+        write_snap(&snap_dir, &raftpb::Snapshot { data: Some(v2_member_tree::encode(&members).into()), metadata })?;
+    }
+    let metadata = Metadata { node_id: new_cluster.member_id(name), cluster_id: Some(new_cluster.cluster_id) };
+    let mut log = Wal::create(wal::Options::new(wal_dir), &metadata, &entries, Some(&new_cluster.hard_state()))?;
+    log.append_snapshot(&walpb::Snapshot { index, term, conf_state })?;
+    Ok(log.close()?)
+}
+
+/// Returns the members of the new cluster, and their rows for the database.
+pub fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
+    let (mut members, mut batch) = (Members::default(), WriteBatch::default());
+    for member in &new_cluster.members {
+        members
+            .apply(MemberChange::Add(member.clone()), usize::MAX, &mut batch)
+            .map_err(|e| anyhow::anyhow!("{e:?}"))?;
+    }
+    let rows = batch.writes.into_iter().filter(|(bucket, ..)| *bucket == Bucket::Members);
+    Ok((members, rows.map(|(_, key, value)| (key, value)).collect()))
+}

@@ -1,0 +1,118 @@
+//! The command `snapshot save`: downloads a backup from a member.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+    time::Duration,
+};
+
+use actd_client::Client;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use super::restore;
+use crate::{
+    command::{Call, Command, Exit, INTERRUPTED},
+    files,
+    output::{code_name, write},
+};
+
+pub static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a backup of a member").group(&[&SAVE]);
+
+/// The command group `snapshot` of actdctl. Unlike that of etcdctl, it also has the commands that check and restore
+/// backup files.
+pub static ACTDCTL_SNAPSHOT: Command =
+    Command::new("snapshot", "Saves, checks and restores backups").group(&[&restore::RESTORE, &SAVE, &files::STATUS]);
+
+static SAVE: Command = Command::new(
+    "save <filename>",
+    "Writes a backup of a member to a file.\n\nFor example: snapshot save backup.db --endpoints=10.0.0.1:2379",
+)
+.remote(|call| Box::pin(save(call)));
+
+/// The size of a database file is a multiple of `SECTOR_BYTES`. In a backup, a SHA-256 digest follows the database. So
+/// the size of a file shows whether the digest is missing.
+const SECTOR_BYTES: u64 = 512;
+const DIGEST_BYTES: u64 = 32;
+
+async fn save(call: Call) -> Result<(), Exit> {
+    let [path] = &call.given.args[..] else {
+        return Err(Exit::bad_args("snapshot save expects one argument <filename>"));
+    };
+    let path = String::from_utf8_lossy(path).into_owned();
+    let target = call.target().await?;
+    if target.endpoints.len() != 1 {
+        let listed = target.endpoints.join(" ");
+        let text = format!("snapshot must be requested to one selected node, not multiple [{listed}]");
+        return Err(Exit::new(INTERRUPTED, text));
+    }
+    let client = call.client_of(target).await?;
+    let temp_path = format!("{path}.part");
+    // Without the flag `--command-timeout`, the download has no time limit.
+    let limit = call.timeout().filter(|_| call.given.is_set("command-timeout"));
+    let download = download_backup(&client, &temp_path);
+    let downloaded = match limit {
+        Some(limit) => {
+            tokio::time::timeout(limit, download).await.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
+        }
+        None => download.await,
+    };
+    let version = match downloaded.and_then(|version| install_backup(&temp_path, &path).map(|()| version)) {
+        Ok(version) => version,
+        Err(text) => {
+            let _ = fs::remove_file(&temp_path);
+            return Err(Exit::new(INTERRUPTED, text));
+        }
+    };
+    let mut text = format!("Snapshot saved at {path}\n");
+    if !version.is_empty() {
+        text += &format!("Server version {version}\n");
+    }
+    write(text.as_bytes())
+}
+
+/// Downloads the backup to the file `temp_path`. Returns the version of the backup's storage format.
+async fn download_backup(client: &Client, temp_path: &str) -> Result<String, String> {
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create(true).truncate(true).mode(0o600).open(temp_path);
+    let mut file: File = file.map_err(|e| format!("could not open {temp_path} ({e})"))?;
+    let status_text = |status: tonic::Status| match status.message() {
+        text if text.starts_with("etcdserver: ") || status.code() != tonic::Code::DeadlineExceeded => {
+            format!("rpc error: code = {} desc = {text}", code_name(status.code()))
+        }
+        text => text.to_owned(),
+    };
+    let mut responses = client.snapshot().await.map_err(|e| status_text(e.into()))?;
+    let (mut version, mut received) = (String::new(), 0);
+    // The progress bar is visible only if standard error is a terminal.
+    let style =
+        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").map_err(|e| e.to_string())?;
+    let progress = ProgressBar::new(0).with_style(style);
+    progress.enable_steady_tick(Duration::from_millis(200));
+    while let Some(response) = responses.message().await.map_err(status_text)? {
+        file.write_all(&response.blob).map_err(|e| format!("could not write snapshot: {e}"))?;
+        received += response.blob.len() as u64;
+        progress.set_length(received + response.remaining_bytes);
+        progress.set_position(received);
+        if !response.version.is_empty() {
+            version = response.version;
+        }
+    }
+    progress.finish_and_clear();
+    if received % SECTOR_BYTES != DIGEST_BYTES {
+        return Err(format!("sha256 checksum not found [bytes: {received}]"));
+    }
+    file.sync_all().map_err(|e| format!("could not write snapshot: {e}"))?;
+    Ok(version)
+}
+
+/// Renames the downloaded file from `temp_path` to `path`, and syncs the directory.
+fn install_backup(temp_path: &str, path: &str) -> Result<(), String> {
+    let rename = || -> io::Result<()> {
+        fs::rename(temp_path, path)?;
+        let dir = Path::new(path).parent().filter(|dir| !dir.as_os_str().is_empty());
+        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+    };
+    rename().map_err(|e| format!("could not rename {temp_path} to {path} ({e})"))
+}

@@ -1,0 +1,93 @@
+//! The command `blame`: shows who has changed a key, and when.
+
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::Value;
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    http::request,
+    output::{Format, write},
+};
+
+pub static BLAME: Command = Command::new(
+    "blame KEY",
+    "Shows who has created, changed or deleted a key, and when.\n\nChanges are shown until they are compacted. Each member \
+     remembers who has written through it; members that run etcd do not.",
+)
+.flags(&[
+    Flag::switch("prefix", "shows the changes of all keys that begin with KEY"),
+    Flag::int("limit", "20", "maximum number of changes"),
+])
+.remote(|call| Box::pin(blame(call)));
+
+async fn blame(call: Call) -> Result<(), Exit> {
+    let [key] = &call.given.args[..] else { return Err(Exit::bad_args("expected: blame KEY")) };
+    let format = Format::of(&call)?;
+    let target = call.target().await?;
+    // The client is only used to log in. Its token is sent with the request.
+    let client = call.client_of(target.clone()).await?;
+    let (is_prefix, limit) = (call.given.is_on("prefix"), call.given.int("limit"));
+    let path = format!("/blame?key={}&prefix={is_prefix}&limit={limit}", percent_encode(key, NON_ALPHANUMERIC));
+    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
+    if format == Format::Json {
+        return write(&body);
+    }
+    let found = serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
+    write(changes_table(&found, is_prefix).as_bytes())
+}
+
+/// Formats the response of the endpoint `/blame`.
+fn changes_table(found: &Value, with_keys: bool) -> String {
+    let text = |value: &Value| value.as_str().unwrap_or("?").to_owned();
+    let line = |cells: [&str; 5], key: &str| {
+        let [revision, time, change, by, from] = cells;
+        let line = format!("{revision:>10}  {time:<20}  {change:<8}  {by:<20}  {from:<21}  {key}");
+        line.trim_end().to_owned() + "\n"
+    };
+    let mut table = line(["REVISION", "TIME", "", "BY", "FROM"], if with_keys { "KEY" } else { "" });
+    let changes = || found["changes"].as_array().into_iter().flatten();
+    for change in changes() {
+        let [time, kind, by, from, key] = ["time", "change", "by", "from", "key"].map(|name| text(&change[name]));
+        let key = if with_keys { key } else { String::new() };
+        table += &line([&change["revision"].to_string(), &time, &kind, &by, &from], &key);
+    }
+    if changes().next().is_none() {
+        return "No changes found: the key has never existed, or its changes are compacted.\n".to_owned();
+    }
+    if changes().any(|change| change["by"].is_null()) {
+        table += "?: no member knows who has made this change.\n";
+    }
+    for member in found["missing_members"].as_array().into_iter().flatten() {
+        table += &format!("Cannot ask member {}: {}\n", text(&member["name"]), text(&member["reason"]));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn changes_are_shown_as_a_table() {
+        let found = json!({
+            "changes": [
+                { "revision": 9, "key": "/a", "change": "deleted", "time": "2026-12-23T12:03:07Z", "by": "alice", "from": "10.0.0.1:5555" },
+                { "revision": 4, "key": "/a", "change": "created", "time": null, "by": null, "from": null },
+            ],
+            "missing_members": [{ "name": "n2", "reason": "it runs etcd, which does not record this" }],
+        });
+        let expected = "
+  REVISION  TIME                            BY                    FROM
+         9  2026-12-23T12:03:07Z  deleted   alice                 10.0.0.1:5555
+         4  ?                     created   ?                     ?
+?: no member knows who has made this change.
+Cannot ask member n2: it runs etcd, which does not record this
+";
+        assert_eq!(format!("\n{}", changes_table(&found, false)), expected);
+        assert!(changes_table(&found, true).contains("10.0.0.1:5555          /a\n"));
+        assert!(changes_table(&json!({ "changes": [] }), false).starts_with("No changes"));
+    }
+}

@@ -1,0 +1,469 @@
+//! The command `doctor`: finds problems of a cluster, and says what to do. Members find their own problems
+//! (`monitor::problems`). This command collects them, and adds what can only be seen from the outside.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use actd_client::{
+    admin::{
+        ClusterStatus, MemberStatus,
+        problems::{
+            CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, PREFIX_FULL, Problem, ProblemKind,
+            STORE_FILLS, STORE_FULL,
+            Severity::{self, Critical, Note, Warning},
+        },
+    },
+    pb::etcdserverpb::{StatusRequest, StatusResponse},
+};
+use actd_replica::peer::client::Versions;
+use futures_util::future::join_all;
+use http::{Method, header};
+use serde::Serialize;
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    connect::Target,
+    http::{NO_SUCH_PAGE, request, request_full_response},
+    output::{Format, write},
+};
+
+pub static DOCTOR: Command = Command::new(
+    "doctor",
+    "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work. \
+     While authentication is enabled, only root sees the prefixes behind problems.\n\n\
+     Exit codes: 0 no problems, 1 warnings, 2 clients are affected now.",
+)
+.flags(&[Flag::switch_on("cluster", "also connect to the members that are not in --endpoints")])
+.remote(|call| Box::pin(doctor(call)));
+
+/// Exit code if clients are affected now.
+const CLIENTS_AFFECTED: u8 = 2;
+/// Exit code if there are only warnings.
+const WARNINGS: u8 = 1;
+/// Timeout of each request. The first line of the output must appear within two seconds.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+
+const fn kind(
+    id: &'static str,
+    severity: Severity,
+    title: &'static str,
+    effect: &'static str,
+    advice: &'static str,
+) -> ProblemKind {
+    ProblemKind { id, severity, alert: "", title, effect, advice }
+}
+
+static NO_ANSWER: ProblemKind = kind(
+    "no_answer",
+    Critical,
+    "No endpoint answers",
+    "Clients with these endpoints cannot connect.",
+    "Check --endpoints, whether the members run, and the network between them and this machine.",
+);
+static ENDPOINT_AWAY: ProblemKind = kind(
+    "endpoint_away",
+    Warning,
+    "An address for clients does not answer",
+    "Clients use the other members.",
+    "Start the member, or check the network between it and this machine.",
+);
+static MEMBER_SILENT: ProblemKind = kind(
+    "member_silent",
+    Warning,
+    "A member does not answer the others",
+    "Clients notice nothing while more than half of the members work.",
+    "Start the member, or check the network between the peer ports.",
+);
+static CLOCK_SKEW: ProblemKind = kind(
+    "clock_skew",
+    Warning,
+    "The clock of a member differs from that of this machine",
+    "TLS certificates and the times in logs depend on it.",
+    "Run a time service on all machines.",
+);
+static NO_TLS: ProblemKind = kind(
+    "no_tls",
+    Warning,
+    "Clients connect without TLS",
+    "Others in the network can read and change their data.",
+    "Set --cert-file and --key-file on the members.",
+);
+static TWO_VOTERS: ProblemKind = kind(
+    "two_voters",
+    Warning,
+    "The cluster has 2 voting members",
+    "All writes fail when either of them fails.",
+    "Add a third member.",
+);
+static EVEN_VOTERS: ProblemKind = kind(
+    "even_voters",
+    Note,
+    "The cluster has an even number of voting members",
+    "It tolerates only as many failures as with one member less.",
+    "Add or remove a member.",
+);
+static OLD_VERSION: ProblemKind = kind(
+    "old_version",
+    Note,
+    "The cluster stays at the version of an older etcd, so that you can go back to it",
+    "New features are off.",
+    "If you do not need to go back, run `actdctl cluster finish`.",
+);
+static KEYS_BEHIND_PROBLEMS: ProblemKind = kind(
+    "keys_behind_problems",
+    Note,
+    "The keys behind these problems",
+    "See above.",
+    "`actdctl du` and `actdctl blame --prefix` show more about these keys.",
+);
+
+/// A problem, and the members or endpoints that have it.
+#[derive(Clone, Debug, Serialize)]
+struct Finding {
+    members: BTreeSet<String>,
+    #[serde(flatten)]
+    problem: Problem,
+}
+
+/// The problems that were found so far.
+#[derive(Default)]
+struct Findings(Vec<Finding>);
+
+impl Findings {
+    /// Adds a problem. If several members report it with the same words, it is shown once.
+    fn add(&mut self, member: &str, problem: Problem) {
+        match self.0.iter_mut().find(|known| known.problem.text == problem.text) {
+            Some(known) => _ = known.members.insert(member.to_owned()),
+            None => self.0.push(Finding { members: BTreeSet::from([member.to_owned()]), problem }),
+        }
+    }
+
+    fn add_own(&mut self, member: &str, kind: &ProblemKind, details: &str) {
+        self.add(member, Problem::new(kind, String::new(), details));
+    }
+
+    /// Returns the problems as text, the worst first.
+    fn text(&self) -> String {
+        let mut sorted: Vec<_> = self.0.iter().collect();
+        sorted.sort_by_key(|finding| finding.problem.severity);
+        let text = |Finding { members, problem }: &Finding| {
+            let Problem { severity, since, text, effect, advice, .. } = problem;
+            let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
+            let members = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+            format!(
+                "{}: {text}{since}\n  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n",
+                severity.name()
+            )
+        };
+        sorted.into_iter().map(text).collect()
+    }
+
+    fn exit_code(&self) -> u8 {
+        match self.0.iter().map(|finding| finding.problem.severity).min() {
+            Some(Critical) => CLIENTS_AFFECTED,
+            Some(Warning) => WARNINGS,
+            Some(Note) | None => 0,
+        }
+    }
+}
+
+/// The answer of an endpoint: the state of the whole cluster, or the status of a single member that runs etcd.
+enum Answer {
+    Cluster(Vec<MemberStatus>),
+    Etcd(StatusResponse),
+}
+
+/// Sends requests to single endpoints.
+struct Prober {
+    call: Call,
+    target: Target,
+}
+
+impl Prober {
+    fn target_for(&self, endpoint: &str) -> Target {
+        Target { endpoints: vec![endpoint.to_owned()], user: None, ..self.target.clone() }
+    }
+
+    async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
+        // Looking up a name can take longer than the timeouts of the request.
+        let answer = tokio::time::timeout(TIMEOUT, self.ask_without_timeout(endpoint)).await;
+        answer.unwrap_or_else(|_| Err(format!("{endpoint}: no answer within {TIMEOUT:?}")))
+    }
+
+    async fn ask_without_timeout(&self, endpoint: &str) -> Result<Answer, String> {
+        let target = self.target_for(endpoint);
+        let page = (Method::GET, "/cluster");
+        match request(Some(TIMEOUT), &target, None, page, String::new()).await {
+            Ok(body) => {
+                let status: ClusterStatus =
+                    serde_json::from_slice(&body).map_err(|e| format!("invalid answer: {e}"))?;
+                Ok(Answer::Cluster(status.members))
+            }
+            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.etcd_status(endpoint).await.map(Answer::Etcd),
+            Err(exit) => Err(exit.text.replace("/cluster: ", ": ")),
+        }
+    }
+
+    async fn etcd_status(&self, endpoint: &str) -> Result<StatusResponse, String> {
+        let client = self.call.lazy_client(self.target_for(endpoint)).map_err(|exit| exit.text)?;
+        client.with_timeout(Some(TIMEOUT)).status(StatusRequest {}).await.map_err(|status| status.message().to_owned())
+    }
+
+    /// Checks the client port of a member: whether it answers, its clock, and its version.
+    async fn check_port(&self, endpoint: &str) -> Result<(Option<f64>, Versions), String> {
+        let page = (Method::GET, "/version");
+        let response =
+            request_full_response(Some(TIMEOUT), &self.target_for(endpoint), None, page, String::new()).await;
+        let response = response.map_err(|exit| exit.text.replace("/version: ", ": "))?;
+        let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
+        let date = date.and_then(|date| time::PrimitiveDateTime::parse(date, &HTTP_DATE).ok());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        let clock_ahead = date.map(|date| date.assume_utc().unix_timestamp() as f64 - now);
+        Ok((clock_ahead, serde_json::from_slice(response.body()).unwrap_or_default()))
+    }
+
+    /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns nothing
+    /// if the user is not root.
+    async fn keys_behind_problems(&self, endpoint: &str) -> Option<Vec<String>> {
+        let target = Target { endpoints: vec![endpoint.to_owned()], ..self.target.clone() };
+        let client = self.call.client_of(target.clone()).await.ok()?;
+        let body =
+            request(Some(TIMEOUT), &target, Some(&client), (Method::GET, "/causes"), String::new()).await.ok()?;
+        serde_json::from_slice(&body).ok()
+    }
+
+    fn uses_tls(&self, endpoint: &str) -> bool {
+        endpoint.starts_with("https://")
+            || endpoint.starts_with("unixs")
+            || !endpoint.contains("://") && matches!(self.target.tls(), Ok(Some(_)))
+    }
+}
+
+const HTTP_DATE: &[time::format_description::BorrowedFormatItem<'_>] = time::macros::format_description!(
+    "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
+);
+
+/// Adds the problems that the members have found themselves.
+fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
+    for member in members {
+        let name = if member.name.is_empty() { &member.id } else { &member.name };
+        // Each member is asked itself, so what the others say about it is not needed.
+        let problems = member.problems.iter().filter(|problem| problem.id != MEMBER_TROUBLE.id);
+        problems.for_each(|problem| found.add(name, problem.clone()));
+    }
+    // Just after a member has failed, the others may not have noticed it yet.
+    let is_reported = found.0.iter().any(|known| [MEMBER_AWAY.id, NO_QUORUM.id].contains(&known.problem.id.as_str()));
+    let silent: Vec<_> = members.iter().filter(|member| !member.answers && member.is_voter()).collect();
+    if !is_reported && !silent.is_empty() {
+        let voters = members.iter().filter(|member| member.is_voter()).count();
+        let kind = if voters - silent.len() <= voters / 2 { &NO_QUORUM } else { &MEMBER_SILENT };
+        found.add_own("all", kind, &silent.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", "));
+    }
+    match members.iter().filter(|member| member.is_voter()).count() {
+        2 => found.add_own("all", &TWO_VOTERS, ""),
+        voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
+        _ => {}
+    }
+}
+
+/// Adds the problems that the status of an etcd member shows.
+fn add_etcd_problems(endpoint: &str, status: &StatusResponse, found: &mut Findings) {
+    if status.leader == 0 {
+        found.add_own(endpoint, &NO_LEADER, "");
+    }
+    let (size, quota) = (status.db_size, status.db_size_quota);
+    if status.errors.iter().any(|error| error.contains("NOSPACE")) {
+        found.add_own(endpoint, &STORE_FULL, "");
+    } else if quota > 0 && size >= quota / 5 * 4 {
+        found.add_own(endpoint, &STORE_FILLS, "");
+    }
+    if status.errors.iter().any(|error| error.contains("CORRUPT")) {
+        found.add_own(endpoint, &CORRUPT, "");
+    }
+}
+
+/// Adds what the client port of a member shows.
+fn add_port_problems(endpoint: &str, port: &(Option<f64>, Versions), uses_tls: bool, found: &mut Findings) {
+    let (clock_ahead, versions) = port;
+    if let Some(ahead) = clock_ahead.filter(|ahead| ahead.abs() > CLOCK_SKEW_MAX.as_secs_f64()) {
+        found.add_own(endpoint, &CLOCK_SKEW, &format!("by {:.0} s", ahead.abs()));
+    }
+    let host = endpoint.trim_start_matches("http://");
+    let is_local = ["127.", "localhost", "[::1]", "unix"].iter().any(|local| host.starts_with(local));
+    if !uses_tls && !is_local {
+        found.add_own(endpoint, &NO_TLS, "");
+    }
+    if versions.release() != versions.reported_release {
+        found.add_own("all", &OLD_VERSION, &versions.reported_release);
+    }
+}
+
+async fn doctor(call: Call) -> Result<(), Exit> {
+    let (format, is_whole_cluster) = (Format::of(&call)?, call.given.is_on("cluster"));
+    let target = call.target().await?;
+    let (listed, prober) = (target.endpoints.clone(), Prober { call, target });
+    let answers = join_all(listed.iter().map(|endpoint| prober.ask(endpoint))).await;
+    let (mut found, mut members, mut errors) = (Findings::default(), Vec::<MemberStatus>::new(), Vec::new());
+    for (endpoint, answer) in listed.iter().zip(answers) {
+        match answer {
+            Ok(Answer::Cluster(list)) => merge(&mut members, list),
+            Ok(Answer::Etcd(status)) => {
+                add_etcd_problems(endpoint, &status, &mut found);
+                let role = if status.is_learner { "learner" } else { "follower" };
+                let id = actd_store::cluster::ids::hex(status.header.map_or(0, |header| header.member_id));
+                merge(
+                    &mut members,
+                    vec![MemberStatus { id, role: role.to_owned(), answers: true, ..Default::default() }],
+                );
+            }
+            Err(error) => errors.push((endpoint, error)),
+        }
+    }
+    let kind = if members.is_empty() { &NO_ANSWER } else { &ENDPOINT_AWAY };
+    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, kind, error));
+    add_member_problems(&members, &mut found);
+    let first_text = found.text();
+    if format != Format::Json {
+        // Print what is known before the next requests, which may have to wait for their timeout.
+        write(first_text.as_bytes())?;
+    }
+
+    let answered = |endpoint: &&String| errors.iter().all(|(failed, _)| failed != endpoint);
+    let mut endpoints: Vec<String> = listed.iter().filter(answered).cloned().collect();
+    if is_whole_cluster {
+        let urls = members.iter().filter(|member| member.answers).flat_map(|member| &member.client_urls);
+        let is_listed = |url: &&String| listed.iter().any(|known| url.ends_with(known.as_str()));
+        endpoints.extend(urls.filter(|url| !is_listed(url)).cloned());
+    }
+    let ports = join_all(endpoints.iter().map(|endpoint| prober.check_port(endpoint))).await;
+    let mut outside = Findings::default();
+    for (endpoint, port) in endpoints.iter().zip(&ports) {
+        match port {
+            Ok(port) => add_port_problems(endpoint, port, prober.uses_tls(endpoint), &mut outside),
+            Err(error) => outside.add_own(endpoint, &ENDPOINT_AWAY, error),
+        }
+    }
+    let omits_keys = |Finding { problem, .. }: &Finding| {
+        let is_about_keys =
+            [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS].iter().any(|kind| kind.id == problem.id);
+        is_about_keys && !problem.text.contains(" below ")
+    };
+    if found.0.iter().any(omits_keys) {
+        let ask = |endpoint| tokio::time::timeout(2 * TIMEOUT, prober.keys_behind_problems(endpoint));
+        let answers = join_all(endpoints.iter().map(|endpoint| ask(endpoint.as_str()))).await;
+        for (endpoint, texts) in endpoints.iter().zip(answers) {
+            for text in texts.ok().flatten().unwrap_or_default() {
+                outside.add_own(endpoint, &KEYS_BEHIND_PROBLEMS, &text);
+            }
+        }
+    }
+    let outside_text = outside.text();
+    found.0.extend(outside.0);
+    if format == Format::Json {
+        let report = serde_json::json!({ "members": members, "problems": found.0 });
+        write(format!("{report}\n").as_bytes())?;
+    } else {
+        let answering = members.iter().filter(|member| member.answers).count();
+        let summary = match (found.0.len(), members.len()) {
+            (_, 0) => String::new(),
+            (0, all) => format!("No problems found: {answering} of {all} members checked.\n"),
+            (_, all) => format!("{answering} of {all} members checked.\n"),
+        };
+        write((outside_text + &summary).as_bytes())?;
+    }
+    match found.exit_code() {
+        0 => Ok(()),
+        code => Err(Exit { code, ..Exit::default() }),
+    }
+}
+
+/// Adds the members of one answer. Two endpoints can describe the same member differently, for example if the network
+/// between the members is broken. Then the answer of the member itself counts.
+fn merge(members: &mut Vec<MemberStatus>, list: Vec<MemberStatus>) {
+    for new in list {
+        match members.iter_mut().find(|known| known.id == new.id) {
+            Some(known) if new.is_self || !known.answers => *known = new,
+            Some(_) => {}
+            None => members.push(new),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: &str, answers: bool) -> MemberStatus {
+        MemberStatus { id: id.to_owned(), name: id.to_owned(), answers, ..MemberStatus::default() }
+    }
+
+    #[test]
+    fn problems_that_several_members_report_are_shown_once_and_the_worst_first() {
+        let mut members = vec![member("a", true), member("b", true), member("c", false)];
+        let problem = |kind: &ProblemKind| Problem::new(kind, "2026-12-23T12:03:07Z".to_owned(), "c missing");
+        members[0].problems = vec![problem(&STORE_FILLS)];
+        members[1].problems = vec![problem(&NO_LEADER), problem(&STORE_FILLS)];
+        let mut found = Findings::default();
+        add_member_problems(&members, &mut found);
+        let text = found.text();
+        assert!(
+            text.starts_with("critical: There is no leader: c missing (since 2026-12-23T12:03:07Z)\n  seen by: b\n")
+        );
+        assert!(text.contains("warning: The store is almost full") && text.contains("seen by: a, b\n"), "{text}");
+        assert!(text.contains("A member does not answer the others: c"), "{text}");
+        assert_eq!(found.exit_code(), CLIENTS_AFFECTED);
+    }
+
+    #[test]
+    fn only_voters_count_for_the_size_of_the_cluster() {
+        let check = |voters: usize, expected: &[&str]| {
+            let mut members: Vec<_> = (0..=voters).map(|id| member(&id.to_string(), true)).collect();
+            members[0].role = "learner".to_owned();
+            members.iter_mut().for_each(|member| member.answers = true);
+            let mut found = Findings::default();
+            add_member_problems(&members, &mut found);
+            assert_eq!(found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
+        };
+        check(1, &[]);
+        check(2, &["two_voters"]);
+        check(3, &[]);
+        check(4, &["even_voters"]);
+    }
+
+    #[test]
+    fn what_a_client_port_shows() {
+        let check = |endpoint, clock_ahead, versions: &str, expected: &[&str]| {
+            let mut found = Findings::default();
+            let port = (clock_ahead, serde_json::from_str(versions).expect("versions"));
+            add_port_problems(endpoint, &port, endpoint.starts_with("https"), &mut found);
+            assert_eq!(found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
+        };
+        let same = r#"{"etcdserver":"3.7.1"}"#;
+        check("http://127.0.0.1:2379", Some(0.4), same, &[]);
+        check("https://10.0.0.1:2379", Some(-30.0), same, &["clock_skew"]);
+        check("http://10.0.0.1:2379", None, same, &["no_tls"]);
+        check("https://10.0.0.1:2379", None, r#"{"etcdserver":"3.4.0","release":"3.7.1"}"#, &["old_version"]);
+    }
+
+    #[test]
+    fn a_member_knows_its_own_state_best() {
+        let mut members = Vec::new();
+        merge(&mut members, vec![MemberStatus { is_self: true, ..member("a", true) }, member("b", false)]);
+        merge(&mut members, vec![member("a", false), MemberStatus { is_self: true, ..member("b", true) }]);
+        assert!(members.iter().all(|member| member.answers), "{members:?}");
+    }
+
+    #[test]
+    fn members_that_run_etcd() {
+        let mut found = Findings::default();
+        let errors = vec!["etcdserver: no leader".to_owned(), "memberID:1 alarm:NOSPACE ".to_owned()];
+        add_etcd_problems("x", &StatusResponse { errors, ..Default::default() }, &mut found);
+        assert_eq!(
+            found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(),
+            ["no_leader", "store_full"]
+        );
+    }
+}

@@ -1,0 +1,111 @@
+//! The command `du`: shows which keys fill the store, like the tool of this name for disks.
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde_json::Value;
+
+use crate::{
+    command::{Call, Command, Exit},
+    go,
+    http::request,
+    output::{Format, write},
+};
+
+pub static DU: Command = Command::new(
+    "du [PREFIX]",
+    "Shows which keys fill the store, and how fast they grow.\n\nFor example: du /registry/\n\
+            Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are compacted.",
+)
+.remote(|call| Box::pin(du(call)));
+
+/// Length of the bar of the largest child.
+const BAR_LEN: usize = 10;
+
+async fn du(call: Call) -> Result<(), Exit> {
+    let prefix = match &call.given.args[..] {
+        [] => &[][..],
+        [prefix] => prefix,
+        _ => return Err(Exit::bad_args("expected: du [PREFIX]")),
+    };
+    let format = Format::of(&call)?;
+    let target = call.target().await?;
+    // The client is only used to log in. Its token is sent with the request.
+    let client = call.client_of(target.clone()).await?;
+    let path = format!("/du?prefix={}", percent_encode(prefix, NON_ALPHANUMERIC));
+    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
+    if format == Format::Json {
+        return write(&body);
+    }
+    let sizes = serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
+    write(sizes_table(&sizes).as_bytes())
+}
+
+/// Formats the response of the endpoint `/du`.
+fn sizes_table(sizes: &Value) -> String {
+    let children = || sizes["children"].as_array().into_iter().flatten();
+    let largest = children().filter_map(|child| child["bytes"].as_u64()).max().unwrap_or(0).max(1);
+    let bar = |bytes: u64| "█".repeat((bytes * BAR_LEN as u64).div_ceil(largest) as usize);
+    let line = |size: &str, growth: &str, keys: &str, bar: &str, name: &str| {
+        format!("{size:>8} {growth:>10} {keys:>10}  {bar:<BAR_LEN$}  {name}\n")
+    };
+    let line_of = |value: &Value, bar: &str, name: &str| {
+        let size = go::format_size(value["bytes"].as_u64().unwrap_or(0));
+        line(&size, &format_growth(&value["growth_bytes_per_hour"]), &value["keys"].to_string(), bar, name)
+    };
+    let mut table = line("SIZE", "PER HOUR", "KEYS", "", "PREFIX");
+    for child in children() {
+        table += &line_of(child, &bar(child["bytes"].as_u64().unwrap_or(0)), &name(child));
+    }
+    let others = &sizes["others"];
+    if others["count"] != 0 {
+        table += &line_of(others, "", &format!("({} others)", others["count"]));
+    }
+    let name = name(sizes);
+    table + &line_of(sizes, "", &format!("{name}{}total", if name.is_empty() { "" } else { " " }))
+}
+
+fn format_growth(bytes_per_hour: &Value) -> String {
+    match bytes_per_hour.as_i64() {
+        None => String::new(),
+        Some(0) => "0".to_owned(),
+        Some(growth) => format!("{}{}", if growth > 0 { '+' } else { '-' }, go::format_size(growth.unsigned_abs())),
+    }
+}
+
+/// Returns the name of a prefix. Quotes it if it contains characters that a terminal cannot show.
+fn name(value: &Value) -> String {
+    let text = value["prefix"].as_str().unwrap_or_default();
+    let encoded = value["prefix_base64"].as_str().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
+    match encoded {
+        Some(bytes) => go::quote(&bytes),
+        None if text.contains(char::is_control) => go::quote(text.as_bytes()),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn sizes_are_shown_as_a_table() {
+        let child = |prefix: &str, bytes: u64, growth: Value| json!({ "prefix": prefix, "bytes": bytes, "keys": 7, "growth_bytes_per_hour": growth });
+        let mut sizes = child("/a/", 5_100_000, json!(-20_000));
+        let binary = json!({ "prefix": "\u{fffd}", "prefix_base64": "/w==", "bytes": 40, "keys": 1 });
+        sizes["children"] =
+            json!([child("/a/b/", 4_000_000, json!(1_500_000)), child("/a/\n", 1_000_000, json!(0)), binary]);
+        sizes["others"] = json!({ "count": 3, "keys": 4, "bytes": 99_960 });
+        let expected = r#"
+    SIZE   PER HOUR       KEYS              PREFIX
+  4.0 MB    +1.5 MB          7  ██████████  /a/b/
+  1.0 MB          0          7  ███         "/a/\n"
+    40 B                     1  █           "\xff"
+  100 kB                     4              (3 others)
+  5.1 MB     -20 kB          7              /a/ total
+"#;
+        assert_eq!(format!("\n{}", sizes_table(&sizes)), expected);
+    }
+}

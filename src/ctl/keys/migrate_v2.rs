@@ -1,0 +1,203 @@
+//! The command `migrate-v2`: copies keys of the v2 API to the v3 API.
+
+use std::collections::BTreeMap;
+
+use actd_client::{
+    Client,
+    pb::etcdserverpb::{
+        Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, response_op::Response,
+    },
+};
+use http::Method;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    http::request,
+    output::{decoded, write},
+};
+
+pub static MIGRATE_V2: Command = Command::new(
+    "migrate-v2",
+    "Copies keys of the v2 API to the v3 API. The copies have the same names, and a lease instead of a \
+     TTL.\n\nKeys that exist in the v3 API with another value are listed and stay as they are. The v2 keys stay, \
+     too. The first endpoint must serve the v2 API (--enable-v2).\n\nFor example: migrate-v2 --prefix=/services \
+     --dry-run",
+)
+.flags(&[
+    Flag::text("prefix", "/", "directory of the v2 API to copy"),
+    Flag::switch("dry-run", "only show what would be done"),
+])
+.remote(|call| Box::pin(migrate(call)));
+
+/// Maximum number of keys in one transaction.
+const KEYS_PER_TXN: usize = 64;
+/// Maximum number of bytes in one transaction. It is well below the size limit of a request.
+const TXN_BYTES_MAX: usize = 512 << 10;
+
+/// A node in a response of the v2 API.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Node {
+    key: String,
+    value: Option<String>,
+    dir: bool,
+    expiration: Option<String>,
+    ttl: i64,
+    nodes: Vec<Node>,
+}
+
+/// A response of the v2 API.
+#[derive(Debug, Deserialize)]
+struct Answer {
+    node: Node,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Key {
+    name: String,
+    value: String,
+    /// Seconds until the key or a directory above it expires.
+    ttl: Option<i64>,
+}
+
+/// Adds the keys in `node` to `keys`. `parent_ttl` is the shortest remaining time of the directories above `node`.
+/// Returns the number of empty directories.
+fn collect_keys(node: Node, parent_ttl: Option<i64>, keys: &mut Vec<Key>) -> usize {
+    let own_ttl = node.expiration.map(|_| node.ttl.max(1));
+    let ttl = own_ttl.into_iter().chain(parent_ttl).min();
+    match node.value {
+        Some(value) if !node.dir => {
+            keys.push(Key { name: node.key, value, ttl });
+            0
+        }
+        _ if node.nodes.is_empty() => 1,
+        _ => node.nodes.into_iter().map(|node| collect_keys(node, ttl, keys)).sum(),
+    }
+}
+
+/// Numbers of keys for the final message.
+#[derive(Debug, Default)]
+struct Report {
+    copied: usize,
+    /// How many of the copied keys have a lease.
+    with_lease: usize,
+    /// Keys that the v3 API already has with the same value.
+    same: usize,
+    /// Keys that the v3 API already has with another value.
+    different: usize,
+}
+
+async fn migrate(call: Call) -> Result<(), Exit> {
+    let (given, target) = (&call.given, call.target().await?);
+    if !given.args.is_empty() {
+        return Err(Exit::bad_args("migrate-v2 takes no arguments"));
+    }
+    let (prefix, is_dry_run) = (given.text("prefix").trim_matches('/'), given.is_on("dry-run"));
+    let names = prefix.split('/').filter(|name| !name.is_empty());
+    let path: String = names.map(|name| format!("/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
+    // The parameter `hidden` makes actd also return hidden keys, whose names begin with `_`. etcd ignores this
+    // parameter and leaves hidden keys out.
+    let path = format!("/v2/keys{path}?recursive=true&sorted=true&quorum=true&hidden=true");
+    let client = call.client_of(target.clone()).await?.with_timeout(call.timeout());
+    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
+    let mut json = serde_json::Deserializer::from_slice(&body);
+    // Subdirectories are nested JSON objects. Deep directories would exceed the parser's limit for nested objects.
+    json.disable_recursion_limit();
+    let answer = Answer::deserialize(&mut json);
+    let answer = answer.map_err(|e| Exit::failed(format!("cannot read the v2 keys: {e}")))?;
+    let mut keys = Vec::new();
+    let empty_dirs = collect_keys(answer.node, None, &mut keys);
+    let (mut report, mut leases) = (Report::default(), BTreeMap::new());
+    let mut remaining = &keys[..];
+    while !remaining.is_empty() {
+        let mut bytes = 0;
+        let fits_in_txn = |key: &&Key| {
+            bytes += key.name.len() + key.value.len();
+            bytes <= TXN_BYTES_MAX
+        };
+        let count = remaining.iter().take(KEYS_PER_TXN).take_while(fits_in_txn).count().max(1);
+        let (next, rest) = remaining.split_at(count);
+        copy_keys(&client, next, &mut leases, is_dry_run, &mut report).await?;
+        remaining = rest;
+    }
+    let Report { copied, with_lease, same, different } = report;
+    let heading = if is_dry_run { "Keys that would be copied" } else { "Copied keys" };
+    let text = format!(
+        "{heading}: {copied}, with a lease: {with_lease}. Keys that exist already with the same value: {same}, with another \
+         one: {different}. Empty directories, which the v3 API does not have: {empty_dirs}.\n"
+    );
+    write(text.as_bytes())?;
+    if different > 0 { Err(Exit::failed("some keys were not copied")) } else { Ok(()) }
+}
+
+/// Copies those `keys` that the v3 API does not have yet, or only counts them in a dry run. `leases` maps a TTL to the
+/// lease of all copies with this TTL.
+async fn copy_keys(
+    client: &Client,
+    keys: &[Key],
+    leases: &mut BTreeMap<i64, i64>,
+    is_dry_run: bool,
+    report: &mut Report,
+) -> Result<(), Exit> {
+    loop {
+        let read = |key: &Key| RequestOp::from(RangeRequest::from(&key.name));
+        let reads = TxnRequest { success: keys.iter().map(read).collect(), ..Default::default() };
+        let found = client.txn(reads).await?.responses;
+        let (mut missing, mut same, mut different) = (Vec::new(), 0, Vec::new());
+        for (key, found) in keys.iter().zip(found) {
+            let Some(Response::ResponseRange(found)) = found.response else { continue };
+            match found.kvs.first().map(decoded) {
+                None => missing.push(key),
+                Some(kv) if kv.value == key.value.as_bytes() => same += 1,
+                Some(_) => different.push(&key.name),
+            }
+        }
+        let mut txn = TxnRequest::default();
+        for key in &missing {
+            let lease = match key.ttl {
+                Some(ttl) if !is_dry_run => match leases.get(&ttl) {
+                    Some(lease) => *lease,
+                    None => {
+                        let lease = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.id;
+                        leases.insert(ttl, lease);
+                        lease
+                    }
+                },
+                _ => 0,
+            };
+            txn.compare.push(Compare::is_missing(&key.name));
+            txn.success.push(PutRequest::new(&key.name, &key.value).with_lease(lease).into());
+        }
+        // If another client has created one of the missing keys since the read above, the transaction fails. In this
+        // case, read the keys again.
+        if !is_dry_run && !missing.is_empty() && !client.txn(txn).await?.succeeded {
+            continue;
+        }
+        for name in &different {
+            write(format!("{name} exists with another value\n").as_bytes())?;
+        }
+        report.copied += missing.len();
+        report.with_lease += missing.iter().filter(|key| key.ttl.is_some()).count();
+        report.same += same;
+        report.different += different.len();
+        return Ok(());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_expire_no_later_than_their_directory() {
+        let text = r#"{"key":"/a","dir":true,"expiration":"…","ttl":50,"nodes":[
+            {"key":"/a/b","value":"1"}, {"key":"/a/c","value":"2","expiration":"…","ttl":70},
+            {"key":"/a/d","value":"","expiration":"…","ttl":0}, {"key":"/a/e","dir":true}]}"#;
+        let mut keys = Vec::new();
+        assert_eq!(collect_keys(serde_json::from_str(text).unwrap(), None, &mut keys), 1);
+        let found: Vec<_> = keys.iter().map(|key| (&*key.name, &*key.value, key.ttl)).collect();
+        assert_eq!(found, [("/a/b", "1", Some(50)), ("/a/c", "2", Some(50)), ("/a/d", "", Some(1))]);
+    }
+}

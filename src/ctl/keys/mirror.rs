@@ -1,0 +1,186 @@
+//! The command `make-mirror`: copies keys to another cluster, and keeps the copies up to date.
+
+use std::time::Duration;
+
+use actd_client::{
+    Client,
+    pb::{
+        etcdserverpb::{
+            DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+            request_op::Request,
+        },
+        record::Event,
+    },
+    prefix_end,
+};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::{
+    command::{Call, Command, Exit, Flag},
+    connect::{Target, name_and_password},
+    output::{decoded, decoded_event, write},
+};
+
+pub static MAKE_MIRROR: Command = Command::new(
+    "make-mirror [options] <destination>",
+    "Copies keys to another cluster, and keeps the copies up to date until it is stopped",
+)
+.flags(&[
+    Flag::text("prefix", "", "only keys with this prefix"),
+    Flag::text("dest-prefix", "", "replace --prefix with this prefix in the copies"),
+    Flag::switch("no-dest-prefix", "remove --prefix from the copied keys"),
+    Flag::int("rev", "0", "copy only changes from this revision on, without the keys that exist already"),
+    Flag::uint("max-txn-ops", "128", "maximum number of changes in one transaction"),
+    Flag::text("dest-cert", "", "file with the client's TLS certificate for the destination"),
+    Flag::text("dest-key", "", "file with the private key of --dest-cert"),
+    Flag::text("dest-cacert", "", "file with the CA certificates that verify the destination"),
+    Flag::switch_on("dest-insecure-transport", "connect to the destination without TLS"),
+    Flag::text("dest-user", "", "name[:password] at the destination"),
+    Flag::text("dest-password", "", "password at the destination"),
+])
+.remote(|call| Box::pin(mirror(call)));
+
+/// Number of keys that one request reads while [`Mirror::copy`] copies all keys.
+const KEYS_PER_PAGE: i64 = 1000;
+/// Interval at which the number of copied changes is printed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+struct Mirror {
+    source: Client,
+    destination: Client,
+    prefix: Vec<u8>,
+    /// Replaces `prefix` in the keys of the copies.
+    new_prefix: Vec<u8>,
+    txn_ops_max: usize,
+    /// Number of puts and deletes that have been written to the destination.
+    copied: u64,
+}
+
+async fn mirror(call: Call) -> Result<(), Exit> {
+    let given = &call.given;
+    if given.args.len() != 1 {
+        return Err(Exit::bad_args("make-mirror takes one destination argument"));
+    }
+    if given.is_set("dest-prefix") && given.is_on("no-dest-prefix") {
+        let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+        return Err(Exit::bad_args(text));
+    }
+    let destination = Target {
+        endpoints: vec![given.arg(0)],
+        cert: given.text("dest-cert").to_owned(),
+        key: given.text("dest-key").to_owned(),
+        cacert: given.text("dest-cacert").to_owned(),
+        insecure_transport: given.is_on("dest-insecure-transport"),
+        user: name_and_password(given.text("dest-user"), given.text("dest-password"), "Destination Password: ")?,
+        ..Target::default()
+    };
+    let (prefix, new_prefix) = (given.text("prefix"), given.text("dest-prefix"));
+    let new_prefix = if new_prefix.is_empty() && !given.is_on("no-dest-prefix") { prefix } else { new_prefix };
+    let mut mirror = Mirror {
+        source: call.client().await?,
+        destination: call.client_of(destination).await?,
+        prefix: prefix.as_bytes().to_vec(),
+        new_prefix: new_prefix.as_bytes().to_vec(),
+        txn_ops_max: usize::try_from(given.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
+        copied: 0,
+    };
+    let next_revision = match given.int("rev") {
+        0 | 1 => mirror.copy().await? + 1,
+        revision => revision,
+    };
+    Err(mirror.follow(next_revision).await)
+}
+
+impl Mirror {
+    /// Returns the range of all keys that begin with `prefix`.
+    fn range(&self) -> (Vec<u8>, Vec<u8>) {
+        if self.prefix.is_empty() { (vec![0], vec![0]) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
+    }
+
+    fn mirrored_key(&self, key: &[u8]) -> Vec<u8> {
+        [&self.new_prefix, key.strip_prefix(&self.prefix[..]).unwrap_or(key)].concat()
+    }
+
+    /// Copies all keys as they are at the current revision. Returns this revision.
+    async fn copy(&mut self) -> Result<i64, Exit> {
+        let (mut key, range_end) = self.range();
+        let mut revision = 0;
+        loop {
+            let page = RangeRequest {
+                key: key.clone().into(),
+                range_end: range_end.clone().into(),
+                limit: KEYS_PER_PAGE,
+                revision,
+                ..Default::default()
+            };
+            let page = self.source.range(page).await?;
+            if revision == 0 {
+                revision = page.header.as_ref().map_or(0, |header| header.revision);
+            }
+            for kv in page.kvs.iter().map(decoded) {
+                self.destination.put(self.mirrored_key(&kv.key), &kv.value).await?;
+                self.copied += 1;
+                key = [&kv.key[..], &[0]].concat();
+            }
+            if !page.more {
+                return Ok(revision);
+            }
+        }
+    }
+
+    /// Copies all changes from `start_revision` on. Returns only after an error.
+    async fn follow(&mut self, start_revision: i64) -> Exit {
+        let (key, range_end) = self.range();
+        let create =
+            WatchCreateRequest { key: key.into(), range_end: range_end.into(), start_revision, ..Default::default() };
+        let mut watch = self.source.watch_responses(create);
+        let mut report_timer = interval(REPORT_INTERVAL);
+        report_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        report_timer.reset();
+        loop {
+            let response = tokio::select! {
+                response = watch.next() => response,
+                _ = report_timer.tick() => match write(format!("{}\n", self.copied).as_bytes()) {
+                    Ok(()) => continue,
+                    Err(exit) => return exit,
+                },
+            };
+            let response = match response {
+                Ok(response) if response.compact_revision > 0 => {
+                    return Exit::failed("etcdserver: mvcc: required revision has been compacted");
+                }
+                Ok(response) if response.canceled => return Exit::failed(response.cancel_reason),
+                Ok(response) => response,
+                Err(status) => return status.into(),
+            };
+            let events: Vec<Event> = response.events.iter().map(decoded_event).collect();
+            if let Err(exit) = self.apply(&events).await {
+                return exit;
+            }
+        }
+    }
+
+    /// Writes the changes to the destination, with one transaction per revision. A revision with more than
+    /// `txn_ops_max` changes is split.
+    async fn apply(&mut self, events: &[Event]) -> Result<(), Exit> {
+        let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        for events in
+            events.chunk_by(|a, b| revision(a) == revision(b)).flat_map(|events| events.chunks(self.txn_ops_max))
+        {
+            let success: Vec<RequestOp> = events.iter().map(|event| self.mirrored_op(event)).collect();
+            self.copied += success.len() as u64;
+            self.destination.txn(TxnRequest { success, ..Default::default() }).await?;
+        }
+        Ok(())
+    }
+
+    fn mirrored_op(&self, event: &Event) -> RequestOp {
+        let kv = event.kv.clone().unwrap_or_default();
+        let key = self.mirrored_key(&kv.key).into();
+        let request = match event.is_delete() {
+            true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+            false => Request::RequestPut(PutRequest { key, value: kv.value, ..Default::default() }),
+        };
+        RequestOp { request: Some(request) }
+    }
+}

@@ -1,0 +1,181 @@
+//! The command line tool `actdctl`. If it is started through a link named `etcdctl` or `etcdutl`, it has the commands,
+//! flags, output and exit codes of that tool.
+//!
+//! [`command`] parses command lines, [`connect`] creates a client from the global flags, and [`output`] prints
+//! responses in etcdctl's formats. The commands are in [`keys`], [`cluster`], [`inspect`], [`backup`], [`files`] and
+//! [`bench`]. Begin with `keys/kv.rs`. This crate knows the files of a member, but not the server.
+
+#![allow(clippy::disallowed_methods, reason = "a command line tool runs no actors, so it may use clocks and block")]
+
+mod backup;
+mod bench;
+pub mod cluster;
+pub mod command;
+mod completion;
+pub mod connect;
+mod files;
+pub mod go;
+pub mod http;
+pub mod inspect;
+pub mod keys;
+pub mod output;
+mod table;
+mod terminal;
+
+use std::{ffi::OsString, io::Write, path::Path, process::ExitCode};
+
+use self::command::{Command, Exit, ParsedCommandLine};
+use crate::{
+    backup::past,
+    bench::check,
+    cluster::{alarms, endpoints, members, migrate, recover, users},
+    files::{export, save},
+    inspect::{blame, doctor, du, limits, top},
+    keys::{concurrency, kv, leases, migrate_v2, mirror, txn, watch},
+};
+
+/// The tool that this program behaves like. Determined by the name under which it was started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tool {
+    Actdctl,
+    Etcdctl,
+    Etcdutl,
+}
+
+impl Tool {
+    fn from_program_name(program: &OsString) -> Option<Self> {
+        match Path::new(program).file_stem()?.to_str()? {
+            "actdctl" => Some(Tool::Actdctl),
+            "etcdctl" => Some(Tool::Etcdctl),
+            "etcdutl" => Some(Tool::Etcdutl),
+            _ => None,
+        }
+    }
+
+    fn root(self) -> &'static Command {
+        match self {
+            Tool::Actdctl => &ACTDCTL,
+            Tool::Etcdctl => &ETCDCTL,
+            Tool::Etcdutl => &ETCDUTL,
+        }
+    }
+}
+
+static ACTDCTL: Command = Command::new(
+    "actdctl",
+    "Client for actd and etcd clusters, and tools for their files.\n\n\
+     Examples:\n  actdctl put greeting hello\n  actdctl get --prefix /registry/\n  \
+     actdctl endpoint status --cluster -w table\n  actdctl snapshot save backup.db",
+)
+.shared_flags(connect::GLOBAL_FLAGS)
+.sections(&[
+    ("Keys", &[&kv::PUT, &kv::ACTDCTL_GET, &kv::DEL, &txn::TXN, &watch::WATCH, &leases::LEASE, &kv::COMPACTION]),
+    (
+        "Cluster",
+        &[
+            &endpoints::ENDPOINT,
+            &members::ACTDCTL_MEMBER,
+            &alarms::ALARM,
+            &save::ACTDCTL_SNAPSHOT,
+            &endpoints::DEFRAG,
+            &members::MOVE_LEADER,
+            &migrate::CLUSTER,
+            &members::DOWNGRADE,
+            &mirror::MAKE_MIRROR,
+            &migrate_v2::MIGRATE_V2,
+            &check::CHECK,
+            &bench::BENCH,
+            &doctor::DOCTOR,
+            &recover::RECOVER,
+            &top::TOP,
+            &du::DU,
+            &blame::BLAME,
+            &limits::ACTORS,
+            &limits::GATES,
+            &limits::LIMIT,
+        ],
+    ),
+    ("Backups and the past", &[&backup::BACKUP, &backup::restore::RESTORE, &past::DIFF, &past::UNDO]),
+    ("Concurrency", &[&concurrency::LOCK, &concurrency::ELECT]),
+    ("Authentication", &[&users::AUTH, &users::USER, &users::ROLE]),
+    (
+        "Other commands",
+        &[&files::HASHKV, &export::EXPORT, &completion::COMPLETION, &completion::OPTIONS, &completion::VERSION],
+    ),
+]);
+
+static ETCDCTL: Command = Command::new("etcdctl", "A command line client for etcd and actd.")
+    .shared_flags(connect::GLOBAL_FLAGS)
+    .sections(&[
+        (
+            "Key-value commands",
+            &[&kv::COMPACTION, &kv::DEL, &kv::GET, &leases::LEASE, &kv::PUT, &txn::TXN, &watch::WATCH],
+        ),
+        (
+            "Cluster maintenance commands",
+            &[
+                &alarms::ALARM,
+                &endpoints::DEFRAG,
+                &members::DOWNGRADE,
+                &endpoints::ENDPOINT,
+                &members::MEMBER,
+                &members::MOVE_LEADER,
+                &save::ETCDCTL_SNAPSHOT,
+            ],
+        ),
+        ("Concurrency commands", &[&concurrency::ELECT, &concurrency::LOCK]),
+        ("Authentication commands", &[&users::AUTH, &users::ROLE, &users::USER]),
+        (
+            "Utility commands",
+            &[&check::CHECK, &completion::COMPLETION, &mirror::MAKE_MIRROR, &completion::OPTIONS, &completion::VERSION],
+        ),
+    ]);
+
+static ETCDUTL: Command = Command::new("etcdutl", "Tools for the files of stopped etcd members.")
+    .shared_flags(files::ETCDUTL_FLAGS)
+    .group(&[
+        &completion::COMPLETION,
+        &files::DEFRAG,
+        &files::HASHKV,
+        &files::MIGRATE,
+        &files::ETCDUTL_SNAPSHOT,
+        &completion::VERSION,
+    ]);
+
+/// Runs the command line `args`, which begins with the name of the program.
+pub fn run(args: &[OsString]) -> ExitCode {
+    run_if_named(args).unwrap_or_else(|| run_as(Tool::Actdctl, args))
+}
+
+/// Runs the command line `args` if the program has the name of a command line tool.
+pub fn run_if_named(args: &[OsString]) -> Option<ExitCode> {
+    args.first().and_then(Tool::from_program_name).map(|tool| run_as(tool, args))
+}
+
+fn run_as(tool: Tool, args: &[OsString]) -> ExitCode {
+    let (call, task) = match command::parse(tool.root(), args.get(1..).unwrap_or_default()) {
+        Ok(ParsedCommandLine::HelpPage(text)) => return report_result(output::write(text.as_bytes())),
+        Ok(ParsedCommandLine::Run(call, task)) => (call, task),
+        Err(exit) => return report_result(Err(exit)),
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = match runtime {
+        Ok(runtime) => runtime,
+        Err(e) => return report_result(Err(Exit::failed(format!("cannot start: {e}")))),
+    };
+    let result = runtime.block_on(task(call));
+    // Exit without waiting for threads that are still reading from the terminal.
+    runtime.shutdown_background();
+    report_result(result)
+}
+
+/// Prints the error if the command has failed. Returns the exit code of the program.
+fn report_result(result: Result<(), Exit>) -> ExitCode {
+    let Err(exit) = result else { return ExitCode::SUCCESS };
+    let mut stderr = std::io::stderr().lock();
+    if !exit.text.is_empty() {
+        let _ = writeln!(stderr, "Error: {}", exit.text);
+    }
+    let _ = stderr.write_all(exit.usage.as_bytes());
+    ExitCode::from(exit.code)
+}

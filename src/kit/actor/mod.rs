@@ -1,0 +1,62 @@
+//! Infrastructure that all actors share: inboxes, limits, statistics and threads.
+//!
+//! An actor consists of a core, which is a plain deterministic struct, and a shell that runs it. This module provides
+//! * the inbox: a bounded **data lane** and a small **control lane** that is served first ([`inbox`]),
+//! * **gates** that limit how much work is admitted ([`gate`]), and divide it between the [owners](owner) of requests
+//!   ([`fair_queue`]),
+//! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
+//!   changes their settings at runtime,
+//! * statistics of threads ([`threads`]),
+//! * the shell and its thread ([`shell`], [`placement`]), and a shell for simulations ([`stepped`]),
+//! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
+//! * threads for blocking work ([`jobs`]),
+//! * a [`watchdog`] that logs actors that hang.
+//!
+//! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
+//! ignores the capacity of a mailbox. The inbox sends at most one wake-up at a time, so the mailbox cannot grow.
+
+mod channel;
+pub mod control;
+pub mod fair_queue;
+pub mod gate;
+pub mod inbox;
+pub mod jobs;
+pub mod owner;
+pub mod placement;
+pub mod registry;
+pub mod shell;
+pub mod stats;
+pub mod stepped;
+#[cfg(test)]
+mod tests;
+pub mod threads;
+pub mod timers;
+pub mod tuning;
+pub mod turn;
+pub mod watchdog;
+
+pub use fair_queue::Source;
+pub use gate::{Gate, Permit, QueueFull};
+pub use inbox::{Inbox, Sender};
+pub use jobs::Worker;
+pub use owner::Owner;
+pub use registry::Registry;
+pub use shell::{Actor, spawn_task};
+pub use stats::{Controls, Stats};
+pub use turn::{Environment, NoEffect, Turn};
+
+/// A message of the data lane.
+pub trait Message: Send + Unpin + 'static {
+    /// Names of the kinds of messages. Statistics are separate for each kind.
+    const KINDS: &'static [&'static str];
+
+    /// Index into [`Message::KINDS`].
+    fn kind(&self) -> usize {
+        0
+    }
+
+    /// Approximate memory use of the message, which counts towards the size limit of the inbox.
+    fn bytes(&self) -> usize {
+        0
+    }
+}

@@ -1,0 +1,269 @@
+//! The table of all actors: the task of each actor, its thread, and whether a panic ends the process. The section
+//! `src/DECISIONS.md` explains why raft, the log writer and the applier have separate threads.
+
+use std::time::Instant;
+
+use super::{Actor, Environment, Inbox, Message, Registry, Sender, shell, threads};
+use crate::sim;
+
+/// Threads that run actors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Thread {
+    /// Raft and the connections to other members.
+    Raft,
+    Wal,
+    Apply,
+    /// Syncs the store, which blocks the thread. No actor runs here.
+    Checkpoint,
+    /// Compresses changes for the continuous backup.
+    Backup,
+    /// Actors with little work.
+    Shared,
+    /// The threads that serve RPCs, one per core. [`ActorThreads`] does not start them.
+    Rpc,
+}
+
+/// What limits the messages in an inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InboxLimit {
+    /// The capacity of the inbox.
+    Capacity,
+    /// Each message holds a permit of a gate.
+    Gates,
+    /// The number of requests that clients send. Operators cannot change the settings of such an actor, because it also
+    /// has to handle the requests that would change them back.
+    Clients,
+}
+
+#[derive(Debug)]
+pub struct ActorInfo {
+    /// The part of an actor's name before the first `-`, for example `rpc` for the actor `rpc-0`.
+    pub kind: &'static str,
+    /// Describes to operators what the actor does. Completes the sentence "this actor …".
+    pub task: &'static str,
+    pub thread: Thread,
+    /// Whether a panic ends the process. If false, the actor is restarted after a panic.
+    pub is_vital: bool,
+    pub inbox_limit: InboxLimit,
+    /// Whether the inbox uses the standard library's channel, which takes no lock, instead of flume.
+    pub has_lock_free_inbox: bool,
+    /// The smallest capacity that an operator can set.
+    pub capacity_min: usize,
+    /// The reason why the actor cannot be paused. `None` if it can.
+    pub reason_against_pause: Option<&'static str>,
+}
+
+const DEFAULT_INFO: ActorInfo = ActorInfo {
+    kind: "",
+    task: "",
+    thread: Thread::Shared,
+    is_vital: true,
+    inbox_limit: InboxLimit::Capacity,
+    has_lock_free_inbox: false,
+    capacity_min: 1,
+    reason_against_pause: None,
+};
+
+/// All actors, in the order in which a request passes through them.
+pub const ACTORS: &[ActorInfo] = &[
+    ActorInfo {
+        kind: "rpc",
+        task: "serves the connections of clients",
+        thread: Thread::Rpc,
+        inbox_limit: InboxLimit::Clients,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "raft",
+        task: "replicates log entries to the other members and decides which are committed",
+        thread: Thread::Raft,
+        inbox_limit: InboxLimit::Gates,
+        has_lock_free_inbox: true,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "wal",
+        task: "writes log entries to disk and syncs them",
+        thread: Thread::Wal,
+        has_lock_free_inbox: true,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "peer",
+        task: "sends log entries and messages to one other member",
+        // A full inbox drops messages, and some of them are writes that this member forwards to the leader. So the
+        // inbox must not be too small.
+        capacity_min: 256,
+        thread: Thread::Raft,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "apply",
+        task: "executes committed requests on the key space",
+        thread: Thread::Apply,
+        has_lock_free_inbox: true,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "watch_hub",
+        task: "sends changes to the watchers of one RPC thread",
+        thread: Thread::Rpc,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "lease_expirer",
+        task: "renews leases and revokes those that have expired, on the leader",
+        reason_against_pause: Some("leases would expire although their clients renew them"),
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "membership",
+        task: "replaces lost voters, sets the cluster version, and notices a removal, recovery or split",
+        reason_against_pause: Some("it would later change the cluster because of outdated answers"),
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "snapshotter",
+        task: "starts syncs and backups of the store, and sends it to members that are too far behind",
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "accounts",
+        task: "keeps the budgets, ranks the owners, and writes the authors of changes and the audit log",
+        reason_against_pause: Some("budgets could not be lifted, and writes would be missing in the audit log"),
+        ..DEFAULT_INFO
+    },
+    ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
+    ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..DEFAULT_INFO },
+    ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },
+    ActorInfo { kind: "defragmenter", task: "frees the disk space of deleted rows", ..DEFAULT_INFO },
+    ActorInfo {
+        kind: "timeline",
+        task: "lets a quorum confirm which revision belongs to each second",
+        reason_against_pause: Some("the backup would stop, and no other member would take it over"),
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "backup",
+        task: "decides who ships the continuous backup, and uploads all changes twice a second",
+        thread: Thread::Backup,
+        ..DEFAULT_INFO
+    },
+    ActorInfo {
+        kind: "monitor",
+        task: "measures the load, finds problems, and stops writes before the disk is full",
+        reason_against_pause: Some("nothing would stop writes before the disk is full"),
+        ..DEFAULT_INFO
+    },
+];
+
+/// Index of the actor's row in [`ACTORS`].
+pub fn table_index(actor: &str) -> Option<usize> {
+    let kind = actor.split('-').next().unwrap_or(actor);
+    ACTORS.iter().position(|row| row.kind == kind)
+}
+
+/// The row of [`ACTORS`] for an actor. Panics if the table does not contain the actor.
+pub fn actor_info(actor: &str) -> &'static ActorInfo {
+    &ACTORS[table_index(actor).expect("every actor is in the placement table")]
+}
+
+/// Starts actors on their threads. Each of these threads is an arbiter, which is actix's name for a thread with an
+/// event loop. A thread starts when it is needed for the first time.
+pub struct ActorThreads {
+    registry: Registry,
+    running: Vec<(Thread, actix_rt::Arbiter)>,
+}
+
+impl ActorThreads {
+    /// Starts no thread yet. Each actor that is started later is added to `registry`.
+    pub fn new(registry: Registry) -> Self {
+        Self { registry, running: Vec::new() }
+    }
+
+    /// Starts an actor on the thread that [`ACTORS`] lists for it. `environment` carries out its effects, and is `()` if it
+    /// has none. A panic of the actor ends the process.
+    pub fn start<A: Actor>(
+        &mut self,
+        inbox: Inbox<A::Message, A::Control>,
+        environment: impl Environment<A> + Send,
+        make: impl FnOnce() -> A + Send + 'static,
+    ) {
+        let thread = self.register(&inbox, true);
+        shell::spawn_shell(&thread, inbox, environment, || (make(), None));
+    }
+
+    /// Starts an actor that survives a panic: it keeps its inbox, and `make` creates a new core.
+    pub fn start_restartable<A: Actor>(
+        &mut self,
+        inbox: Inbox<A::Message, A::Control>,
+        environment: impl Environment<A> + Send,
+        make: impl Fn() -> A + Send + 'static,
+    ) {
+        let thread = self.register(&inbox, false);
+        shell::spawn_shell(&thread, inbox, environment, || (make(), Some(Box::new(make))));
+    }
+
+    /// Adds an actor to the registry, and returns its thread.
+    fn register<M: Message, C: Send + 'static>(
+        &mut self,
+        inbox: &Inbox<M, C>,
+        is_vital: bool,
+    ) -> actix_rt::ArbiterHandle {
+        let info = actor_info(inbox.stats.name);
+        assert_eq!(info.is_vital, is_vital, "{} must be started as its row in `ACTORS` says", info.kind);
+        self.registry.add_actor(&inbox.stats, inbox.wake_callback());
+        self.thread_handle(info.thread)
+    }
+
+    /// Returns the handle of `thread`. Starts the thread if necessary.
+    pub fn thread_handle(&mut self, thread: Thread) -> actix_rt::ArbiterHandle {
+        if sim::machine().is_some() {
+            return actix_rt::System::current().arbiter().clone();
+        }
+        if let Some((_, arbiter)) = self.running.iter().find(|(t, _)| *t == thread) {
+            return arbiter.handle();
+        }
+        let arbiter = actix_rt::Arbiter::with_tokio_rt(move || {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            // A thread without sockets waits on a futex, which is cheaper to wake than `epoll`.
+            if !matches!(thread, Thread::Wal | Thread::Apply) {
+                runtime.enable_io();
+            }
+            runtime.enable_time().build().expect("cannot start a runtime")
+        });
+        let (handle, registry) = (arbiter.handle(), self.registry.clone());
+        arbiter.spawn(async move { threads::observe_thread(&registry, &format!("{thread:?}").to_lowercase()) });
+        self.running.push((thread, arbiter));
+        handle
+    }
+
+    /// Stops all threads and waits until they have ended.
+    pub fn stop(self) {
+        for (_, arbiter) in self.running {
+            arbiter.stop();
+            let _ = arbiter.join();
+        }
+    }
+}
+
+/// An actor drops this when it has stopped.
+pub type StopSignal = flume::Sender<()>;
+
+/// Sends `stop_message` to an actor and waits until it has stopped. Returns false if it is still running at `deadline`.
+pub async fn stop_actor<M, C>(actor: &Sender<M, C>, stop_message: fn(StopSignal) -> C, deadline: Instant) -> bool
+where
+    M: Message,
+    C: Send + 'static,
+{
+    let (signal, stopped) = flume::bounded(0);
+    actor.control(stop_message(signal));
+    let has_stopped = tokio::time::timeout_at(deadline.into(), stopped.recv_async()).await.is_ok();
+    if !has_stopped {
+        tracing::warn!(
+            actor = actor.stats.name,
+            "actor did not stop in time; exiting anyway: all acknowledged writes are in the write-ahead log"
+        );
+    }
+    has_stopped
+}

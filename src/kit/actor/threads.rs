@@ -1,0 +1,191 @@
+//! Measures the threads that run actors and RPCs: how busy they are, and for how long a single task blocks all others.
+//! Also keeps slow work from slowing down requests: with a lower priority, and with pauses.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::Duration,
+};
+
+use tokio::{runtime::Handle, time::Instant};
+
+use super::Registry;
+use crate::metrics::AtomicHistogram;
+
+/// Bounds of the histogram buckets for the time that a task waits for its thread, in seconds.
+const DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+
+/// The unit of the times in `/proc`.
+const MILLIS_PER_TICK: u64 = 10;
+
+/// Niceness of threads for slow work. When all cores are busy, other threads get about ten times as much CPU time.
+const SLOW_WORK_NICENESS: i32 = 10;
+
+/// Lowers the priority of the current thread. Threads for slow work, such as long reads, call this so that other
+/// threads run first when all cores are busy.
+pub fn lower_priority() {
+    // On systems other than Linux, this call would change the priority of the whole process.
+    if cfg!(target_os = "linux")
+        && let Err(e) = rustix::process::setpriority_process(None, SLOW_WORK_NICENESS)
+    {
+        tracing::debug!("cannot lower the priority of a thread: {e}");
+    }
+}
+
+/// Pauses long work after each millisecond while clients write, so that it uses only a part of a core. The work must
+/// run on a thread of its own.
+pub struct Pacer {
+    pause: Duration,
+    /// Total time for which the work may still pause.
+    pause_left: Duration,
+    /// The number of writes at the last check.
+    writes: u64,
+    /// End of the last pause, or the start of the work.
+    work_began: Instant,
+}
+
+impl Pacer {
+    const WORK_TIME: Duration = Duration::from_millis(1);
+
+    /// `pause` is the duration of each pause, and `total_max` limits the sum of all pauses.
+    pub fn new(pause: Duration, total_max: Duration) -> Self {
+        Self { pause, pause_left: total_max, writes: 0, work_began: Instant::now() }
+    }
+
+    /// Pauses if a pause is due. Call this function often, for example for each row. The result of `write_count` must
+    /// change with each write.
+    pub fn step(&mut self, write_count: impl FnOnce() -> u64) {
+        if self.work_began.elapsed() < Self::WORK_TIME {
+            return;
+        }
+        let writes = write_count();
+        if writes != std::mem::replace(&mut self.writes, writes)
+            && let Some(left) = self.pause_left.checked_sub(self.pause)
+        {
+            self.pause_left = left;
+            thread::park_timeout(self.pause);
+        }
+        self.work_began = Instant::now();
+    }
+}
+
+/// Measurements of one thread.
+#[derive(Clone)]
+pub struct ThreadStats {
+    pub name: Arc<str>,
+    runtime: Handle,
+    /// Histogram of the times for which a task had to wait for this thread.
+    pub delays: Arc<AtomicHistogram>,
+    /// Whether a task of [`Self::measure_delay`] still waits.
+    is_measuring: Arc<AtomicBool>,
+}
+
+impl ThreadStats {
+    /// Total time in which the thread was busy and did not wait for work, since the process started.
+    pub fn busy_time(&self) -> Duration {
+        self.runtime.metrics().worker_total_busy_duration(0)
+    }
+
+    /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
+    pub fn is_measuring(&self) -> bool {
+        self.is_measuring.load(Relaxed)
+    }
+
+    /// Records how long a new task has to wait for the thread. Does not wake a thread that sleeps.
+    pub fn measure_delay(&self) {
+        let is_sleeping = self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
+        if is_sleeping {
+            self.delays.record(Duration::ZERO);
+        } else if !self.is_measuring.swap(true, Relaxed) {
+            let (delays, is_measuring, began) = (self.delays.clone(), self.is_measuring.clone(), Instant::now());
+            self.runtime.spawn(async move {
+                delays.record(began.elapsed());
+                is_measuring.store(false, Relaxed);
+            });
+        }
+    }
+}
+
+/// Returns the CPU time of all threads of the process by name, also of those that libraries have started. Empty without
+/// `/proc`. The sum of a name falls when one of its threads ends.
+pub fn cpu_times() -> BTreeMap<String, Duration> {
+    let mut times = BTreeMap::<_, Duration>::new();
+    for task in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let Ok(stat) = fs::read_to_string(task.path().join("stat")) else { continue };
+        // The name is in parentheses, and may contain any character. The times in user and kernel mode are fields 14 and 15.
+        let Some((name, fields)) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')) else { continue };
+        let ticks: u64 = fields.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        *times.entry(name.to_owned()).or_default() += Duration::from_millis(ticks * MILLIS_PER_TICK);
+    }
+    times
+}
+
+/// Names the current thread, and adds it to the registry. Must run within the thread's runtime.
+pub fn observe_thread(registry: &Registry, name: &str) {
+    // For `top` and `perf`, on Linux. actix gives all its threads names that begin with the same 15 characters.
+    let _ = fs::write("/proc/thread-self/comm", name);
+    measure_thread(registry, name);
+}
+
+/// Like [`observe_thread`], but the thread keeps its name in the system. That of the main thread is the name of the process.
+pub fn measure_thread(registry: &Registry, name: &str) {
+    let (runtime, delays) = (Handle::current(), Arc::new(AtomicHistogram::new(DELAY_BUCKETS)));
+    registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_are_measured_without_waking_a_sleeping_thread() {
+        let (registry, (release, released)) = (Registry::default(), std::sync::mpsc::channel::<()>());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { observe_thread(&registry, "test") });
+        let (stats, (stop, stopped)) = (registry.threads().remove(0), tokio::sync::oneshot::channel::<()>());
+        let running = thread::spawn(move || runtime.block_on(stopped));
+        let wake_ups = || stats.runtime.metrics().worker_park_unpark_count(0);
+        let wait_until = |condition: &dyn Fn() -> bool| {
+            let began = Instant::now();
+            while !condition() {
+                assert!(began.elapsed() < Duration::from_secs(10));
+                thread::yield_now();
+            }
+        };
+        wait_until(&|| wake_ups() == 1);
+        stats.measure_delay();
+        assert_eq!((stats.delays.counts().total(), stats.delays.sum(), wake_ups()), (1, Duration::ZERO, 1));
+
+        let (start, started) = std::sync::mpsc::channel();
+        stats.runtime.spawn(async move { (start.send(()), released.recv()) });
+        started.recv().unwrap();
+        stats.measure_delay();
+        let blocked_at = Instant::now();
+        wait_until(&|| blocked_at.elapsed() > Duration::from_millis(5));
+        assert!(stats.is_measuring());
+        drop(release);
+        wait_until(&|| stats.delays.sum() >= Duration::from_millis(5));
+        drop(stop);
+        running.join().unwrap().unwrap_err();
+    }
+
+    #[test]
+    fn long_work_pauses_only_for_writes_and_within_its_limit() {
+        let ms = Duration::from_millis;
+        let (mut writes, mut pacer) = (0, Pacer::new(ms(2), ms(5)));
+        let mut step = |is_writing: bool| {
+            while pacer.work_began.elapsed() < Pacer::WORK_TIME {
+                std::hint::spin_loop();
+            }
+            writes += u64::from(is_writing);
+            pacer.step(|| writes);
+            pacer.pause_left
+        };
+        assert_eq!([false, true, false, true, true].map(&mut step), [ms(5), ms(3), ms(3), ms(1), ms(1)]);
+    }
+}

@@ -1,0 +1,8 @@
+//! Parses and formats values as Go does, so that flags, URLs and logs look as in etcd.
+
+pub mod duration;
+pub mod syntax;
+pub mod url;
+
+pub use duration::GoDuration;
+pub use url::Url;

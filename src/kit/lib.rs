@@ -1,0 +1,17 @@
+//! What all parts of actd are made of. It knows nothing about keys, raft or flags.
+//!
+//! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here.
+//! - [`disk`]: the file system behind a trait, a simulated disk, and the atomic replacement of a file.
+//! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.
+//! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own metrics.
+//! - [`go`]: durations, URLs and numbers in the formats that etcd inherits from Go.
+//! - [`sim`]: switches and hooks for the simulation. They do nothing in a release.
+
+pub mod actor;
+pub mod disk;
+pub mod go;
+pub mod logs;
+pub mod metrics;
+pub mod profile;
+pub mod sim;
+pub mod web;

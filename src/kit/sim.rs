@@ -1,0 +1,288 @@
+//! Support for the simulation tests. The simulation can enable known bugs in the cores of the actors, to check that the
+//! tests detect these bugs. The simulation also counts how often rare branches run.
+//!
+//! The simulated bugs and the counters exist only in builds with debug assertions. In a release, [`has`] always returns
+//! false and [`count_branch`] does nothing. The state of this module is separate for each thread, because each
+//! simulated cluster runs in one thread.
+//!
+//! The simulation of whole servers (`tests/operator`) also sets a [`Machine`], for all threads of its process.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc, LazyLock, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::Waker,
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use object_store::ObjectStore;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// Replaces the threads, the peer network and the backup's target of the member that runs at the moment.
+pub trait Machine: Sync {
+    /// Starts a thread that runs only while all others wait.
+    fn start_thread(&self, job: Box<dyn FnOnce() + Send>);
+    /// Lets other threads run, until the [`Self::thread_waker`] of the current one is woken.
+    fn park_thread(&self);
+    fn thread_waker(&self) -> Waker;
+    fn sleep(&self, duration: Duration);
+    /// Ends the process. Nothing that it does afterwards can be seen by others.
+    fn exit(&self, code: i32);
+    fn listen(&self, host_port: &str) -> flume::Receiver<Box<dyn Connection>>;
+    fn connect(&self, host_port: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
+    fn bucket(&self) -> Arc<dyn ObjectStore>;
+}
+
+pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+static MACHINE: OnceLock<&'static dyn Machine> = OnceLock::new();
+
+pub fn set_machine(machine: &'static dyn Machine) {
+    MACHINE.get_or_init(|| machine);
+}
+
+/// Returns `None` on a real server.
+pub fn machine() -> Option<&'static dyn Machine> {
+    if cfg!(debug_assertions) { MACHINE.get().copied() } else { None }
+}
+
+/// A bug that the simulation tests must detect. Codes such as H-1 name past bugs of etcd in
+/// `tests/data/reference/semantics.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// H-1: the applied index becomes durable before the data of the applied entries.
+    AppliedIndexBeforeData,
+    /// H-2: a log entry is acknowledged before it is synced.
+    AckBeforeSync,
+    /// H-3: a member that installs a snapshot keeps its old users and permissions.
+    SnapshotKeepsOldUsers,
+    /// H-4: while a compaction deletes rows, data is committed without the applied index that belongs to it.
+    DataWithoutAppliedIndex,
+    /// H-5: a watcher receives a progress notification before older events.
+    ProgressOvertakesEvents,
+    /// H-6: after a member has installed a snapshot, its watchers continue at an older revision.
+    WatchGoesBack,
+    /// H-7: a watcher that reads old events from the store receives the events of one revision twice.
+    EventTwice,
+    /// H-8: events that did not fit into the buffer of a slow watcher are lost.
+    SlowWatcherLosesEvents,
+    /// H-9: if a compaction has deleted the newest rows, the store continues at a lower revision after a restart.
+    RevisionGoesDown,
+    /// H-10: a compaction removes a tombstone that was written exactly at the revision of the compaction.
+    CompactionRemovesTombstone,
+    /// H-11: log entries that are part of an installed snapshot are applied again.
+    EntriesAppliedTwice,
+    /// H-12: a transaction that reads a compacted revision is rejected only by the member that has proposed it.
+    UncheckedTxnRevisions,
+    /// H-13: a compaction that continues after a restart deletes too many rows.
+    ResumedCompactionLosesRows,
+    /// H-14: a watcher that starts at a future revision receives progress notifications before this revision.
+    EarlyProgress,
+    /// H-15: a watcher that starts at a future revision receives older events after the member has installed a
+    /// snapshot.
+    EarlyEvents,
+    /// H-16: after a member has installed a snapshot, it still writes to the old store.
+    InstallKeepsOldStore,
+    /// H-17: a read round that is retried uses the same id as before. An outdated answer to the first try is then
+    /// accepted.
+    ReusedReadRoundId,
+    /// H-24: applied entries are deleted from the log, although the store has not synced their effects yet.
+    LogDroppedTooEarly,
+    /// H-27: when a lease is revoked, members delete its keys in different orders.
+    DifferentDeletionOrder,
+    /// H-33: the caller of a membership change gets its answer before raft uses the new members.
+    MemberChangeAnsweredTooEarly,
+    /// H-39: a new leader ignores the remaining times in lease checkpoints, and gives all leases their full TTL.
+    IgnoredLeaseCheckpoint,
+    /// The renewal of a lease does not clear the remaining time in its checkpoint. So the next leader revokes the lease
+    /// too early.
+    RenewalKeepsCheckpoint,
+    /// H-40: a member that is no longer the leader still revokes leases that it considers expired.
+    RevocationByFormerLeader,
+    /// LE-16: a client gets a lock or wins an election, although its lease expired while it waited.
+    LockWithoutLease,
+    /// If a member cannot read a row while it applies a write, it treats the write as refused and goes on.
+    FailedReadRefusesWrite,
+    /// A member never syncs its log.
+    NoSync,
+    /// A leader replaces a voter although no quorum of the remaining voters responds.
+    ReplacementWithoutQuorum,
+    /// A member that was replaced joins like any new member, so it votes again although no voter is missing.
+    ReturnedMemberVotes,
+
+    // The following bugs need an operator, so `tests/operator` looks for them.
+    /// A member without data takes its initial id in a restored cluster.
+    EmptyMemberJoinsRestore,
+    /// A member without data takes its initial id if a member says that it has never run.
+    OutdatedAnswerGivesOldId,
+    /// Each applier checks the addition of a learner against its own `--max-learners`.
+    OwnLearnerLimit,
+    /// A member leaves although the others have no quorum without it.
+    LeaveWithoutQuorum,
+    /// A member without data creates a cluster although members with data call it.
+    CallersIgnored,
+    /// A member gives up its data for a recovered cluster that lacks committed entries.
+    RecoveryOverridesNewerData,
+    /// A member continues the series of another cluster that has the same id.
+    BackupContinuesTwin,
+    /// A member confirms seconds of the backup without asking a quorum.
+    BackupTrustsOwnProgress,
+    /// A member confirms seconds of the backup before it has compared its clock with others.
+    BackupTrustsUncomparedClock,
+    /// A base is offered for the time in its name, although the clock of its member was not confirmed.
+    BaseTrustsOwnClock,
+    /// A member deletes what is old by its own clock.
+    BackupThinnedByClock,
+    /// Nobody checks that the changes since the last base are complete.
+    BackupGapIgnored,
+}
+
+impl Bug {
+    /// The bugs that `tests/simulation` must find.
+    pub const ALL: [Bug; 28] = [
+        Bug::AppliedIndexBeforeData,
+        Bug::AckBeforeSync,
+        Bug::SnapshotKeepsOldUsers,
+        Bug::DataWithoutAppliedIndex,
+        Bug::ProgressOvertakesEvents,
+        Bug::WatchGoesBack,
+        Bug::EventTwice,
+        Bug::SlowWatcherLosesEvents,
+        Bug::RevisionGoesDown,
+        Bug::CompactionRemovesTombstone,
+        Bug::EntriesAppliedTwice,
+        Bug::UncheckedTxnRevisions,
+        Bug::ResumedCompactionLosesRows,
+        Bug::EarlyProgress,
+        Bug::EarlyEvents,
+        Bug::InstallKeepsOldStore,
+        Bug::ReusedReadRoundId,
+        Bug::LogDroppedTooEarly,
+        Bug::DifferentDeletionOrder,
+        Bug::MemberChangeAnsweredTooEarly,
+        Bug::IgnoredLeaseCheckpoint,
+        Bug::RenewalKeepsCheckpoint,
+        Bug::RevocationByFormerLeader,
+        Bug::LockWithoutLease,
+        Bug::FailedReadRefusesWrite,
+        Bug::NoSync,
+        Bug::ReplacementWithoutQuorum,
+        Bug::ReturnedMemberVotes,
+    ];
+}
+
+/// The hasher for all hash maps in the cores of actors. The results of a core must not depend on the order of a hash
+/// map. To find code that breaks this rule, the simulation gives each map a different order. A repeated run uses the
+/// same orders.
+#[cfg(debug_assertions)]
+type Hasher = seeded::SeededHasher;
+#[cfg(not(debug_assertions))]
+type Hasher = std::hash::RandomState;
+
+pub type HashMap<K, V> = std::collections::HashMap<K, V, Hasher>;
+pub type HashSet<T> = std::collections::HashSet<T, Hasher>;
+
+thread_local! {
+    static ENABLED_BUG: Cell<Option<Bug>> = const { Cell::new(None) };
+    static CREATED_MAP_COUNT: Cell<u64> = const { Cell::new(0) };
+    static BRANCH_COUNTS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// Starts a simulation run in which the cores have the given bug. `None` means no bug.
+pub fn start_run(bug: Option<Bug>) {
+    ENABLED_BUG.set(bug);
+    CREATED_MAP_COUNT.set(0);
+}
+
+/// Returns whether the simulation has enabled this bug.
+pub fn has(bug: Bug) -> bool {
+    cfg!(debug_assertions) && ENABLED_BUG.get() == Some(bug)
+}
+
+/// Panics once if the environment variable `SIM_PANIC_IN_ACTOR` names the kind of `actor`.
+pub fn panic_if_asked(actor: &str) {
+    static KIND: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("SIM_PANIC_IN_ACTOR").ok());
+    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+    if cfg!(debug_assertions) && KIND.is_some() && KIND.as_deref() == actor.split('-').next() {
+        assert!(HAS_PANICKED.swap(true, Relaxed), "a simulated panic in the actor {actor}");
+    }
+}
+
+/// Counts one execution of a rare branch. `branch` is the name under which the simulation reports it.
+pub fn count_branch(branch: &'static str) {
+    if cfg!(debug_assertions) {
+        BRANCH_COUNTS.with_borrow_mut(|branch_counts| *branch_counts.entry(branch).or_default() += 1);
+    }
+}
+
+/// Returns how often each rare branch has run in this thread since the last call of this function.
+pub fn take_branch_counts() -> BTreeMap<&'static str, u64> {
+    BRANCH_COUNTS.take()
+}
+
+#[cfg(debug_assertions)]
+mod seeded {
+    use std::hash::{BuildHasher, DefaultHasher, Hasher};
+
+    use super::CREATED_MAP_COUNT;
+
+    /// The hasher of one map. Its number is different for each map that a run creates.
+    #[derive(Clone, Debug)]
+    pub struct SeededHasher(u64);
+
+    impl Default for SeededHasher {
+        fn default() -> Self {
+            Self(CREATED_MAP_COUNT.replace(CREATED_MAP_COUNT.get() + 1))
+        }
+    }
+
+    impl BuildHasher for SeededHasher {
+        type Hasher = DefaultHasher;
+
+        fn build_hasher(&self) -> DefaultHasher {
+            let mut hasher = DefaultHasher::new();
+            hasher.write_u64(self.0);
+            hasher
+        }
+    }
+}
+
+static HAS_SMALL_LIMITS: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether this process runs unit tests. See [`limit`](crate::limit).
+pub fn has_small_limits() -> bool {
+    HAS_SMALL_LIMITS.load(Relaxed)
+}
+
+#[doc(hidden)]
+pub extern "C" fn use_small_limits() {
+    HAS_SMALL_LIMITS.store(true, Relaxed);
+}
+
+/// A limit that is small in the unit tests of all crates, so that little data reaches it. It is constant in a release.
+///
+/// A feature could not do this: `cargo test` would also turn it on in the server that other tests start.
+#[macro_export]
+macro_rules! limit {
+    ($real:expr, in_tests: $small:expr) => {
+        if cfg!(any(test, debug_assertions)) && $crate::sim::has_small_limits() { $small } else { $real }
+    };
+}
+
+/// Turns on the small values of each [`limit`] before the unit tests of this crate begin.
+#[macro_export]
+macro_rules! use_small_limits_in_tests {
+    () => {
+        // SAFETY: the loader calls the functions in this section before `main`. This one only sets an atomic flag.
+        #[cfg(test)]
+        #[used]
+        #[cfg_attr(target_vendor = "apple", unsafe(link_section = "__DATA,__mod_init_func"))]
+        #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array"))]
+        static USE_SMALL_LIMITS: extern "C" fn() = $crate::sim::use_small_limits;
+    };
+}

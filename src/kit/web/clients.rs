@@ -1,0 +1,661 @@
+//! Divides connections and memory between clients, so that no client can use up either.
+//!
+//! **Memory** is held for requests that have arrived, for responses that their clients have not read, and for watches.
+//! When half of the limit is in use, connections that use more than their share get no further responses until they
+//! have read the previous ones. When seven eighths are in use, their large requests are refused. Each address has the
+//! same share, and so has each connection of an address. This is not enough if, for example, a client sends nothing but
+//! headers. So at the limit, the server closes the connection that holds the most memory, of the address that holds the
+//! most. A connection without requests and unread responses never waits, so there is no deadlock.
+//!
+//! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time.
+//!
+//! A connection with only a few short requests in progress is not counted, so these requests cost nothing here.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, HashMap},
+    net::{IpAddr, Ipv6Addr},
+    pin::pin,
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+    task::Waker,
+    time::Duration,
+};
+
+use bytes::{Buf, Bytes};
+use http_body::Body;
+use http_body_util::BodyExt;
+use tokio::{sync::Notify, task::AbortHandle};
+
+use crate::{logs::PerCauseLogLimiter, web::refusals};
+
+/// Requests and responses up to this size are not counted, because [`CALL_BYTES`] includes them.
+const SMALL_BYTES: usize = 4 << 10;
+/// Memory for a call in progress: its task, its state in the HTTP library, and a short request or response.
+pub const CALL_BYTES: usize = 6 << 10;
+/// Connections that are reserved for clients on this machine, such as operators and health checks.
+const LOCAL_CONNECTIONS: usize = 8;
+
+/// Time in which clients learn that their connection ends.
+const DRAIN_NOTICE: Duration = Duration::from_millis(50);
+/// The same time for clients that write. They cannot repeat a write that was cut off, so a busy one gets longer.
+const DRAIN_NOTICE_FOR_WRITERS: Duration = Duration::from_millis(500);
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+
+/// All clients of the listeners that share these limits.
+#[derive(Clone)]
+pub struct Clients(Arc<Shared>);
+
+struct Shared {
+    connections_max: usize,
+    memory_max: usize,
+    memory_used: AtomicUsize,
+    /// [`Shared::divide_memory`] runs again when `memory_used` reaches this value.
+    next_division_bytes: AtomicUsize,
+    /// Whether some clients must wait for memory.
+    is_memory_short: AtomicBool,
+    /// The id of the newest connection. Also serves as a clock: it orders the times at which clients sent something.
+    newest_id: AtomicU64,
+    connections: Mutex<BTreeMap<u64, Arc<State>>>,
+    connection_closed: Notify,
+    /// Whether clients must use another server from now on.
+    is_draining: AtomicBool,
+}
+
+/// The result of [`source_address`] for a client. `None` for Unix sockets.
+type Source = Option<IpAddr>;
+
+/// Returns the address that stands for a client when clients share a limit. All addresses of an IPv6 network (/64)
+/// count as one client, because one machine can use all of them.
+pub fn source_address(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+/// The connection of a client.
+#[derive(Clone)]
+pub struct Client(Arc<State>);
+
+struct State {
+    clients: Clients,
+    source: Source,
+    /// Memory that is held for this connection.
+    memory: AtomicUsize,
+    /// The part of `memory` that is released when messages have been handled and responses have been read.
+    transfers: AtomicUsize,
+    must_wait: AtomicBool,
+    /// A client that must wait may continue when `transfers` has fallen to this value.
+    transfer_share: AtomicUsize,
+    may_continue: Notify,
+    calls: AtomicUsize,
+    /// When the client last sent something: the value of `newest_id` at that time. 0 if it has sent nothing.
+    last_received: AtomicU64,
+    is_closing: AtomicBool,
+    /// The tasks that serve the connection. Aborting them closes it.
+    tasks: Mutex<Vec<AbortHandle>>,
+    /// Wakes the task that serves the connection.
+    waker: OnceLock<Waker>,
+}
+
+/// Keeps a connection in the list of open connections.
+pub struct OpenConnection {
+    id: u64,
+    pub client: Client,
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        let shared = &self.client.0.clients.0;
+        shared.lock_connections().remove(&self.id);
+        shared.connection_closed.notify_waiters();
+    }
+}
+
+impl Clients {
+    pub fn new(connections_max: usize, memory_max: usize) -> Self {
+        Self(Arc::new(Shared {
+            connections_max,
+            memory_max,
+            memory_used: 0.into(),
+            next_division_bytes: (memory_max / 2).into(),
+            is_memory_short: false.into(),
+            newest_id: 0.into(),
+            connections: Mutex::default(),
+            connection_closed: Notify::new(),
+            is_draining: false.into(),
+        }))
+    }
+
+    /// Sends clients to other servers: refuses new connections, and closes each open one when its requests have ended.
+    /// Waits until all are closed, or until `is_writing` returns false. Clients can repeat reads and watches that are
+    /// still in progress then.
+    pub async fn drain(&self, timeout: Duration, is_writing: impl Fn() -> bool) {
+        self.0.is_draining.store(true, SeqCst);
+        self.0.lock_connections().values().filter_map(|state| state.waker.get()).for_each(Waker::wake_by_ref);
+        let wait = async {
+            // A client may still send requests until it knows that the connection ends.
+            let (began, mut notice, mut idle_checks) = (tokio::time::Instant::now(), DRAIN_NOTICE, 0);
+            while idle_checks < 2 && !self.0.lock_connections().is_empty() {
+                if is_writing() {
+                    (notice, idle_checks) = (DRAIN_NOTICE_FOR_WRITERS, 0);
+                } else if began.elapsed() >= notice {
+                    idle_checks += 1;
+                }
+                tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+        };
+        if !self.0.lock_connections().is_empty() && tokio::time::timeout(timeout, wait).await.is_err() {
+            tracing::warn!("some writes of clients have not ended in time");
+        }
+    }
+
+    /// Accepts clients again after [`Self::drain`].
+    pub fn resume(&self) {
+        self.0.is_draining.store(false, SeqCst);
+    }
+
+    /// Adds a new connection. If there are too many, first closes others. If none can be closed, logs a warning and
+    /// returns `None`: all connections are in use, and this client already has its share of them.
+    pub async fn open(&self, address: Option<IpAddr>, is_local: bool) -> Option<OpenConnection> {
+        if self.0.is_draining.load(Relaxed) {
+            return None;
+        }
+        let source = address.map(source_address);
+        let connections_max =
+            self.0.connections_max - if is_local { 0 } else { LOCAL_CONNECTIONS.min(self.0.connections_max / 4) };
+        loop {
+            let mut closed = pin!(self.0.connection_closed.notified());
+            closed.as_mut().enable();
+            {
+                let mut connections = self.0.lock_connections();
+                if connections.len() < connections_max {
+                    let id = self.0.newest_id.fetch_add(1, Relaxed) + 1;
+                    let client = self.new_client(source);
+                    connections.insert(id, client.0.clone());
+                    return Some(OpenConnection { id, client });
+                }
+                if !close_idle(&connections, connections_max, source) {
+                    if let Some(suppressed) = LOG_LIMITER.admit("refused") {
+                        tracing::warn!(
+                            address = address.map(tracing::field::display),
+                            suppressed,
+                            "refused a connection: the limit of connections is reached, and all are in use; to raise \
+                             it, raise the limit of open files (ulimit -n)"
+                        );
+                    }
+                    return None;
+                }
+            }
+            closed.await;
+        }
+    }
+
+    fn new_client(&self, source: Source) -> Client {
+        Client(Arc::new(State {
+            clients: self.clone(),
+            source,
+            memory: 0.into(),
+            transfers: 0.into(),
+            must_wait: false.into(),
+            transfer_share: 0.into(),
+            may_continue: Notify::new(),
+            calls: 0.into(),
+            last_received: 0.into(),
+            is_closing: false.into(),
+            tasks: Mutex::default(),
+            waker: OnceLock::new(),
+        }))
+    }
+
+    /// The memory that is held for clients, and its limit.
+    pub fn memory(&self) -> (usize, usize) {
+        (self.0.memory_used.load(Relaxed), self.0.memory_max)
+    }
+}
+
+/// Makes room for a new connection from `source`. Closes the connections that have been idle for the longest time,
+/// first those of addresses that have more than their share. If no connection is idle, closes one of an address that
+/// has more than its share, unless this is `source` itself. Returns false if nothing can be closed.
+fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, source: Source) -> bool {
+    if connections.values().any(|state| state.is_closing.load(Relaxed)) {
+        return true;
+    }
+    let mut counts = HashMap::from([(source, 0_usize)]);
+    connections.values().for_each(|state| *counts.entry(state.source).or_default() += 1);
+    let share = connections_max / counts.len();
+    let has_more_than_share = |state: &State| counts[&state.source] > share;
+    let is_idle = |state: &State| state.calls.load(Relaxed) == 0;
+    let mut closable: Vec<_> = connections
+        .values()
+        .filter(|state| is_idle(state) || has_more_than_share(state) && counts[&source] < share)
+        .map(|state| ((!is_idle(state), !has_more_than_share(state), state.last_received.load(Relaxed)), state))
+        .collect();
+    // Sorting takes long if there are many connections, so close a hundredth of them at once.
+    closable.sort_by_key(|(order, _)| *order);
+    let idle_count = closable.iter().filter(|((is_busy, ..), _)| !is_busy).count();
+    closable.truncate((connections.len() / 100).min(idle_count).max(1));
+    closable.iter().for_each(|(_, state)| {
+        state.close("all connections are in use; closed those that were idle for the longest time")
+    });
+    !closable.is_empty()
+}
+
+impl Shared {
+    fn lock_connections(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<State>>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// If at least this much memory is in use, clients that use more than their share must wait.
+    fn shortage_threshold(&self) -> usize {
+        self.memory_max / 2
+    }
+
+    /// Decides which clients must wait for memory, and closes connections if the limit is reached.
+    fn divide_memory(&self) {
+        let connections = self.lock_connections();
+        // The memory of each address, and the number of its connections that hold memory.
+        let mut sources: HashMap<Source, (usize, usize)> = HashMap::new();
+        let open = || connections.values().filter(|state| !state.is_closing.load(Relaxed));
+        let mut total = 0;
+        for (state, bytes) in open().map(|state| (state, state.memory.load(Relaxed))).filter(|(_, bytes)| *bytes > 0) {
+            let (source_bytes, holders) = sources.entry(state.source).or_default();
+            *source_bytes += bytes;
+            *holders += 1;
+            total += bytes;
+        }
+        while total > self.memory_max {
+            let size = |state: &State| (sources.get(&state.source).copied(), state.memory.load(Relaxed));
+            let Some(largest) = open().max_by_key(|state| size(state)) else { break };
+            let bytes = largest.memory.load(Relaxed);
+            largest.close("clients hold too much memory; closed the connection that holds the most");
+            total -= bytes.min(total);
+            sources.entry(largest.source).and_modify(|(left, _)| *left -= bytes.min(*left));
+        }
+        let share = self.shortage_threshold() / sources.len().max(1);
+        // `None` if the address of the client has no more than its share.
+        let transfer_share = |state: &State| {
+            let (source_bytes, holders) = sources.get(&state.source).copied().unwrap_or_default();
+            (source_bytes > share).then(|| share / holders)
+        };
+        let has_more_than_share =
+            |state: &State| transfer_share(state).is_some_and(|share| state.transfers.load(SeqCst) > share);
+        loop {
+            let used = self.memory_used.load(SeqCst);
+            let is_memory_short = used >= self.shortage_threshold();
+            for state in connections.values() {
+                if is_memory_short && has_more_than_share(state) {
+                    state.transfer_share.store(transfer_share(state).unwrap_or_default(), SeqCst);
+                    state.must_wait.store(true, SeqCst);
+                }
+                // Check again: everything may have been released before `must_wait` was set.
+                if !is_memory_short || !has_more_than_share(state) {
+                    state.stop_waiting();
+                }
+            }
+            self.is_memory_short.store(is_memory_short, SeqCst);
+            let next = if is_memory_short { used + self.memory_max / 64 } else { self.shortage_threshold() };
+            self.next_division_bytes.store(next, SeqCst);
+            // If memory was released in the meantime, `release` may not have seen the new value of `is_memory_short`.
+            // So decide again.
+            if is_memory_short == (self.memory_used.load(SeqCst) >= self.shortage_threshold()) {
+                return;
+            }
+        }
+    }
+}
+
+impl State {
+    fn lock_tasks(&self) -> MutexGuard<'_, Vec<AbortHandle>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self, reason: &'static str) {
+        if !self.is_closing.swap(true, SeqCst) {
+            self.lock_tasks().drain(..).for_each(|task| task.abort());
+            refusals::count(reason);
+            if let Some(suppressed) = LOG_LIMITER.admit(reason) {
+                let address = self.source.map(tracing::field::display);
+                tracing::warn!(address, bytes = self.memory.load(Relaxed), suppressed, "{reason}");
+            }
+        }
+    }
+
+    fn stop_waiting(&self) {
+        if self.must_wait.swap(false, SeqCst) {
+            self.may_continue.notify_waiters();
+        }
+    }
+
+    fn add(&self, bytes: usize, is_transfer: bool) {
+        self.memory.fetch_add(bytes, Relaxed);
+        if is_transfer {
+            self.transfers.fetch_add(bytes, SeqCst);
+        }
+        let shared = &self.clients.0;
+        let used = shared.memory_used.fetch_add(bytes, SeqCst) + bytes;
+        if used >= shared.next_division_bytes.load(SeqCst) {
+            shared.divide_memory();
+        }
+    }
+
+    fn release(&self, bytes: usize, is_transfer: bool) {
+        self.memory.fetch_sub(bytes, Relaxed);
+        // Do not wait until the client has no transfers at all: with many calls at once, that may never happen.
+        if is_transfer && self.transfers.fetch_sub(bytes, SeqCst) - bytes <= self.transfer_share.load(SeqCst) {
+            self.stop_waiting();
+        }
+        let shared = &self.clients.0;
+        let used = shared.memory_used.fetch_sub(bytes, SeqCst) - bytes;
+        if used < shared.shortage_threshold() && shared.is_memory_short.load(SeqCst) {
+            shared.divide_memory();
+        }
+    }
+}
+
+impl Client {
+    /// A client without limits, for tests and for connections that are not counted.
+    pub fn unlimited() -> Self {
+        Clients::new(usize::MAX, usize::MAX).new_client(None)
+    }
+
+    /// Adds a task that serves the connection. It is aborted when the connection must be closed.
+    pub fn add_task(&self, task: AbortHandle) {
+        let mut tasks = self.0.lock_tasks();
+        match self.0.is_closing.load(SeqCst) {
+            true => task.abort(),
+            false => tasks.push(task),
+        }
+    }
+
+    /// Returns whether the connection must end as soon as its requests have ended. `waker` wakes the calling task when
+    /// this becomes true.
+    pub fn must_end(&self, waker: &Waker) -> bool {
+        self.0.waker.get_or_init(|| waker.clone());
+        self.0.clients.0.is_draining.load(Relaxed)
+    }
+
+    /// All clients of the same listeners.
+    pub fn all(&self) -> &Clients {
+        &self.0.clients
+    }
+
+    /// Records that the client has sent something.
+    pub fn on_received(&self) {
+        self.0.last_received.store(self.0.clients.0.newest_id.load(Relaxed), Relaxed);
+    }
+
+    /// Number of calls in progress.
+    pub fn calls(&self) -> usize {
+        self.0.calls.load(Relaxed)
+    }
+
+    pub fn set_calls(&self, calls: usize) {
+        self.0.calls.store(calls, Relaxed);
+    }
+
+    /// Counts a call as in progress until the returned value is dropped.
+    pub fn begin_call(&self) -> CallInProgress {
+        self.0.calls.fetch_add(1, Relaxed);
+        CallInProgress(self.clone())
+    }
+
+    /// Returns whether memory is short and this connection uses more than its share.
+    pub fn must_wait(&self) -> bool {
+        self.0.must_wait.load(Relaxed)
+    }
+
+    /// Returns whether a large request of this connection must be refused. Requests end by themselves, so they may use
+    /// more memory than responses that wait for their client.
+    pub fn must_refuse(&self) -> bool {
+        let Shared { memory_used, memory_max, .. } = &*self.0.clients.0;
+        self.must_wait() && memory_used.load(Relaxed) >= memory_max / 8 * 7
+    }
+
+    /// Waits while [`Self::must_wait`] is true. Called before a response is created.
+    pub async fn wait_for_memory(&self) {
+        while self.must_wait() {
+            let mut may_continue = pin!(self.0.may_continue.notified());
+            may_continue.as_mut().enable();
+            if self.must_wait() {
+                may_continue.await;
+            }
+        }
+    }
+
+    /// Counts memory for this client until the returned value is dropped.
+    pub fn hold(&self, bytes: usize) -> HeldMemory {
+        self.new_held(bytes, false)
+    }
+
+    /// Like [`Self::hold`], for messages and responses.
+    pub fn hold_transfer(&self, bytes: usize) -> HeldMemory {
+        self.new_held(bytes, true)
+    }
+
+    fn new_held(&self, bytes: usize, is_transfer: bool) -> HeldMemory {
+        let held = HeldMemory { client: self.clone(), bytes: 0.into(), is_transfer };
+        held.resize(bytes);
+        held
+    }
+
+    /// Like [`Self::hold`], but returns `None` if the memory is too small to be counted.
+    pub fn hold_large(&self, bytes: usize) -> Option<HeldMemory> {
+        (bytes > SMALL_BYTES).then(|| self.hold(bytes))
+    }
+
+    /// Counts the memory of everything that is read from `body`, until both the body and the returned [`HeldMemory`]
+    /// are dropped.
+    pub fn hold_body<B: Body>(
+        &self,
+        body: B,
+    ) -> (impl Body<Data = B::Data, Error = B::Error> + use<B>, Arc<HeldMemory>) {
+        let held = Arc::new(self.hold(0));
+        let (held_by_body, mut bytes) = (held.clone(), 0);
+        let body = body.map_frame(move |frame| {
+            bytes += frame.data_ref().map_or(0, Buf::remaining);
+            held_by_body.resize(bytes);
+            frame
+        });
+        (body, held)
+    }
+
+    /// Counts the memory of `data` until the data is dropped.
+    pub fn hold_data(&self, data: Bytes) -> Bytes {
+        match data.len() <= SMALL_BYTES {
+            true => data,
+            false => Bytes::from_owner(HeldBytes { _held: self.hold_transfer(data.len()), data }),
+        }
+    }
+}
+
+pub struct CallInProgress(Client);
+
+impl CallInProgress {
+    pub fn client(&self) -> &Client {
+        &self.0
+    }
+}
+
+impl Drop for CallInProgress {
+    fn drop(&mut self) {
+        self.0.0.calls.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Memory that is held for a client.
+pub struct HeldMemory {
+    client: Client,
+    bytes: AtomicUsize,
+    is_transfer: bool,
+}
+
+impl HeldMemory {
+    /// Changes the amount of memory. Small amounts are not counted.
+    pub fn resize(&self, bytes: usize) {
+        let bytes = if bytes <= SMALL_BYTES { 0 } else { bytes };
+        if bytes == self.bytes() {
+            return; // the usual case
+        }
+        let previous = self.bytes.swap(bytes, Relaxed);
+        match bytes.cmp(&previous) {
+            Ordering::Greater => self.client.0.add(bytes - previous, self.is_transfer),
+            Ordering::Less => self.client.0.release(previous - bytes, self.is_transfer),
+            Ordering::Equal => {}
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl Drop for HeldMemory {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+struct HeldBytes {
+    data: Bytes,
+    _held: HeldMemory,
+}
+
+impl AsRef<[u8]> for HeldBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const fn address(last: u8) -> Option<IpAddr> {
+        Some(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, last)))
+    }
+
+    const ADDRESSES: [Option<IpAddr>; 3] = [address(10), address(20), address(30)];
+
+    async fn open(clients: &Clients, address: Option<IpAddr>) -> Option<OpenConnection> {
+        timeout(Duration::from_secs(10), clients.open(address, true)).await.expect("in time")
+    }
+
+    #[tokio::test]
+    async fn only_large_clients_wait_for_memory() {
+        let clients = Clients::new(10, 1_000_000);
+        let large = open(&clients, ADDRESSES[0]).await.unwrap();
+        // Another connection of the same address, and one of another address.
+        let small = [open(&clients, ADDRESSES[0]).await.unwrap(), open(&clients, ADDRESSES[1]).await.unwrap()];
+        let _small_memory = small.each_ref().map(|open| open.client.hold(10_000));
+        let memory = large.client.hold_transfer(400_000);
+        assert!(!large.client.must_wait());
+        memory.resize(500_000);
+        assert!(large.client.must_wait() && small.iter().all(|open| !open.client.must_wait()));
+        let waiting = large.client.wait_for_memory();
+        tokio::pin!(waiting);
+        assert!(timeout(Duration::from_millis(10), &mut waiting).await.is_err());
+        memory.resize(100_000);
+        timeout(Duration::from_secs(10), waiting).await.expect("the client may continue");
+        drop(memory);
+        assert_eq!(clients.memory(), (20_000, 1_000_000));
+    }
+
+    #[tokio::test]
+    async fn a_client_continues_when_it_is_back_at_its_share() {
+        let clients = Clients::new(10, 1_000_000);
+        let idle = open(&clients, ADDRESSES[0]).await.unwrap();
+        let busy = open(&clients, ADDRESSES[1]).await.unwrap();
+        // Memory stays short, because of calls that never end.
+        let _calls = idle.client.hold(500_000);
+        let _next_transfer = busy.client.hold_transfer(10_000);
+        let large = busy.client.hold_transfer(300_000);
+        assert!(busy.client.must_wait());
+        drop(large);
+        assert!(!busy.client.must_wait());
+    }
+
+    #[tokio::test]
+    async fn largest_connection_is_closed_at_the_limit() {
+        let clients = Clients::new(10, 1_000_000);
+        let mut connections = Vec::new();
+        for (address, bytes) in [(ADDRESSES[0], 300_000), (ADDRESSES[0], 400_000), (ADDRESSES[1], 250_000)] {
+            let open = open(&clients, address).await.unwrap();
+            let (client, memory) = (open.client.clone(), open.client.hold(bytes));
+            let task = tokio::spawn(async move {
+                let _held = (open, memory);
+                std::future::pending::<()>().await;
+            });
+            client.add_task(task.abort_handle());
+            connections.push(task);
+        }
+        let newest = open(&clients, ADDRESSES[2]).await.unwrap();
+        let _memory = newest.client.hold(100_000);
+        assert!(connections.remove(1).await.is_err_and(|e| e.is_cancelled()));
+        assert_eq!(clients.memory().0, 650_000);
+        assert!(connections.iter().all(|task| !task.is_finished()));
+    }
+
+    #[tokio::test]
+    async fn new_connection_replaces_an_idle_one() {
+        let clients = Clients::new(3, usize::MAX);
+        let open_in_task = async |address, has_call: bool| {
+            let open = open(&clients, address).await?;
+            let (client, call) = (open.client.clone(), has_call.then(|| open.client.begin_call()));
+            let task = tokio::spawn(async move {
+                let _held = (open, call);
+                std::future::pending::<()>().await;
+            });
+            client.add_task(task.abort_handle());
+            Some((client, task))
+        };
+        let (active, active_task) = open_in_task(ADDRESSES[0], false).await.unwrap();
+        let (_, idle_task) = open_in_task(ADDRESSES[0], false).await.unwrap();
+        active.on_received();
+        let (_, busy_task) = open_in_task(ADDRESSES[0], true).await.unwrap();
+        open_in_task(ADDRESSES[0], true).await.unwrap();
+        assert!(idle_task.await.is_err_and(|e| e.is_cancelled()));
+        open_in_task(ADDRESSES[0], true).await.unwrap();
+        assert!(active_task.await.is_err_and(|e| e.is_cancelled()));
+        // Now all connections are in use. Only a client of another address may still replace one of them.
+        assert!(open_in_task(ADDRESSES[0], true).await.is_none());
+        open_in_task(ADDRESSES[1], true).await.unwrap();
+        assert!(busy_task.await.is_err_and(|e| e.is_cancelled()));
+    }
+
+    #[tokio::test]
+    async fn some_connections_are_reserved_for_clients_on_this_machine() {
+        let clients = Clients::new(16, usize::MAX);
+        let mut busy = Vec::new();
+        while let Some(open) = clients.open(ADDRESSES[0], false).await {
+            let call = open.client.begin_call();
+            busy.push((open, call));
+        }
+        assert_eq!(busy.len(), 12);
+        assert!(open(&clients, None).await.is_some());
+    }
+
+    #[test]
+    fn addresses_of_one_network_are_one_client() {
+        let source = |text: &str| source_address(text.parse().unwrap());
+        assert_eq!(source("2001:db8::1"), source("2001:db8::ffff:0:0:2"));
+        assert_ne!(source("2001:db8::1"), source("2001:db8:0:1::1"));
+        assert_eq!(source("::ffff:192.0.2.1"), source("192.0.2.1"));
+    }
+}

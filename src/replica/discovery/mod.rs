@@ -1,0 +1,4 @@
+//! Asks other services which members there are.
+
+pub mod dns;
+pub mod kubernetes;

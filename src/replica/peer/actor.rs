@@ -1,0 +1,201 @@
+//! The actor that sends messages to one other member. If a stream to the member is open, messages use the stream,
+//! otherwise POST requests.
+//!
+//! Raft's thread puts messages into the inbox. The actor never waits: if the queue of a stream or of POST requests is
+//! full, the message is dropped and counted. The member is then reported as unreachable, at most once per batch of
+//! messages. The tasks that dial, probe and send databases end with the actor. The tasks that post messages end later,
+//! when their queue is empty.
+
+use std::sync::Arc;
+
+use actd_client::pb::raftpb::{Message, MessageType};
+use actd_kit::actor::{
+    Actor, NoEffect, Stats, Turn,
+    shell::{Flow, exit_on_panic},
+    stats::Refusal,
+};
+use tokio::task::JoinSet;
+
+use super::{
+    codec::StreamKind,
+    message_bytes,
+    metrics::PeerMetrics,
+    post::{self, PipelineSender, PostTarget},
+    probe::Prober,
+    reader::StreamReader,
+    status::PeerUrls,
+    stream::StreamQueue,
+    wire::TransportState,
+};
+
+/// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
+pub struct OutgoingMessage(pub Message);
+
+impl actd_kit::actor::Message for OutgoingMessage {
+    const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal"];
+
+    fn kind(&self) -> usize {
+        match self.0.r#type() {
+            MessageType::MsgApp => 0,
+            MessageType::MsgSnap => 1,
+            _ => 2,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        message_bytes(&self.0)
+    }
+}
+
+pub enum Control {
+    /// Sends a message without entries.
+    Send(Box<Message>),
+    /// The other member has opened a stream, which this member can now use to send messages.
+    StreamOpened(StreamKind, StreamQueue),
+    /// The connection of a stream was closed.
+    StreamClosed(StreamKind),
+    Stop,
+}
+
+/// The arguments of [`PeerActor::start`].
+pub struct PeerParts {
+    pub shared: Arc<TransportState>,
+    pub id: u64,
+    pub urls: Arc<PeerUrls>,
+    pub metrics: Arc<PeerMetrics>,
+    pub stats: Arc<Stats>,
+}
+
+pub struct PeerActor {
+    shared: Arc<TransportState>,
+    id: u64,
+    metrics: Arc<PeerMetrics>,
+    stats: Arc<Stats>,
+    append_stream: Option<StreamQueue>,
+    message_stream: Option<StreamQueue>,
+    pipeline: PipelineSender,
+    target: PostTarget,
+    /// True if a message may have been lost since the member was last reported as unreachable.
+    has_lost_messages: bool,
+    /// The tasks that read the member's streams, probe the member, and send databases to it. Dropping the set aborts
+    /// them.
+    tasks: JoinSet<()>,
+}
+
+impl PeerActor {
+    /// Creates the actor and starts its tasks. Must be called on the thread that runs the actor.
+    pub fn start(parts: PeerParts) -> Self {
+        let PeerParts { shared, id, urls, metrics, stats } = parts;
+        let target = PostTarget { shared: shared.clone(), metrics: metrics.clone(), urls: urls.clone(), id };
+        let (pipeline, worker) = post::new_pipeline();
+        let mut tasks = JoinSet::new();
+        for _ in 0..post::PIPELINE_WORKERS {
+            // Do not add these tasks to `tasks`, because they must outlive the actor: they send the messages that are
+            // still in the queue.
+            actix_rt::spawn(exit_on_panic("peer pipeline", worker.clone().run(target.clone())));
+        }
+        for kind in [StreamKind::Append, StreamKind::Message] {
+            let (shared, metrics, urls) = (shared.clone(), metrics.clone(), urls.clone());
+            tasks.spawn(exit_on_panic("peer stream", StreamReader { shared, metrics, urls, id, kind }.run()));
+        }
+        let prober = Prober { shared: shared.clone(), metrics: metrics.clone(), urls, id };
+        tasks.spawn(exit_on_panic("peer prober", prober.run()));
+        Self {
+            shared,
+            id,
+            metrics,
+            stats,
+            append_stream: None,
+            message_stream: None,
+            pipeline,
+            target,
+            has_lost_messages: false,
+            tasks,
+        }
+    }
+
+    /// Puts a message into the queue of a stream, or into the queue for POST requests if no suitable stream is open.
+    /// Returns false if the message was dropped.
+    fn try_send(&mut self, message: Message) -> bool {
+        let stream = match message.r#type() {
+            MessageType::MsgApp => self.append_stream.as_ref().or(self.message_stream.as_ref()),
+            _ => self.message_stream.as_ref(),
+        };
+        match stream {
+            Some(queue) => queue.try_push(message),
+            None => self.pipeline.try_push(message),
+        }
+    }
+
+    fn send_snapshot(&mut self, request: Message) {
+        // Remove finished tasks from the set.
+        while self.tasks.try_join_next().is_some() {}
+        let transfer = self.target.clone().send_snapshot(request);
+        self.tasks.spawn_on(exit_on_panic("peer snapshot", transfer), &self.shared.background_runtime);
+    }
+
+    fn record_dropped_message(&mut self) {
+        self.has_lost_messages = true;
+        self.metrics.sent_failures.increment(1);
+        self.stats.count_refusal(Refusal::Dropped);
+    }
+
+    fn stream_mut(&mut self, kind: StreamKind) -> &mut Option<StreamQueue> {
+        match kind {
+            StreamKind::Append => &mut self.append_stream,
+            StreamKind::Message => &mut self.message_stream,
+        }
+    }
+}
+
+impl Actor for PeerActor {
+    type Message = OutgoingMessage;
+    type Control = Control;
+    type Effect = NoEffect;
+
+    fn on_message(&mut self, OutgoingMessage(message): OutgoingMessage, _: &mut Turn<Self>) {
+        if message.r#type() == MessageType::MsgSnap {
+            self.send_snapshot(message);
+        } else if !self.try_send(message) {
+            self.record_dropped_message();
+        }
+    }
+
+    fn on_control(&mut self, control: Control, _: &mut Turn<Self>) -> Flow {
+        match control {
+            Control::Send(message) => {
+                if !self.try_send(*message) {
+                    self.record_dropped_message();
+                }
+            }
+            Control::StreamOpened(kind, queue) => {
+                self.metrics.status.mark_connected();
+                // This drops the queue of the previous stream, and thereby closes that stream.
+                *self.stream_mut(kind) = Some(queue);
+            }
+            Control::StreamClosed(kind) => {
+                let stream = self.stream_mut(kind);
+                // If the queue is still connected, it belongs to a newer stream that has replaced the closed one.
+                if stream.as_ref().is_some_and(StreamQueue::is_disconnected) {
+                    *stream = None;
+                    self.metrics.status.mark_disconnected();
+                    self.has_lost_messages = true;
+                }
+            }
+            Control::Stop => return Flow::Stop,
+        }
+        Flow::Continue
+    }
+
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
+        if std::mem::take(&mut self.has_lost_messages) {
+            self.shared.events.on_unreachable(self.id);
+        }
+    }
+}
+
+impl Drop for PeerActor {
+    fn drop(&mut self) {
+        self.metrics.status.mark_disconnected();
+    }
+}

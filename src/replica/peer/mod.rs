@@ -1,0 +1,185 @@
+//! Connections to the other members, in etcd's own peer protocol over HTTP/1.1.
+//!
+//! Each member dials two streams to every other member, and receives raft messages on them: appends on one stream, all
+//! other messages on the second. A stream is an HTTP response whose body does not end. If no stream is open, messages
+//! are sent as POST requests. Database snapshots are always sent as POST requests.
+//!
+//! * [`transport`] holds one [`actor`] for each other member and hands raft's messages to them.
+//! * [`reader`] dials and reads streams, [`stream`] writes the streams that others dialled, [`post`] sends POST
+//!   requests.
+//! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`.
+//! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
+//! * [`unlisted`] finds members that are missing from this member's list.
+//! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
+//! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
+//!   [`errors`] lists the errors that they return.
+//!
+//! **Ownership.** A peer actor owns the outgoing queues to one other member, and the tasks that dial, post and probe.
+//! `raft` interprets the messages, and `snapshot` reads and writes the databases.
+//!
+//! **Inbox.** Raft's thread fills the inbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
+//! entries use the control lane and overtake the others.
+//!
+//! **When a queue is full**, further messages are dropped and counted, and raft is told that the other member is
+//! unreachable. No sender waits.
+//!
+//! **When the other member is down**, its streams are dialled again every 100 ms, each time with the next URL of the
+//! member. Until a stream is open, messages are sent as POST requests. If a request fails, its message is dropped.
+//!
+//! **Invariants.**
+//! 1. Raft's thread never waits for the network.
+//! 2. A message with entries never delays a heartbeat.
+//! 3. A message that may have arrived is not sent again: a forwarded proposal must not take effect twice.
+//! 4. Received messages that wait for raft are limited in number and size. Further messages are dropped.
+//! 5. While a stream from a member is open, no other actd process can send or receive messages with this member's id.
+//! 6. No request of a member of another cluster is served, even if both clusters have the same id.
+
+mod accept;
+mod actor;
+pub mod client;
+pub mod codec;
+pub mod dial;
+pub mod errors;
+pub mod identity;
+pub mod listener;
+pub mod metrics;
+mod post;
+mod probe;
+mod reader;
+mod status;
+mod stream;
+#[cfg(test)]
+mod tests;
+pub mod transport;
+mod unlisted;
+mod wire;
+pub mod without_data;
+
+use std::time::Instant;
+
+pub use accept::Body;
+use actd_client::pb::raftpb;
+use actd_store::{
+    apply::RevisionMark,
+    cluster::{identity::Identity, version::ACTD_VERSION},
+};
+use bytes::Bytes;
+pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
+pub use metrics::Latency;
+use serde::{Deserialize, Serialize};
+pub use transport::{Transport, Wiring};
+
+use crate::backup::settings::{BackupSettings, ShipperState};
+
+/// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
+pub const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
+
+/// Events that the transport reports to the rest of the member. Implementations must not block.
+pub trait PeerEvents: Send + Sync + 'static {
+    /// Passes a received message to raft. If too many messages already wait for raft, drops and counts this one.
+    fn on_message(&self, message: raftpb::Message);
+    /// A message to the member `id` may have been lost.
+    fn on_unreachable(&self, id: u64);
+    /// The transfer of a database snapshot to the member `to` has ended. `delivered` is false if the transfer failed.
+    fn on_snapshot_sent(&self, to: u64, delivered: bool);
+    /// Returns true if the member `id` is in this member's list.
+    fn is_listed(&self, id: u64) -> bool;
+    /// Returns true if the member `id` was removed from the cluster. Requests of removed members are refused.
+    fn is_removed(&self, id: u64) -> bool;
+    /// Another member reports that this member was removed from the cluster.
+    fn on_own_removal(&self);
+    /// The member `reporter` is connected to another process that has this member's id.
+    fn on_own_copy(&self, reporter: u64);
+    /// A member of another cluster with the same cluster id has called or answered.
+    fn on_other_cluster(&self, _contact: identity::Contact) {}
+}
+
+/// The report that each member sends to the others every few seconds. Members that run etcd do not send it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberReport {
+    /// The member's release of actd.
+    pub release: Option<String>,
+    /// Whether the member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    pub is_standby: bool,
+    /// Whether the member accepts no writes, because its disk is almost full.
+    pub is_disk_full: bool,
+    /// Whether the member stops or leaves the cluster, so that it should not become the leader.
+    pub is_stopping: bool,
+    /// The member's problems that clients of other members may notice, as ids of `admin::problems`.
+    pub problems: Vec<String>,
+    /// Version of the member's budgets.
+    pub budgets_version: u64,
+    /// Whether the member ships the continuous backup, or could.
+    pub backup: ShipperState,
+    /// The identity of the member's cluster. It has a header of its own. `None` if the member does not know identities.
+    #[serde(skip)]
+    pub identity: Option<Identity>,
+    /// The member's revisions after some recent log entries.
+    pub revisions: Vec<RevisionMark>,
+    /// The member's `--max-learners`. Set only by releases that understand marked entries (`cluster::learners`).
+    pub learners_max: Option<usize>,
+    /// Grows while the member receives a snapshot and builds a store from it.
+    pub snapshot_bytes: u64,
+    /// `None` if the member runs a release that does not report them.
+    pub backup_settings: Option<BackupSettings>,
+}
+
+impl MemberReport {
+    /// Creates the report of this member.
+    pub fn new(is_disk_full: bool, problems: Vec<String>, budgets_version: u64) -> Self {
+        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version, ..Self::default() }
+    }
+}
+
+/// Tells the API which other members are connected, and how fast they respond.
+pub trait MemberConnections: Send + Sync + 'static {
+    /// Returns the time at which the member `id` connected, or `None` if it is not connected.
+    fn connected_since(&self, id: u64) -> Option<Instant>;
+
+    /// Returns the last report of the member `id` about itself.
+    fn report(&self, _id: u64) -> MemberReport {
+        MemberReport::default()
+    }
+
+    /// Returns whether the member `id`, which can be this one, runs but is not the process at its peer URL.
+    fn has_wrong_address(&self, _id: u64) -> bool {
+        false
+    }
+
+    /// Returns the secret with which this process shows other members that it is a member, if it has no certificate.
+    fn own_secret(&self) -> &str {
+        ""
+    }
+
+    /// Returns whether `secret` belongs to the process at the peer URL of a member.
+    fn is_secret_of_member(&self, _secret: &[u8]) -> bool {
+        false
+    }
+
+    /// Returns a number that changes while a snapshot for the member `id` makes progress, and the number of snapshots that
+    /// have failed.
+    fn snapshot_progress(&self, _id: u64) -> (u64, u64) {
+        (0, 0)
+    }
+
+    /// Returns the measured round-trip times to the member.
+    fn latency(&self, _id: u64) -> Latency {
+        Latency::default()
+    }
+}
+
+/// Returns true for messages without entries, such as heartbeats, votes and acknowledgements. They are small and
+/// overtake messages with entries. Otherwise heartbeats could arrive too late under heavy writes, and the leader would
+/// lose its leadership.
+pub fn is_control(message: &raftpb::Message) -> bool {
+    use raftpb::MessageType::{MsgApp, MsgProp, MsgSnap};
+    !matches!(message.r#type(), MsgApp | MsgProp | MsgSnap)
+}
+
+/// Size of the message's data in memory, without the `Message` struct itself.
+fn message_bytes(message: &raftpb::Message) -> usize {
+    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    let entries: usize = message.entries.iter().map(|e| length(&e.data) + std::mem::size_of::<raftpb::Entry>()).sum();
+    entries + length(&message.context) + message.snapshot.as_ref().map_or(0, |s| length(&s.data))
+}

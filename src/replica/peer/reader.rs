@@ -1,0 +1,175 @@
+//! Opens one of the two streams to another member, reads messages until the stream breaks, and opens it again.
+
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use actd_kit::go::Url;
+use actd_store::cluster::ids::hex;
+use bytes::Bytes;
+use http::{Method, Response, StatusCode};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{
+    codec::{Decoder, StreamKind},
+    dial,
+    identity::{self, Contact},
+    metrics::PeerMetrics,
+    status::{PeerUrls, StreamLogFilter},
+    wire::{self, STREAM_IO_TIMEOUT, TransportState},
+};
+
+/// Shortest time between two attempts to open a stream.
+const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// This process runs on a copy if it is refused as one so many times in a row. A restarted member can also be refused, but
+/// only until the stream of its old process times out, which takes half as long.
+const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
+/// Limit on the error text that is read from a response.
+const REFUSAL_TEXT_BYTES_MAX: usize = 4096;
+
+pub struct StreamReader {
+    pub shared: Arc<TransportState>,
+    pub metrics: Arc<PeerMetrics>,
+    pub urls: Arc<PeerUrls>,
+    pub id: u64,
+    pub kind: StreamKind,
+}
+
+enum StreamFailure {
+    /// The other member reports that this member was removed from the cluster.
+    OwnRemoval,
+    /// The other member is connected to another process that has this member's id.
+    OwnCopy,
+    Other(String),
+}
+
+impl StreamReader {
+    /// Keeps the stream open. Returns only when this member was removed from the cluster.
+    pub async fn run(self) {
+        let mut log_filter = StreamLogFilter::default();
+        let (peer, stream) = (hex(self.id), self.kind.path());
+        let mut refusals_as_copy = 0;
+        loop {
+            let attempt_time = Instant::now();
+            if let Some(url) = self.urls.current() {
+                let failure = match self.dial(&url).await {
+                    Ok(response) => {
+                        self.metrics.update_report(response.headers());
+                        self.set_process_id(Some(wire::header_text(response.headers(), wire::PROCESS_ID)));
+                        self.metrics.status.mark_connected();
+                        if log_filter.should_log_connected() {
+                            tracing::info!(peer, stream, url = url.as_str(), "stream to a peer connected");
+                        }
+                        let failure = self.read(response.into_body()).await;
+                        self.set_process_id(None);
+                        failure
+                    }
+                    Err(failure) => failure,
+                };
+                self.metrics.status.mark_disconnected();
+                refusals_as_copy = if matches!(failure, StreamFailure::OwnCopy) { refusals_as_copy + 1 } else { 0 };
+                match failure {
+                    StreamFailure::OwnCopy => {
+                        if refusals_as_copy == REFUSALS_AS_COPY_MAX && self.kind == StreamKind::Message {
+                            self.shared.events.on_own_copy(self.id);
+                        }
+                    }
+                    StreamFailure::OwnRemoval => {
+                        const TEXT: &str = "a peer says that this member has been removed from the cluster";
+                        if self.shared.on_own_removal(self.id) {
+                            return tracing::warn!(peer, stream, "{TEXT}");
+                        }
+                        // This peer is not in the member list. Retry, because the list is incomplete during a first start.
+                        if log_filter.should_log_failure(TEXT, Instant::now().into_std()) {
+                            tracing::warn!(peer, stream, "{TEXT}, but that peer is not in the member list");
+                        }
+                    }
+                    StreamFailure::Other(reason) => {
+                        if log_filter.should_log_failure(&reason, Instant::now().into_std()) {
+                            tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {reason}");
+                        }
+                    }
+                }
+                self.urls.mark_failed(&url);
+            }
+            sleep_until(attempt_time + REDIAL_INTERVAL).await;
+        }
+    }
+
+    /// Records which process sends on this stream. One of the two streams is enough for this.
+    fn set_process_id(&self, id: Option<&str>) {
+        if self.kind == StreamKind::Message {
+            *self.metrics.process_id.lock().unwrap_or_else(PoisonError::into_inner) = id.map(str::to_owned);
+        }
+    }
+
+    async fn dial(&self, url: &Url) -> Result<Response<body::Incoming>, StreamFailure> {
+        let failure = |e: &dyn std::error::Error| StreamFailure::Other(dial::error_chain(e));
+        let mut connection = dial::connect(url, self.shared.stream_options()).await.map_err(|e| failure(&e))?;
+        let path = format!("/raft/stream/{}/{}", self.kind.path(), hex(self.shared.member_id));
+        let request = self
+            .shared
+            .request(Method::GET, url, &path)
+            .header(wire::RECIPIENT_ID, hex(self.id))
+            .body(Empty::<Bytes>::new())
+            .map_err(|e| failure(&e))?;
+        let response = connection.send_request(request).await.map_err(|e| failure(&e))?;
+        let (own, identity) = (self.shared.identity.load_full(), identity::from_headers(response.headers()));
+        let is_other_cluster = match response.status() {
+            StatusCode::GONE => !own.obeys_removal_by(&identity),
+            _ => own.differs_from(&identity),
+        };
+        let has_same_id = wire::header_text(response.headers(), wire::CLUSTER_ID_HEADER) == hex(self.shared.cluster_id);
+        if is_other_cluster && has_same_id {
+            let contact = Contact { url: url.to_string(), identity, is_trusted: self.shared.trusts(self.id) };
+            self.shared.events.on_other_cluster(contact);
+            return Err(StreamFailure::Other(identity::MISMATCH.to_owned()));
+        }
+        match response.status() {
+            StatusCode::OK if wire::supports_streams(response.headers()) => Ok(response),
+            StatusCode::OK => Err(StreamFailure::Other("the peer's version does not support streams".to_owned())),
+            StatusCode::GONE => Err(StreamFailure::OwnRemoval),
+            StatusCode::CONFLICT => Err(StreamFailure::OwnCopy),
+            status => Err(StreamFailure::Other(format!("{status}: {}", read_refusal_text(response.into_body()).await))),
+        }
+    }
+
+    /// Passes all messages of the stream to raft. Returns the reason why the stream ended.
+    async fn read(&self, mut body: body::Incoming) -> StreamFailure {
+        let mut decoder = Decoder::new(self.kind, self.id, self.shared.member_id);
+        loop {
+            let chunk = match body.frame().await {
+                None => return StreamFailure::Other("the peer closed the stream".to_owned()),
+                Some(Err(e)) => return StreamFailure::Other(dial::error_chain(&e)),
+                Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+            };
+            self.metrics.received_bytes.increment(chunk.len() as u64);
+            decoder.push(&chunk);
+            loop {
+                match decoder.next() {
+                    Ok(None) => break,
+                    Ok(Some(message)) => {
+                        if let Err(e) = self.shared.deliver(self.id, message) {
+                            self.metrics.received_failures.increment(1);
+                            tracing::debug!("rejected a {e}");
+                        }
+                    }
+                    Err(e) => {
+                        self.metrics.received_failures.increment(1);
+                        return StreamFailure::Other(e.to_string());
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Reads the error text of a response. Returns an empty text if the error text is too long or does not arrive in time.
+pub async fn read_refusal_text(body: body::Incoming) -> String {
+    let collected = timeout(STREAM_IO_TIMEOUT, Limited::new(body, REFUSAL_TEXT_BYTES_MAX).collect()).await;
+    let text = collected.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
+    String::from_utf8_lossy(&text).trim_end().to_owned()
+}

@@ -1,0 +1,296 @@
+//! The shell of the raft actor: passes messages to the core and carries out the core's effects.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::raftpb;
+use actd_kit::{
+    actor::{
+        Actor, NoEffect, Sender, Turn,
+        placement::{ActorThreads, StopSignal},
+        shell::Flow,
+        timers::QUIET_INTERVAL,
+    },
+    logs::LogRateLimiter,
+    sim,
+};
+use actd_store::{
+    apply,
+    request::{AnswerQueues, stages::Stage},
+};
+
+use super::{
+    Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
+    clock::Clock, write_times::WriteTimes,
+};
+use crate::wal;
+
+/// The other actors to which raft sends messages, and the state that raft shares with them.
+pub struct Wiring {
+    pub wal: Sender<Append, wal::Control>,
+    pub apply: Sender<apply::CommittedEntries, apply::Control>,
+    /// Sends messages to other members. Never blocks.
+    pub send_to_members: Box<dyn Fn(Vec<raftpb::Message>) + Send>,
+    pub answer_queues: AnswerQueues,
+    pub status: Arc<Status>,
+    /// Written by the applier: the newest index whose effects are visible to readers.
+    pub applied: Arc<AtomicU64>,
+    pub clock: ClockSettings,
+    /// Returns the number of other members that are connected to this one.
+    pub count_connected: Box<dyn Fn() -> usize + Send>,
+}
+
+/// A leader sends a new commit index to its followers together with the next entries. If there are no new entries for
+/// this time, it sends the commit index alone. If only one client writes, this delay halves the number of messages
+/// between members.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+
+/// Starts the raft actor with an existing inbox. The other actors need the sender of this inbox before raft starts.
+pub fn start(actor_threads: &mut ActorThreads, inbox: RaftInbox, core: Core, wiring: Wiring) {
+    actor_threads.start(inbox, (), move || RaftActor::new(core, wiring));
+}
+
+pub struct RaftActor {
+    core: Core,
+    wiring: Wiring,
+    output: Output,
+    write_times: WriteTimes,
+    dropped_message_log_limiter: LogRateLimiter,
+    /// Whether this member was a candidate at the end of the last turn.
+    was_candidate: bool,
+    /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that raft sends no
+    /// more messages to the log writer and the applier, and can stop them, too.
+    stopped_tx: Option<StopSignal>,
+    /// The time at which this leader sends its commit index to the followers, unless it has sent the index with new
+    /// entries by then.
+    send_commit_at: Option<Instant>,
+    /// The time until which this leader collects proposals at most.
+    collect_until: Option<Instant>,
+    clock: Clock,
+}
+
+impl RaftActor {
+    pub fn new(core: Core, wiring: Wiring) -> Self {
+        Self {
+            core,
+            clock: Clock::new(wiring.clock),
+            wiring,
+            output: Output::default(),
+            write_times: WriteTimes::default(),
+            dropped_message_log_limiter: LogRateLimiter::default(),
+            was_candidate: false,
+            stopped_tx: None,
+            send_commit_at: None,
+            collect_until: None,
+        }
+    }
+
+    pub fn core(&self) -> &Core {
+        &self.core
+    }
+
+    fn step(&mut self, message: raftpb::Message) {
+        let (kind, from) = (message.r#type(), message.from.unwrap_or(0));
+        if let Err(reason) = self.core.step(message) {
+            self.wiring.status.messages_refused.fetch_add(1, Ordering::Relaxed);
+            if let Some(suppressed) = self.dropped_message_log_limiter.admit() {
+                tracing::warn!(from = format!("{from:x}"), ?kind, suppressed, "dropped a peer's message: {reason}");
+            }
+        }
+    }
+
+    /// Logs in plain words what has happened in elections since the last turn. `state` is the new state.
+    fn log_elections(&mut self, state: &CurrentState) {
+        let (old_leader, term) = (self.wiring.status.read().leader, state.term);
+        let is_new_leader = state.leader != old_leader;
+        if is_new_leader && state.leader == 0 {
+            let last_leader = format!("{old_leader:x}");
+            tracing::info!(last_leader, "the cluster has no leader, so writes wait for an election");
+        }
+        let was_candidate = std::mem::replace(&mut self.was_candidate, self.core.is_candidate());
+        if self.was_candidate && !was_candidate {
+            tracing::info!(term, "this member starts an election");
+        }
+        if is_new_leader && state.is_leader {
+            tracing::info!(term, "this member is the new leader");
+        } else if is_new_leader && state.leader != 0 {
+            tracing::info!(leader = format!("{:x}", state.leader), term, "another member is the new leader");
+        }
+    }
+
+    fn carry_out_effects(&mut self, now: Instant) {
+        let is_leader = self.core.is_leader();
+        let Output { appends, committed, messages, answers, read_answers, install } = &mut self.output;
+        for append in appends.drain(..) {
+            if let (Some(first), Some(last)) = (append.entries.first(), append.entries.last()) {
+                self.write_times.on_appended(append.number, first.index(), last.index(), now);
+            }
+            // The log writer and the applier stop only after raft has stopped. So if the inbox of one of them is closed
+            // now, that actor has failed.
+            if self.wiring.wal.send_unlimited(append).is_err() {
+                panic!("the log writer has failed");
+            }
+        }
+        if !messages.is_empty() {
+            (self.wiring.send_to_members)(std::mem::take(messages));
+        }
+        if let Some(install) = install.take() {
+            self.wiring.apply.control(apply::Control::Install(install));
+        }
+        if !committed.is_empty() {
+            let entries: Vec<CommittedEntry> = std::mem::take(committed);
+            for entry in &entries {
+                if let Some(ticket) = &entry.ticket {
+                    self.write_times.on_committed(entry.index, &ticket.reply, is_leader, now);
+                }
+            }
+            self.write_times.forget_below(entries.last().map_or(0, |entry| entry.index));
+            self.wiring.status.proposals_committed.fetch_add(entries.len() as u64, Ordering::Relaxed);
+            if self.wiring.apply.send_unlimited(apply::CommittedEntries { entries }).is_err() {
+                panic!("the applier has failed");
+            }
+        }
+        if !answers.is_empty() || !read_answers.is_empty() {
+            let mut batch = self.wiring.answer_queues.new_batch();
+            for (reply, outcome) in answers.drain(..) {
+                if outcome.is_err() {
+                    self.wiring.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                }
+                // Most of these answers are errors: the proposals have waited for other members, but were not
+                // committed. So the time since the last measured stage counts as the stage `Replicate`.
+                reply.end_stage(Stage::Replicate, now);
+                batch.add(reply, outcome);
+            }
+            for (reply, index) in read_answers.drain(..) {
+                batch.add_read_index(reply, index);
+            }
+            batch.send();
+        }
+    }
+}
+
+impl RaftActor {
+    /// Returns whether a regular tick was due.
+    fn tick_if_due(&mut self, now: Instant) -> bool {
+        let is_due = self.clock.take_tick(now);
+        if is_due {
+            self.wiring.status.record_tick(now);
+            self.core.tick(now);
+        }
+        for _ in 0..self.clock.take_advance(now, self.core.has_leader(), &self.wiring.count_connected) {
+            self.core.tick(now);
+        }
+        is_due
+    }
+
+    /// Begins to remove the entries up to `synced` from the log, unless other members may need them.
+    fn truncate_log(&mut self, synced: u64) {
+        if let Some(record) = self.core.on_store_synced(synced) {
+            self.wiring.wal.control(wal::Control::RecordSnapshot(record));
+        }
+    }
+}
+
+impl Actor for RaftActor {
+    type Message = Input;
+    type Control = Control;
+    type Effect = NoEffect;
+
+    fn on_message(&mut self, input: Input, turn: &mut Turn<Self>) {
+        match input {
+            Input::Propose(proposal) => {
+                proposal.ticket.reply.end_stage(Stage::Raft, turn.now);
+                self.core.propose(proposal);
+            }
+            Input::Read(request) => self.core.read(request),
+            Input::Step(message, _) => self.step(*message),
+        }
+    }
+
+    fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
+        match message {
+            Control::Step(message, _) => self.step(*message),
+            Control::Persisted(number) => {
+                self.write_times.on_persisted(number, turn.now);
+                self.core.on_persisted(number, &mut self.output);
+            }
+            Control::ConfChanged(report) => self.core.on_conf_changed(report, &mut self.output),
+            Control::Installed(index) => self.core.on_installed(index),
+            Control::StepSnapshot(message, accepted) => {
+                self.step(*message);
+                let _ = accepted.send(self.core.has_accepted_snapshot());
+            }
+            Control::Unreachable(id) => self.core.on_unreachable(id),
+            Control::SnapshotSent { to, delivered } => self.core.on_snapshot_sent(to, delivered),
+            Control::StoreSynced(synced) => self.truncate_log(synced),
+            Control::StoreIdle(synced) if self.core.should_truncate_log_while_idle() => self.truncate_log(synced),
+            Control::StoreIdle(_) => {}
+            Control::CompactLog(index) => self.core.compact_log(index),
+            Control::TransferLeadership { to } => self.core.transfer_leadership(to),
+            Control::LimitEntries(bytes) => self.core.entry_bytes_left = bytes,
+            Control::Inspect(answer) => {
+                let _ = answer.send(self.core.inspect());
+            }
+            Control::LogFailed => panic!("the log writer has failed"),
+            Control::Stop(stopped_tx) => {
+                self.core.stop();
+                self.stopped_tx = Some(stopped_tx);
+                return Flow::Stop;
+            }
+        }
+        Flow::Continue
+    }
+
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
+        let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
+        let applied = self.wiring.applied.load(Ordering::Relaxed);
+        if self.send_commit_at.is_some_and(|at| turn.now >= at) {
+            self.send_commit_at = None;
+            if self.core.has_unsent_commit() {
+                sim::count_branch("a leader sends its commit index without entries");
+                self.core.send_commit();
+            }
+        }
+        self.collect_until.take_if(|until| turn.now >= *until);
+        if let Some(delay) = self.core.collect_proposals(turn.now) {
+            sim::count_branch("a leader collects proposals");
+            self.collect_until = Some(turn.now + delay);
+        }
+        self.core.poll(applied, room, &mut self.output);
+        if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
+            self.send_commit_at = Some(turn.now + COMMIT_DELAY);
+        }
+        // Update the status before any message or answer is sent. Otherwise a client could learn of a new leader or
+        // term from another member, and then get an older status from this member (H-41).
+        let state = self.core.current_state();
+        self.log_elections(&state);
+        self.wiring.status.update(&state, turn.now);
+        self.carry_out_effects(turn.now);
+        self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
+        self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
+        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.
+        if has_ticked && state.is_leader && state.is_only_member && !self.wiring.status.has_pending_requests() {
+            self.clock.be_quiet_until(turn.next_tick(QUIET_INTERVAL));
+        }
+        if self.clock.update(&state, turn.now) {
+            self.wiring.status.no_leader.notify_waiters();
+        }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        [self.clock.next_wake(), self.send_commit_at, self.collect_until].into_iter().flatten().min()
+    }
+
+    /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the inboxes
+    /// of the log writer and the applier have room for them. If an inbox is full, its actor wakes raft later.
+    fn has_work(&self) -> bool {
+        (self.core.can_dispatch() || self.core.can_propose() && self.wiring.wal.stats.room() > 0)
+            && self.wiring.apply.stats.room() > 0
+    }
+}

@@ -1,0 +1,225 @@
+//! The queue of committed entries for the applier. Entries wait in this queue while the applier's inbox is full. A
+//! membership change blocks all later entries until raft uses the new membership. A snapshot blocks all later entries
+//! until the applier has installed the snapshot.
+
+use std::collections::VecDeque;
+
+use actd_client::pb::raftpb;
+use actd_kit::sim::{self, Bug};
+use actd_store::request::Error;
+
+use super::{Answer, CommittedEntry};
+
+/// Maximum number of messages that wait to be sent to other members. Further messages are dropped, which the raft
+/// protocol allows.
+pub const UNSENT_MESSAGES_MAX: usize = 4096;
+
+pub struct DispatchQueue {
+    /// Committed entries that were not sent to the applier yet.
+    queue: VecDeque<CommittedEntry>,
+    queue_bytes: usize,
+    /// Index of the last entry that was sent to the applier, or of a newer snapshot. The next entry must directly
+    /// follow this index.
+    dispatched_index: u64,
+    /// Index of the membership change that was sent to the applier and has not taken effect in raft yet.
+    pending_conf_change: Option<u64>,
+    /// Messages of this follower that wait until the current membership change has taken effect.
+    delayed_messages: Vec<raftpb::Message>,
+    /// Index of the newest snapshot from a leader. The snapshot includes all membership changes up to this index.
+    snapshot_index: u64,
+    /// Whether the applier is still installing the newest snapshot.
+    is_installing: bool,
+}
+
+impl DispatchQueue {
+    /// `applied` is the index of the last entry whose effects the store contains at startup.
+    pub fn new(applied: u64) -> Self {
+        Self {
+            queue: VecDeque::new(),
+            queue_bytes: 0,
+            dispatched_index: applied,
+            pending_conf_change: None,
+            delayed_messages: Vec::new(),
+            snapshot_index: 0,
+            is_installing: false,
+        }
+    }
+
+    /// Approximate memory use of the queued entries.
+    pub fn queue_bytes(&self) -> usize {
+        self.queue_bytes
+    }
+
+    pub fn is_installing(&self) -> bool {
+        self.is_installing
+    }
+
+    pub fn snapshot_index(&self) -> u64 {
+        self.snapshot_index
+    }
+
+    /// Whether there are queued entries that can be sent to the applier as soon as its inbox has room.
+    pub fn is_ready(&self) -> bool {
+        !self.queue.is_empty() && self.pending_conf_change.is_none() && !self.is_installing
+    }
+
+    /// Whether a committed membership change has not taken effect yet.
+    pub fn has_conf_change(&self) -> bool {
+        self.pending_conf_change.is_some() || self.queue.iter().any(|entry| entry.is_conf_change)
+    }
+
+    /// Queues a committed entry. `durable_index` is the last index of this member's durable log.
+    pub fn queue(&mut self, entry: CommittedEntry, durable_index: u64) {
+        assert!(entry.index <= durable_index, "entry {} is committed but not durable here", entry.index);
+        self.queue_bytes += entry.bytes();
+        self.queue.push_back(entry);
+    }
+
+    /// Moves about `room` bytes of queued entries to `output`. Stops after a membership change. Returns the index up to
+    /// which raft may treat the entries as applied.
+    pub fn dispatch(&mut self, room: usize, output: &mut Vec<CommittedEntry>) -> Option<u64> {
+        let (mut applied, mut bytes) = (None, 0);
+        while bytes < room
+            && self.is_ready()
+            && let Some(entry) = self.queue.pop_front()
+        {
+            // `apply::core` checks for gaps, too.
+            assert_eq!(entry.index, self.dispatched_index + 1, "gap in the committed log");
+            self.dispatched_index = entry.index;
+            bytes += entry.bytes();
+            self.queue_bytes -= entry.bytes();
+            if entry.is_conf_change {
+                self.pending_conf_change = Some(entry.index);
+            } else {
+                applied = Some(entry.index);
+            }
+            output.push(entry);
+        }
+        applied
+    }
+
+    /// Called when the applier has recorded or rejected the membership change at `index`. Entries after the change may
+    /// now be sent to the applier.
+    pub fn finish_conf_change(&mut self, index: u64) {
+        if self.pending_conf_change == Some(index) {
+            self.pending_conf_change = None;
+        } else {
+            assert!(index <= self.snapshot_index, "the applier recorded an unknown membership change at {index}");
+        }
+    }
+
+    /// Moves messages to `output`. A follower keeps its messages while a membership change waits to take effect,
+    /// because it must not acknowledge entries during this time.
+    pub fn send(&mut self, messages: Vec<raftpb::Message>, is_leader: bool, output: &mut Vec<raftpb::Message>) {
+        if self.pending_conf_change.is_some() && !is_leader {
+            self.delayed_messages.extend(messages);
+            self.delayed_messages.truncate(UNSENT_MESSAGES_MAX);
+        } else {
+            output.extend(messages);
+        }
+    }
+
+    pub fn send_delayed(&mut self, output: &mut Vec<raftpb::Message>) {
+        output.append(&mut self.delayed_messages);
+    }
+
+    /// Called when a leader's snapshot at `index` replaces the log. The snapshot also replaces all queued entries.
+    pub fn start_install(&mut self, index: u64, answers: &mut Vec<Answer>) {
+        if !self.queue.is_empty() {
+            sim::count_branch("a snapshot covers entries that wait for the applier");
+        }
+        if !sim::has(Bug::EntriesAppliedTwice) {
+            // The snapshot contains the effects of the queued entries, but not the results for the callers that
+            // proposed them. So these callers get a timeout error.
+            let tickets = self.queue.drain(..).filter_map(|entry| entry.ticket);
+            answers.extend(tickets.map(|ticket| (ticket.reply, Err(Error::Timeout))));
+            self.queue_bytes = 0;
+        }
+        self.pending_conf_change = None;
+        self.dispatched_index = index;
+        self.snapshot_index = index;
+        self.is_installing = true;
+    }
+
+    pub fn finish_install(&mut self, index: u64) {
+        assert_eq!(index, self.snapshot_index, "the applier installed another snapshot");
+        self.is_installing = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(index: u64, is_conf_change: bool) -> CommittedEntry {
+        CommittedEntry { index, term: 1, is_conf_change, data: bytes::Bytes::new(), ticket: None }
+    }
+
+    /// Creates a queue that contains entries with these indexes. The entry at `conf_change_index` is a membership
+    /// change. If that index is 0, there is none.
+    fn queue_with(indexes: std::ops::RangeInclusive<u64>, conf_change_index: u64) -> DispatchQueue {
+        let mut dispatch = DispatchQueue::new(indexes.start() - 1);
+        indexes.for_each(|index| dispatch.queue(entry(index, index == conf_change_index), u64::MAX));
+        dispatch
+    }
+
+    fn dispatch_indexes(dispatch: &mut DispatchQueue, room: usize) -> (Vec<u64>, Option<u64>) {
+        let mut output = Vec::new();
+        let applied = dispatch.dispatch(room, &mut output);
+        (output.iter().map(|entry| entry.index).collect(), applied)
+    }
+
+    #[test]
+    fn membership_change_blocks_later_entries_and_messages() {
+        let mut dispatch = queue_with(5..=9, 7);
+        assert!(dispatch.has_conf_change(), "the change is queued");
+        assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![5, 6, 7], Some(6)));
+        assert!(!dispatch.is_ready() && dispatch.has_conf_change());
+        let mut sent = Vec::new();
+        dispatch.send(vec![Default::default()], false, &mut sent);
+        assert!(sent.is_empty(), "a follower delays its messages");
+        dispatch.send(vec![Default::default(); 2], true, &mut sent);
+        assert_eq!(sent.len(), 2, "a leader sends its messages at once");
+        dispatch.finish_conf_change(7);
+        assert!(!dispatch.has_conf_change());
+        dispatch.send_delayed(&mut sent);
+        assert_eq!(sent.len(), 3);
+        assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![8, 9], Some(9)));
+        assert_eq!(dispatch.queue_bytes(), 0);
+    }
+
+    #[test]
+    fn last_dispatched_entry_may_exceed_the_free_space() {
+        let mut dispatch = queue_with(1..=3, 0);
+        assert_eq!(dispatch_indexes(&mut dispatch, 0), (vec![], None));
+        assert_eq!(dispatch_indexes(&mut dispatch, 1), (vec![1], Some(1)));
+        assert_eq!(dispatch_indexes(&mut dispatch, size_of::<CommittedEntry>() + 1), (vec![2, 3], Some(3)));
+    }
+
+    #[test]
+    fn snapshot_replaces_queued_entries_and_blocks_later_ones() {
+        let mut dispatch = queue_with(5..=9, 5);
+        dispatch_indexes(&mut dispatch, 1);
+        dispatch.start_install(20, &mut Vec::new());
+        assert_eq!(dispatch.queue_bytes(), 0);
+        dispatch.finish_conf_change(5);
+        dispatch.queue(entry(21, false), 21);
+        assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![], None));
+        dispatch.finish_install(20);
+        assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![21], Some(21)));
+    }
+
+    #[test]
+    #[should_panic(expected = "gap in the committed log")]
+    fn gap_between_entries_panics() {
+        let mut dispatch = queue_with(5..=6, 0);
+        dispatch.dispatched_index = 3;
+        dispatch_indexes(&mut dispatch, usize::MAX);
+    }
+
+    #[test]
+    #[should_panic(expected = "not durable here")]
+    fn committed_entry_must_be_durable() {
+        DispatchQueue::new(4).queue(entry(5, false), 4);
+    }
+}

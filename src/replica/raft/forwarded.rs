@@ -1,0 +1,108 @@
+//! A queue for requests that other members have forwarded to this member, and that this member cannot process yet.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb as rs;
+
+/// Maximum number of queued messages. Further messages are dropped, which the raft protocol allows.
+const MESSAGES_MAX: usize = 4096;
+/// Maximum bytes of queued messages. An empty queue accepts one message of any size.
+const BYTES_MAX: usize = 64 << 20;
+
+/// Forwarded proposals or read requests, in order of arrival.
+#[derive(Default)]
+pub struct ForwardedRequests {
+    queue: VecDeque<ForwardedRequest>,
+    bytes: usize,
+    entry_count: usize,
+}
+
+struct ForwardedRequest {
+    message: rs::Message,
+    /// Approximate memory use of the message.
+    bytes: usize,
+    arrival_tick: u64,
+}
+
+impl ForwardedRequests {
+    /// Returns false if the queue is full and the message was dropped.
+    pub fn push(&mut self, message: rs::Message, bytes: usize, tick: u64) -> bool {
+        let has_room = self.queue.is_empty() || self.bytes + bytes <= BYTES_MAX;
+        if self.queue.len() >= MESSAGES_MAX || !has_room {
+            return false;
+        }
+        self.bytes += bytes;
+        self.entry_count += message.entries.len();
+        self.queue.push_back(ForwardedRequest { message, bytes, arrival_tick: tick });
+        true
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Returns the number of entries in all messages.
+    pub fn entry_count(&self) -> usize {
+        self.entry_count
+    }
+
+    /// Drops the requests that arrived before `tick`.
+    pub fn drop_before(&mut self, tick: u64) {
+        while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)
+            && let Some(oldest) = self.queue.pop_front()
+        {
+            self.bytes -= oldest.bytes;
+            self.entry_count -= oldest.message.entries.len();
+        }
+    }
+
+    pub fn take_all(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
+        std::mem::take(self).queue.into_iter().map(|forwarded| forwarded.message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_client::pb::raftpb;
+
+    use super::{super::message_bytes, *};
+
+    fn push(queue: &mut ForwardedRequests, tick: u64, data_bytes: usize) -> bool {
+        let data = bytes::Bytes::from(vec![0; data_bytes]);
+        let entry = raftpb::Entry { data: Some(data.clone()), ..Default::default() };
+        let bytes = message_bytes(&raftpb::Message { entries: vec![entry], ..Default::default() });
+        let entry = rs::Entry { data, ..Default::default() };
+        queue.push(rs::Message { entries: vec![entry].into(), ..Default::default() }, bytes, tick)
+    }
+
+    #[test]
+    fn large_messages_are_limited_by_bytes() {
+        let mut queue = ForwardedRequests::default();
+        assert!(push(&mut queue, 1, BYTES_MAX), "an empty queue takes a message of any size");
+        assert!(!push(&mut queue, 1, 1));
+        queue.drop_before(2);
+        assert_eq!(queue.bytes, 0);
+        let accepted = (0..100).filter(|_| push(&mut queue, 2, 1 << 20)).count();
+        assert_eq!(accepted, 63, "64 MiB including the overhead of each message");
+        assert_eq!(queue.take_all().count(), 63);
+        assert_eq!(queue.bytes, 0);
+        assert!(push(&mut queue, 3, 1 << 20));
+    }
+
+    #[test]
+    fn small_messages_are_limited_by_count() {
+        let mut queue = ForwardedRequests::default();
+        assert_eq!((0..5_000).filter(|_| push(&mut queue, 1, 1)).count(), MESSAGES_MAX);
+    }
+
+    #[test]
+    fn only_messages_before_the_given_tick_are_dropped() {
+        let mut queue = ForwardedRequests::default();
+        for tick in 1..=5 {
+            push(&mut queue, tick, tick as usize);
+        }
+        queue.drop_before(4);
+        let remaining: Vec<usize> = queue.take_all().map(|message| message.entries[0].data.len()).collect();
+        assert_eq!(remaining, [4, 5]);
+    }
+}

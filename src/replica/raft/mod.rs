@@ -1,0 +1,284 @@
+//! The raft actor. It replicates the log to the other members with the consensus library raft-rs. No other module uses
+//! that library.
+//!
+//! This actor owns the raft-rs node, the recent log entries in memory, and all pending proposals and reads. The log
+//! writer (in `wal`) writes the log to disk, the applier (in `apply`) applies committed entries, and `peer` holds the
+//! connections to other members.
+//!
+//! raft-rs does no I/O. It returns the work to do in numbered batches, which it calls `Ready`: new log entries,
+//! committed entries and messages.
+//!
+//! | file | job |
+//! |---|---|
+//! | `actor` | the shell: passes messages to the core and carries out the core's effects |
+//! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
+//! | `proposals` | proposals that are not committed yet |
+//! | `group_commit` | lets a busy leader collect proposals |
+//! | `reads` | linearizable reads |
+//! | `forwarded` | queues requests of other members until this member can process them |
+//! | `writes` | log writes that are not durable yet, and the messages that wait for them |
+//! | `write_times` | measures how long entries wait for the disk and for other members |
+//! | `dispatch` | the queue of committed entries for the applier, and the reasons why it is blocked |
+//! | `membership` | proposes and applies membership changes, and makes a removed leader step down |
+//! | `silence` | counts how long the other members have not responded to this leader, or have stored nothing |
+//! | `transfer` | transfers of the leadership |
+//! | `snapshots` | snapshots that are being sent to other members |
+//! | `log` | the recent log entries in memory, from which raft-rs reads |
+//! | `lost_entries` | notices that this member or the leader has lost entries |
+//! | `logger` | passes raft-rs's log messages to `tracing` |
+//! | `convert` | converts messages between raft-rs's and etcd's types, and checks them |
+//! | `clock` | decides when raft ticks |
+//! | `status` | raft's current state, readable from all threads |
+//!
+//! **Inbox.** The inbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
+//! members. Each of them holds a permit of a gate, so the lane cannot overflow. The control lane is read first. It
+//! carries messages without log entries, connection failures, and reports of the log writer, the applier and the
+//! snapshotter. Ticks are no messages: raft ticks at the end of a turn, so ticks go on while it is busy or paused. A request
+//! whose deadline has passed is rejected at the next tick.
+//!
+//! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their inbox has room
+//! again.
+//! - While the inbox of the log writer is full, raft takes no `Ready` from raft-rs. The next `Ready` then contains more
+//!   entries.
+//! - While the inbox of the applier is full, committed entries wait in `dispatch` and new proposals wait in
+//!   `proposals`.
+//! - When too many bytes of entries wait for the log writer or the applier, a follower drops further entries from the
+//!   leader. The leader sends them again.
+//!
+//! **Failure.** A panic in this actor ends the process.
+//!
+//! # Invariants
+//!
+//! 1. The applier receives only entries that are committed and durable on this member, in order and without gaps.
+//! 2. After a membership change, the applier receives no further entries until raft uses the new membership.
+//! 3. A message that acknowledges a log write is sent only after the log writer has reported the write as durable.
+//!    While a new term or vote is not durable, this member sends no messages.
+//! 4. No two read rounds use the same context. The context is the id by which raft-rs reports the result of a round.
+//!
+//! - **The disk of the leader's log stands still.** After one election timeout, the leader hands over to a voter that
+//!   has stored an entry which this disk still writes, at most once a minute. If that fails, it steps down after
+//!   another election timeout. The new leader gives all leases their full time again, or the time that was left at
+//!   their last checkpoint.
+//! - **Lost or old disk.** If a member's log lacks entries that the member has acknowledged, its process ends, because
+//!   its vote could elect a leader without these entries. If a quorum has lost entries, a member that has committed
+//!   them sees other entries in their place (`raft::lost_entries`). It then keeps its data, ignores all raft messages,
+//!   and reports a critical problem.
+//! - **Leader lost.** Queued proposals wait for the next leader. Forwarded ones may time out; nothing is proposed
+//!   twice.
+
+mod actor;
+mod clock;
+#[cfg(test)]
+mod cluster_tests;
+mod convert;
+mod core;
+mod dispatch;
+mod forwarded;
+mod group_commit;
+mod log;
+mod logger;
+mod lost_entries;
+mod membership;
+mod proposals;
+mod reads;
+mod silence;
+mod snapshots;
+mod status;
+#[cfg(test)]
+mod tests;
+mod transfer;
+mod write_times;
+mod writes;
+
+pub use core::{Core, InboxRoom, Options, Output, Recovered};
+
+use actd_client::pb::raftpb;
+use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
+pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
+use actd_store::{apply, cluster::repair, request::Ticket};
+pub use actor::{RaftActor, Wiring, start};
+use bytes::Bytes;
+pub use clock::ClockSettings;
+pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};
+pub use reads::ReadRequest;
+pub use status::{CurrentState, Status};
+
+use crate::wal;
+pub use crate::wal::writer::Append;
+
+/// As [`Proposal::required_leader_term`], makes a proposal valid only while another member leads. No leader has this term.
+pub const NOT_LEADER: u64 = 0;
+
+/// A request to put into the log.
+#[derive(Debug)]
+pub struct Proposal {
+    /// The encoded request, or the encoded `ConfChange` of a membership change.
+    pub data: Bytes,
+    pub is_conf_change: bool,
+    /// The request id inside `data`. When the entry is committed, raft finds the ticket by this id.
+    pub id: u64,
+    /// If set, the proposal is valid only while this member is the leader in this term. See also [`NOT_LEADER`].
+    pub required_leader_term: Option<u64>,
+    pub ticket: Ticket,
+}
+
+/// Messages in the data lane of raft's inbox: client requests, and log entries of other members.
+#[derive(Debug)]
+pub enum Input {
+    Propose(Proposal),
+    Read(ReadRequest),
+    /// A raft message with log entries, from another member.
+    Step(Box<raftpb::Message>, Permit),
+}
+
+impl Message for Input {
+    const KINDS: &'static [&'static str] = &["propose", "read", "step"];
+
+    fn kind(&self) -> usize {
+        match self {
+            Input::Propose(_) => 0,
+            Input::Read(_) => 1,
+            Input::Step(..) => 2,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Input::Propose(proposal) => proposal.data.len(),
+            Input::Read(_) => size_of::<ReadRequest>(),
+            Input::Step(message, _) => message_bytes(message),
+        }
+    }
+}
+
+/// Approximate memory use of a raft message.
+pub fn message_bytes(message: &raftpb::Message) -> usize {
+    let entry = |e: &raftpb::Entry| e.data.as_ref().map_or(0, Bytes::len) + size_of::<raftpb::Entry>();
+    size_of::<raftpb::Message>() + message.entries.iter().map(entry).sum::<usize>()
+}
+
+/// Messages in the control lane of raft's inbox, which is read before the data lane.
+#[derive(Debug)]
+pub enum Control {
+    /// A raft message without log entries, from another member. It uses the control lane, because heartbeats must not
+    /// wait behind log entries.
+    Step(Box<raftpb::Message>, Permit),
+    /// All log writes up to this number are durable. Each log write has the number of the batch (`Ready`) with which
+    /// raft-rs requested it.
+    Persisted(u64),
+    /// A write to the WAL failed. The process is about to end.
+    LogFailed,
+    /// The applier has recorded or rejected a membership change.
+    ConfChanged(ConfChanged),
+    /// The applier has installed the snapshot at this index.
+    Installed(u64),
+    /// A snapshot message from the leader. The data of the snapshot is already on disk, in a complete store directory.
+    /// Raft sends back whether it accepts the snapshot.
+    StepSnapshot(Box<raftpb::Message>, tokio::sync::oneshot::Sender<bool>),
+    /// Messages to the member with this id were lost.
+    Unreachable(u64),
+    /// The transfer of a snapshot to the member `to` has ended.
+    SnapshotSent { to: u64, delivered: bool },
+    /// The store has synced the effects of all entries up to this index, so these entries may be removed from the log.
+    StoreSynced(u64),
+    /// The store has synced the effects of all entries up to this index, and currently no entries are applied.
+    StoreIdle(u64),
+    /// The WAL has a snapshot record at this index, so raft may drop the entries up to this index from memory.
+    CompactLog(u64),
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
+    /// member is not the leader. The new leader appears in [`Status`].
+    TransferLeadership { to: u64 },
+    /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
+    /// `None` ends the limit.
+    LimitEntries(Option<usize>),
+    /// Requests a copy of raft's state.
+    Inspect(tokio::sync::oneshot::Sender<Inspection>),
+    /// Stops the raft actor. Before it stops, it rejects all pending requests and hands over its last log writes and
+    /// messages. The channel closes when the actor has stopped.
+    Stop(StopSignal),
+}
+
+/// A copy of raft's state, for the debug endpoint and for membership calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inspection {
+    pub id: u64,
+    pub term: u64,
+    pub vote: u64,
+    pub commit: u64,
+    /// Id of the leader, or 0 if no leader is known.
+    pub leader: u64,
+    pub role: &'static str,
+    /// The member that leadership is being transferred to, or 0.
+    pub transferee: u64,
+    /// Size of the log entries in memory.
+    pub log_bytes: usize,
+    /// The replication progress of all members, including this one. Empty unless this member is the leader.
+    pub progress: Vec<Progress>,
+    /// Whether the log of this leader may contain a membership change that has not taken effect yet.
+    pub has_pending_change: bool,
+}
+
+impl Inspection {
+    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the members
+    /// now.
+    pub fn idle_leader(&self) -> Option<repair::Leader> {
+        let is_idle = self.leader == self.id && self.transferee == 0 && !self.has_pending_change;
+        let others = self.progress.iter().filter(|progress| progress.id != self.id);
+        let followers = others.map(|p| repair::Follower {
+            id: p.id,
+            matched: p.matched,
+            silent_ticks: p.silent_ticks,
+            stalled_ticks: p.stalled_ticks,
+        });
+        is_idle.then(|| repair::Leader {
+            id: self.id,
+            term: self.term,
+            commit: self.commit,
+            followers: followers.collect(),
+        })
+    }
+}
+
+/// Shows how far the leader has replicated its log to one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub id: u64,
+    /// The member's log is known to match the leader's log up to this index.
+    pub matched: u64,
+    /// Index of the next entry that the leader sends to the member.
+    pub next: u64,
+    pub state: &'static str,
+    /// Ticks since the member's last response, or since the leader's election if there was none.
+    pub silent_ticks: u64,
+    /// Ticks in which the member has lacked committed entries and has stored none of them.
+    pub stalled_ticks: u64,
+}
+
+pub type RaftSender = Sender<Input, Control>;
+pub type RaftInbox = Inbox<Input, Control>;
+
+impl From<wal::WalNotice> for Control {
+    fn from(notice: wal::WalNotice) -> Self {
+        match notice {
+            wal::WalNotice::Persisted(number) => Control::Persisted(number),
+            wal::WalNotice::SnapshotRecorded(index) => Control::CompactLog(index),
+            wal::WalNotice::Failed => Control::LogFailed,
+        }
+    }
+}
+
+impl From<apply::ApplyNotice> for Control {
+    fn from(notice: apply::ApplyNotice) -> Self {
+        match notice {
+            apply::ApplyNotice::ConfChanged(report) => Control::ConfChanged(report),
+            apply::ApplyNotice::Installed(index) => Control::Installed(index),
+        }
+    }
+}
+
+/// Returns a callback with which the log writer or the applier reports to raft. With this callback, the modules `wal`
+/// and `apply` need not depend on the module `raft`.
+pub fn notifier<N: Into<Control>>(raft: &RaftSender) -> Box<dyn Fn(N) + Send> {
+    let raft = raft.clone();
+    Box::new(move |notice| _ = raft.control(notice.into()))
+}

@@ -1,0 +1,222 @@
+//! Linearizable reads. In a read round, the leader asks a quorum whether it still leads. This file assigns read
+//! requests to rounds, and gives each round a unique id, which raft-rs calls context.
+//!
+//! Each member has at most one round in flight. The round answers all requests that were queued when it started.
+//!
+//! The member that starts a round chooses the context. If two rounds had the same context, a late response to the old
+//! round could confirm the new one. Therefore the leader replaces the context of every round with a new one, including
+//! the rounds of other members. It puts the original context back into the response.
+
+use std::time::Instant;
+
+use actd_kit::sim::{self, Bug, HashMap};
+use actd_store::request::ReplySender;
+use bytes::Bytes;
+use raft::eraftpb as rs;
+
+use super::forwarded::ForwardedRequests;
+
+/// A request for the index that a linearizable read must wait for.
+#[derive(Debug)]
+pub struct ReadRequest {
+    pub reply: ReplySender<u64>,
+    pub deadline: Instant,
+}
+
+struct ReadRound {
+    context: Bytes,
+    requests: Vec<ReadRequest>,
+    start_tick: u64,
+    /// Id of the leader to which the request for this read round was sent.
+    leader: u64,
+}
+
+pub(super) struct PendingReads {
+    /// Read requests that the next read round will answer.
+    queued: Vec<ReadRequest>,
+    in_flight: Option<ReadRound>,
+    /// The newest context (id of a read round), as a number. The next context is the next number.
+    last_context: u64,
+    /// Maps the context of each read round to the original context, which the requesting member has chosen. Empty on
+    /// followers.
+    original_contexts: HashMap<Bytes, Bytes>,
+    /// Read requests of other members. They wait until this leader has committed an entry of its term.
+    forwarded: ForwardedRequests,
+}
+
+impl PendingReads {
+    /// The ids of the read rounds start at `seed`. The seed must differ between members and between restarts, so that
+    /// no id is used twice.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            queued: Vec::new(),
+            in_flight: None,
+            last_context: seed,
+            original_contexts: HashMap::default(),
+            forwarded: ForwardedRequests::default(),
+        }
+    }
+
+    pub fn queue(&mut self, request: ReadRequest) {
+        self.queued.push(request);
+    }
+
+    /// Number of requests that are not answered yet.
+    pub fn count(&self) -> usize {
+        self.queued.len() + self.in_flight.as_ref().map_or(0, |round| round.requests.len())
+    }
+
+    fn new_context(&mut self) -> Bytes {
+        self.last_context += 1;
+        Bytes::copy_from_slice(&self.last_context.to_be_bytes())
+    }
+
+    /// Starts a read round if requests are queued and no round is in flight. Restarts the round in flight if it got no
+    /// response for `retry_ticks`. Returns the id (context) of the round, which the caller must send to `leader`.
+    pub fn start_round(&mut self, leader: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
+        let retried = match &mut self.in_flight {
+            Some(round) if tick - round.start_tick < retry_ticks => return None,
+            Some(round) => std::mem::take(&mut round.requests),
+            None => Vec::new(),
+        };
+        // A restarted round also answers the requests that were queued since its first start. All these requests are
+        // older than the restart, so the result of the restarted round is new enough for them.
+        let requests: Vec<_> = retried.into_iter().chain(self.queued.drain(..)).collect();
+        if requests.is_empty() {
+            self.in_flight = None;
+            return None;
+        }
+        let old_context = self.in_flight.as_ref().map(|round| round.context.clone());
+        let context = old_context.filter(|_| sim::has(Bug::ReusedReadRoundId)).unwrap_or_else(|| self.new_context());
+        self.in_flight = Some(ReadRound { context: context.clone(), requests, start_tick: tick, leader });
+        Some(context)
+    }
+
+    /// Ends the read round with the id `context` and returns the requests that it answers. Returns no requests if the
+    /// id belongs to an older round.
+    pub fn finish_round(&mut self, context: &[u8]) -> Vec<ReadRequest> {
+        self.in_flight.take_if(|round| round.context == context).map_or_else(Vec::new, |round| round.requests)
+    }
+
+    /// Ends the read round in flight if it was sent to a leader other than `leader`. Returns the requests that waited
+    /// for it.
+    pub fn cancel_round_of_other_leader(&mut self, leader: u64) -> Vec<ReadRequest> {
+        let other = self.in_flight.take_if(|round| leader != raft::INVALID_ID && round.leader != leader);
+        other.map_or_else(Vec::new, |round| round.requests)
+    }
+
+    pub fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
+        let mut expired = Vec::new();
+        let in_flight = self.in_flight.iter_mut().map(|round| &mut round.requests);
+        for requests in in_flight.chain([&mut self.queued]) {
+            expired.extend(requests.extract_if(.., |request| request.deadline <= now));
+        }
+        expired
+    }
+
+    pub fn take_all(&mut self) -> Vec<ReadRequest> {
+        let in_flight = self.in_flight.take().map(|round| round.requests).unwrap_or_default();
+        in_flight.into_iter().chain(self.queued.drain(..)).collect()
+    }
+
+    /// Returns a new id (context) for a read round. It replaces the id `original`, which the requesting member has
+    /// chosen. Only the leader calls this.
+    pub fn replace_context(&mut self, original: Bytes) -> Bytes {
+        let context = self.new_context();
+        self.original_contexts.insert(context.clone(), original);
+        context
+    }
+
+    /// Returns the original context that `replace_context` replaced with `context`, and removes it.
+    pub fn take_original_context(&mut self, context: &[u8]) -> Option<Bytes> {
+        self.original_contexts.remove(context)
+    }
+
+    /// Called when this member is not the leader. Only the leader needs the original contexts, for its responses to
+    /// other members.
+    pub fn clear_original_contexts(&mut self) {
+        self.original_contexts.clear();
+    }
+
+    /// Queues a read request of another member until this leader has committed an entry of its term.
+    pub fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
+        self.forwarded.push(message, bytes, tick);
+    }
+
+    pub fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
+        self.forwarded.take_all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use actd_kit::actor::Gate;
+
+    use super::*;
+
+    fn request(now: Instant) -> ReadRequest {
+        let permit = Gate::new("test", 1, 1).try_enter(1).unwrap();
+        ReadRequest { reply: ReplySender::new(0, permit).0, deadline: now + Duration::from_secs(7) }
+    }
+
+    #[test]
+    fn round_answers_only_requests_queued_at_its_start() {
+        // Reference: semantics.md D-11
+        let now = Instant::now();
+        let mut reads = PendingReads::new(100);
+        assert_eq!(reads.start_round(1, 0, 5), None, "no request is queued");
+        reads.queue(request(now));
+        reads.queue(request(now));
+        let first = reads.start_round(1, 0, 5).unwrap();
+        reads.queue(request(now));
+        assert_eq!(reads.start_round(1, 1, 5), None, "one round at a time");
+        assert_eq!(reads.finish_round(&first).len(), 2);
+        assert!(reads.finish_round(&first).is_empty(), "a second response has no effect");
+        let second = reads.start_round(1, 1, 5).unwrap();
+        assert_ne!(first, second);
+        assert_eq!(reads.finish_round(&second).len(), 1);
+    }
+
+    #[test]
+    fn retried_round_has_a_new_context() {
+        // Reference: semantics.md D-11, H-17
+        let now = Instant::now();
+        let mut reads = PendingReads::new(100);
+        reads.queue(request(now));
+        let first = reads.start_round(1, 0, 5).unwrap();
+        reads.queue(request(now));
+        let second = reads.start_round(1, 5, 5).unwrap();
+        assert!(reads.finish_round(&first).is_empty(), "too late: another request has joined since");
+        assert_eq!(reads.finish_round(&second).len(), 2);
+    }
+
+    #[test]
+    fn new_leader_cancels_only_the_read_round_of_the_old_leader() {
+        // Reference: semantics.md D-12
+        let now = Instant::now();
+        let mut reads = PendingReads::new(100);
+        reads.queue(request(now));
+        reads.start_round(1, 0, 5).unwrap();
+        reads.queue(request(now));
+        assert!(reads.cancel_round_of_other_leader(0).is_empty());
+        assert!(reads.cancel_round_of_other_leader(1).is_empty());
+        assert_eq!(reads.cancel_round_of_other_leader(2).len(), 1);
+        assert!(reads.start_round(2, 1, 5).is_some(), "the queued request goes to the new leader");
+        assert_eq!(reads.take_expired(now + Duration::from_secs(8)).len(), 1);
+        assert_eq!(reads.count(), 0);
+    }
+
+    #[test]
+    fn original_context_is_returned_once() {
+        let mut reads = PendingReads::new(100);
+        let original = Bytes::from_static(b"12345678");
+        let (a, b) = (reads.replace_context(original.clone()), reads.replace_context(original.clone()));
+        assert_ne!(a, b, "each round gets its own context");
+        assert_eq!(reads.take_original_context(&a), Some(original));
+        assert_eq!(reads.take_original_context(&a), None);
+        reads.clear_original_contexts();
+        assert_eq!(reads.take_original_context(&b), None);
+    }
+}

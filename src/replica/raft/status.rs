@@ -1,0 +1,244 @@
+//! Raft's current state and counters, which all threads of the process can read. Only the raft actor changes the state.
+//! The transport also changes some counters.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
+    time::{Duration, Instant},
+};
+
+use actd_store::apply::ViewCell;
+use arc_swap::ArcSwapOption;
+use futures_util::future::select;
+use tokio::sync::Notify;
+
+/// If raft got no tick for this many tick intervals, this process was paused. During the pause, the other members may
+/// have elected another leader (L-11).
+const PAUSE_TICKS: u32 = 3;
+
+#[derive(Debug, Default)]
+pub struct Status {
+    /// Configured time between two ticks.
+    tick_interval: Duration,
+    /// Number of times that this process was paused for so long that ticks were late.
+    pause_count: AtomicU64,
+    term: AtomicU64,
+    leader: AtomicU64,
+    commit: AtomicU64,
+    last_index: AtomicU64,
+    last_term: AtomicU64,
+    is_leader: AtomicBool,
+    is_learner: AtomicBool,
+    is_only_member: AtomicBool,
+    only_member_since_index: AtomicU64,
+    is_leadership_transferred: AtomicBool,
+    /// 0 stands for `None`.
+    lost_by_cluster: AtomicU64,
+    pub leader_changes: AtomicU64,
+    pub proposals_pending: AtomicU64,
+    pub proposals_failed: AtomicU64,
+    pub proposals_committed: AtomicU64,
+    pub reads_pending: AtomicU64,
+    /// Number of append messages (`MsgApp`) that other members have sent to this one. `appends_sent` counts the
+    /// opposite direction.
+    pub appends_received: AtomicU64,
+    pub appends_sent: AtomicU64,
+    /// Number of messages of other members that were dropped because they were invalid, or because too many entries
+    /// were waiting for the log writer or the applier.
+    pub messages_refused: AtomicU64,
+    /// Number of messages of other members that were dropped because raft's inbox was full.
+    pub messages_dropped: AtomicU64,
+    pub heartbeat_send_failures: AtomicU64,
+    /// Time at which this member learned of the current leader.
+    leader_since: ArcSwapOption<Instant>,
+    /// Time of the last raft tick.
+    last_tick: ArcSwapOption<Instant>,
+    /// Notified when there has been no leader for several election timeouts, and again after each further election
+    /// timeout without a leader. Streams that require a leader then end.
+    pub no_leader: Arc<Notify>,
+    /// Notified after every change of term, leader or role, and when the first other member joins or the last one leaves.
+    changed: Notify,
+}
+
+/// A copy of the values in [`Status`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CurrentState {
+    pub term: u64,
+    /// Id of the leader, or 0 if no leader is known.
+    pub leader: u64,
+    pub commit: u64,
+    pub last_index: u64,
+    /// The term of the last entry in the log.
+    pub last_term: u64,
+    pub is_leader: bool,
+    pub is_learner: bool,
+    /// Whether the cluster has no other members, not even learners.
+    pub is_only_member: bool,
+    /// The commit index at the time when this member became the only member. Removed members may have acknowledged
+    /// writes up to this index, so linearizable reads must wait until these entries are applied.
+    pub only_member_since_index: u64,
+    /// Whether the previous leader has chosen the leader of this term, for example because it was stopping.
+    pub is_leadership_transferred: bool,
+    /// The index of an entry that is committed here, but that a leader has replaced. This member then keeps its data, and
+    /// takes no part in the cluster.
+    pub lost_by_cluster: Option<u64>,
+}
+
+impl CurrentState {
+    fn leading_term(&self, view: &ViewCell) -> Option<u64> {
+        (self.is_leader && view.load().applied_term >= self.term).then_some(self.term)
+    }
+}
+
+impl Status {
+    pub fn new(tick_interval: Duration) -> Self {
+        Self { tick_interval, ..Self::default() }
+    }
+
+    /// Records the time of a raft tick, and counts a pause if the tick is late.
+    pub fn record_tick(&self, now: Instant) {
+        if self.last_tick.load().as_deref().is_some_and(|last| self.is_pause(*last, now)) {
+            self.pause_count.fetch_add(1, Release);
+        }
+        // Store the tick time after the counter. So a thread that reads the new tick time also reads the new counter.
+        self.last_tick.store(Some(Arc::new(now)));
+    }
+
+    fn is_pause(&self, last_tick: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(last_tick) >= PAUSE_TICKS * self.tick_interval
+    }
+
+    /// Returns how many times raft was paused so far, or `None` if it is paused now. If two calls return the same
+    /// number, there was no pause between them.
+    pub fn pause_count(&self, now: Instant) -> Option<u64> {
+        let is_ticking = self.last_tick.load().as_deref().is_some_and(|last| !self.is_pause(*last, now));
+        is_ticking.then(|| self.pause_count.load(Acquire))
+    }
+
+    pub fn leader_since(&self) -> Option<Instant> {
+        self.leader_since.load().as_deref().copied()
+    }
+
+    pub fn update(&self, state: &CurrentState, now: Instant) {
+        let changed = self.leader.load(Relaxed) != state.leader
+            || self.term.load(Relaxed) != state.term
+            || self.is_leader.load(Relaxed) != state.is_leader
+            || self.is_only_member.load(Relaxed) != state.is_only_member;
+        if self.leader.load(Relaxed) != state.leader && state.leader != 0 {
+            self.leader_changes.fetch_add(1, Relaxed);
+            self.leader_since.store(Some(Arc::new(now)));
+        }
+        self.commit.store(state.commit, Relaxed);
+        self.last_index.store(state.last_index, Relaxed);
+        self.last_term.store(state.last_term, Relaxed);
+        self.is_learner.store(state.is_learner, Relaxed);
+        self.leader.store(state.leader, Relaxed);
+        self.is_leader.store(state.is_leader, Relaxed);
+        self.only_member_since_index.store(state.only_member_since_index, Relaxed);
+        self.is_only_member.store(state.is_only_member, Relaxed);
+        self.is_leadership_transferred.store(state.is_leadership_transferred, Relaxed);
+        self.lost_by_cluster.store(state.lost_by_cluster.unwrap_or(0), Relaxed);
+        self.term.store(state.term, Release);
+        if changed {
+            self.changed.notify_waiters();
+        }
+    }
+
+    pub fn read(&self) -> CurrentState {
+        CurrentState {
+            term: self.term.load(Acquire),
+            leader: self.leader.load(Relaxed),
+            commit: self.commit.load(Relaxed),
+            last_index: self.last_index.load(Relaxed),
+            last_term: self.last_term.load(Relaxed),
+            is_leader: self.is_leader.load(Relaxed),
+            is_learner: self.is_learner.load(Relaxed),
+            is_only_member: self.is_only_member.load(Relaxed),
+            only_member_since_index: self.only_member_since_index.load(Relaxed),
+            is_leadership_transferred: self.is_leadership_transferred.load(Relaxed),
+            lost_by_cluster: Some(self.lost_by_cluster.load(Relaxed)).filter(|index| *index > 0),
+        }
+    }
+
+    pub fn has_pending_requests(&self) -> bool {
+        self.proposals_pending.load(Relaxed) + self.reads_pending.load(Relaxed) > 0
+    }
+
+    /// Returns the current term if this member is the leader and the only member.
+    pub fn term_if_only_member(&self) -> Option<u64> {
+        let term = self.term.load(Acquire);
+        (self.is_leader.load(Relaxed) && self.is_only_member.load(Relaxed)).then_some(term)
+    }
+
+    /// Whether a linearizable read may use the view with this applied term and index without a read round. The
+    /// conditions: this member is the leader and the only member, it has applied an entry of its own term, and it has
+    /// applied all writes whose success a removed member may have reported to a client.
+    pub fn can_skip_read_round(&self, applied_term: u64, applied_index: u64) -> bool {
+        self.term_if_only_member() == Some(applied_term) && applied_index >= self.only_member_since_index.load(Relaxed)
+    }
+
+    /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
+    pub fn leading_term(&self, view: &ViewCell) -> Option<u64> {
+        self.read().leading_term(view)
+    }
+
+    /// Waits until [`Self::leading_term`] differs from `known`.
+    pub async fn leadership_change(self: Arc<Self>, view: ViewCell, known: Option<u64>) {
+        loop {
+            let raft = self.read();
+            if raft.leading_term(&view) != known {
+                return;
+            }
+            let changed = self.until(|now| (now.is_leader, now.term) != (raft.is_leader, raft.term));
+            if raft.is_leader && known.is_none() {
+                select(pin!(changed), pin!(view.until(|view| view.applied_term >= raft.term))).await;
+            } else {
+                changed.await;
+            }
+        }
+    }
+
+    /// Waits until `condition` returns true for the current values, and returns these values.
+    pub async fn until(&self, mut condition: impl FnMut(&CurrentState) -> bool) -> CurrentState {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            // Register for notifications before reading the values, so that no change is missed.
+            changed.as_mut().enable();
+            let current = self.read();
+            if condition(&current) {
+                return current;
+            }
+            changed.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(100);
+
+    #[test]
+    fn pauses_are_counted_after_ticks_resume() {
+        // Reference: semantics.md L-11
+        let (status, start) = (Status::new(TICK), Instant::now());
+        assert_eq!(status.pause_count(start), None, "raft has not ticked yet");
+        status.record_tick(start);
+        status.record_tick(start + TICK);
+        assert_eq!(status.pause_count(start + 3 * TICK), Some(0), "a delay of two ticks is normal");
+        assert_eq!(status.pause_count(start + 4 * TICK), None, "raft is paused now");
+        status.record_tick(start + 5 * TICK);
+        assert_eq!(status.pause_count(start + 5 * TICK), Some(1), "still counted after the next tick");
+        status.record_tick(start + 6 * TICK);
+        status.record_tick(start + 20 * TICK);
+        assert_eq!(status.pause_count(start + 20 * TICK), Some(2));
+    }
+}

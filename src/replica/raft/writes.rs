@@ -1,0 +1,251 @@
+//! Log writes that are not durable yet, and the messages and snapshots that must wait for them.
+
+use std::collections::VecDeque;
+
+use actd_client::pb::raftpb;
+
+use super::{Append, InstallSnapshot};
+
+/// A log write that is not durable yet.
+pub struct LogWrite {
+    /// Number of the batch (`Ready`) with which raft-rs requested this write.
+    pub number: u64,
+    /// Messages that acknowledge this write to other members. They are sent when the write is durable.
+    pub messages: Vec<raftpb::Message>,
+    /// A snapshot that the applier must install. This write contains the snapshot's record, so the applier gets the
+    /// snapshot only when the write is durable.
+    pub install: Option<InstallSnapshot>,
+    /// Last index of the log after this write. `None` if the write contains neither entries nor a snapshot.
+    last_index: Option<u64>,
+    /// Tick at which the disk could start this write. This is the later of two ticks: when the write was queued, and
+    /// when the previous write was done.
+    start_tick: u64,
+}
+
+pub struct LogWrites {
+    in_flight: VecDeque<LogWrite>,
+    /// Number of the newest batch (`Ready`) that raft-rs has returned.
+    ready_number: u64,
+    /// Number of the newest batch (`Ready`) of raft-rs that changed the term or the vote.
+    vote_change_number: u64,
+    /// Whether the commit index has changed since the last log write. The commit index need not be durable, so it is
+    /// usually written only together with other data.
+    is_commit_unwritten: bool,
+    /// Whether the commit index must be written even if there is nothing else to write. A new snapshot record needs
+    /// this: it is valid only if the WAL also contains a commit index that is at least the record's index.
+    is_commit_requested: bool,
+    /// Last index that the log will have when all writes in flight are done.
+    last_index: u64,
+    /// Index of the last log entry that is durable on this member. Later entries are not sent to the applier, even if
+    /// they are committed.
+    durable_index: u64,
+}
+
+impl LogWrites {
+    /// `last_index` is the last index of the log at startup.
+    pub fn new(last_index: u64) -> Self {
+        Self {
+            in_flight: VecDeque::new(),
+            ready_number: 0,
+            vote_change_number: 0,
+            is_commit_unwritten: false,
+            is_commit_requested: false,
+            last_index,
+            durable_index: last_index,
+        }
+    }
+
+    pub fn durable_index(&self) -> u64 {
+        self.durable_index
+    }
+
+    /// Called for each new batch (`Ready`) of raft-rs. `changes_vote` is true if the batch changes the term or vote.
+    pub fn record_ready(&mut self, number: u64, changes_vote: bool) {
+        self.ready_number = number;
+        if changes_vote {
+            self.vote_change_number = number;
+        }
+    }
+
+    /// Whether the newest term and vote are not durable yet.
+    pub fn is_vote_in_flight(&self) -> bool {
+        self.in_flight.front().is_some_and(|write| write.number <= self.vote_change_number)
+    }
+
+    pub fn mark_commit_unwritten(&mut self) {
+        self.is_commit_unwritten = true;
+    }
+
+    pub fn request_commit_write(&mut self) {
+        self.is_commit_requested = true;
+    }
+
+    /// Returns whether the commit index has changed since the last log write. If true, the caller must write the commit
+    /// index now, and the next call returns false.
+    pub fn take_unwritten_commit(&mut self) -> bool {
+        std::mem::take(&mut self.is_commit_unwritten)
+    }
+
+    /// Returns the number for a log write that contains only the commit index. Returns `None` if no such write is
+    /// requested, or if the commit index has not changed since the last log write.
+    pub fn take_requested_commit_write(&mut self) -> Option<u64> {
+        let is_requested = std::mem::take(&mut self.is_commit_requested);
+        (is_requested && self.take_unwritten_commit()).then_some(self.ready_number)
+    }
+
+    /// Registers a write that the caller now sends to the WAL.
+    pub fn start(
+        &mut self,
+        append: &Append,
+        messages: Vec<raftpb::Message>,
+        install: Option<InstallSnapshot>,
+        tick: u64,
+    ) {
+        self.assert_no_gap(append);
+        let last_entry = append.entries.last().map(raftpb::Entry::index);
+        let last_index = last_entry.or(install.map(|install| install.index));
+        self.last_index = last_index.unwrap_or(self.last_index);
+        self.in_flight.push_back(LogWrite { number: append.number, messages, install, last_index, start_tick: tick });
+    }
+
+    /// Panics if there is a gap between the log and the new write. The log writer checks for gaps, too.
+    fn assert_no_gap(&self, append: &Append) {
+        if let Some(newest) = self.in_flight.back() {
+            assert!(
+                append.number > newest.number,
+                "log write {} follows the newer write {}",
+                append.number,
+                newest.number
+            );
+        }
+        if let Some(first) = append.entries.first() {
+            let previous = append.snapshot.as_ref().map_or(self.last_index, |snapshot| snapshot.index());
+            assert!(first.index() <= previous + 1, "gap in the log between {previous} and {}", first.index());
+        }
+        let follows =
+            |pair: &[raftpb::Entry]| pair[1].index() == pair[0].index() + 1 && pair[1].term() >= pair[0].term();
+        debug_assert!(append.entries.windows(2).all(follows), "log write {} is out of order", append.number);
+    }
+
+    /// Returns the newest write in flight.
+    pub fn newest(&mut self) -> Option<&mut LogWrite> {
+        self.in_flight.back_mut()
+    }
+
+    /// Removes and returns the oldest write whose number is at most `number`. The caller repeats this until it gets
+    /// `None`, because all writes up to `number` are durable.
+    pub fn finish_next(&mut self, number: u64) -> Option<LogWrite> {
+        if self.in_flight.front()?.number > number {
+            return None;
+        }
+        let write = self.in_flight.pop_front()?;
+        // The durable index can decrease, because a write may replace the end of the log with fewer entries.
+        self.durable_index = write.last_index.unwrap_or(self.durable_index);
+        Some(write)
+    }
+
+    /// Restarts the timeout for a stuck disk. Called when the disk has completed a write and starts the next one.
+    pub fn restart_timeout(&mut self, tick: u64) {
+        if let Some(next) = self.in_flight.front_mut() {
+            next.start_tick = tick;
+        }
+    }
+
+    /// Returns the last index of the oldest write in flight that contains entries.
+    pub fn oldest_index_in_flight(&self) -> Option<u64> {
+        self.in_flight.iter().find_map(|write| write.last_index)
+    }
+
+    /// Whether the oldest write in flight has taken at least `timeout_ticks`.
+    pub fn is_disk_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
+        self.in_flight.front().is_some_and(|write| tick - write.start_tick >= timeout_ticks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a log write that contains entries with these indexes.
+    fn append(number: u64, indexes: std::ops::RangeInclusive<u64>) -> Append {
+        let entry = |index| raftpb::Entry { index: Some(index), term: Some(1), ..Default::default() };
+        Append { number, snapshot: None, entries: indexes.map(entry).collect(), hard_state: None, must_sync: true }
+    }
+
+    #[test]
+    fn durable_index_follows_completed_writes() {
+        let mut writes = LogWrites::new(4);
+        for (number, indexes) in [(1, 5..=8), (2, 9..=9), (4, 7..=7)] {
+            writes.start(&append(number, indexes), Vec::new(), None, 0);
+        }
+        assert_eq!(writes.durable_index(), 4);
+        assert!(writes.finish_next(0).is_none());
+        assert_eq!(writes.finish_next(3).map(|write| write.number), Some(1));
+        assert_eq!(writes.finish_next(3).map(|write| write.number), Some(2));
+        assert_eq!(writes.durable_index(), 9);
+        assert!(writes.finish_next(3).is_none());
+        assert!(writes.finish_next(4).is_some());
+        assert_eq!(writes.durable_index(), 7, "the last write replaced entries 7 to 9");
+    }
+
+    #[test]
+    #[should_panic(expected = "gap in the log between 8 and 10")]
+    fn gap_between_writes_panics() {
+        let mut writes = LogWrites::new(4);
+        writes.start(&append(1, 5..=8), Vec::new(), None, 0);
+        writes.start(&append(2, 10..=10), Vec::new(), None, 0);
+    }
+
+    #[test]
+    fn vote_is_in_flight_until_its_write_is_durable() {
+        let mut writes = LogWrites::new(0);
+        writes.start(&append(1, 1..=1), Vec::new(), None, 0);
+        assert!(!writes.is_vote_in_flight());
+        for number in 2..=3 {
+            writes.record_ready(number, number == 2);
+            writes.start(&append(number, number..=number), Vec::new(), None, 0);
+        }
+        assert!(writes.is_vote_in_flight());
+        writes.finish_next(1).unwrap();
+        assert!(writes.is_vote_in_flight());
+        writes.finish_next(2).unwrap();
+        assert!(!writes.is_vote_in_flight());
+    }
+
+    #[test]
+    fn commit_index_alone_is_written_only_if_requested_and_changed() {
+        let mut writes = LogWrites::new(0);
+        writes.record_ready(5, false);
+        writes.mark_commit_unwritten();
+        assert_eq!(writes.take_requested_commit_write(), None);
+        writes.request_commit_write();
+        assert_eq!(writes.take_requested_commit_write(), Some(5));
+        writes.request_commit_write();
+        assert_eq!(writes.take_requested_commit_write(), None, "it has not changed since");
+    }
+
+    #[test]
+    fn disk_is_stuck_when_the_oldest_write_takes_too_long() {
+        let mut writes = LogWrites::new(0);
+        assert!(!writes.is_disk_stuck(100, 20));
+        writes.start(&append(1, 1..=1), Vec::new(), None, 100);
+        writes.start(&append(2, 2..=2), Vec::new(), None, 100);
+        assert!(!writes.is_disk_stuck(119, 20));
+        assert!(writes.is_disk_stuck(120, 20));
+        writes.finish_next(1).unwrap();
+        writes.restart_timeout(115);
+        assert!(!writes.is_disk_stuck(134, 20), "the second write started when the first was done");
+        assert!(writes.is_disk_stuck(135, 20));
+    }
+
+    #[test]
+    fn entries_behind_a_stuck_write_of_the_commit_index_are_found() {
+        let mut writes = LogWrites::new(7);
+        let entry = raftpb::Entry { index: Some(8), ..Default::default() };
+        for (number, entries, expected) in [(1, vec![], None), (2, vec![entry], Some(8))] {
+            let append = Append { number, snapshot: None, entries, hard_state: None, must_sync: false };
+            writes.start(&append, Vec::new(), None, 0);
+            assert_eq!(writes.oldest_index_in_flight(), expected);
+        }
+    }
+}

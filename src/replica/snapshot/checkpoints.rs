@@ -1,0 +1,215 @@
+//! Syncs the store in the background, so that old log entries can be deleted.
+//!
+//! After every `--snapshot-count` entries or 64 MiB of log, a sync is a checkpoint: raft is told up to which index the
+//! store is durable. Raft then writes a snapshot record to the write-ahead log and truncates the log. A failed sync
+//! ends the process.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_kit::actor::timers::QUIET_INTERVAL;
+use actd_store::storage::{Storage, layout::Progress};
+
+use crate::{
+    metrics::Metrics,
+    raft::{self, RaftSender},
+};
+
+/// A checkpoint follows after this many bytes of log, even if there were fewer than `--snapshot-count` entries.
+const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
+
+/// Interval between syncs of the store while much is written. The storage engine also syncs before it writes a memtable to
+/// disk, and blocks commits meanwhile. Because of the short interval, little data is left for the engine's sync.
+const BUSY_SYNC_INTERVAL: Duration = Duration::from_millis(500);
+/// A sync is due when this many entries were applied since the last one, or this many bytes were written to the log.
+const SYNC_ENTRIES: u64 = 100;
+const SYNC_LOG_BYTES: u64 = 256 << 10;
+/// With fewer writes, a sync is due after this many checks.
+const QUIET_CHECKS_MAX: u32 = 5;
+/// Number of updates when writes have stopped: one syncs the store, and the others free memory.
+const IDLE_UPDATES: u32 = 4;
+
+/// Decides when [`Checkpoints::update`] runs. A sync costs as much CPU time as several writes, so a few writes can wait for it.
+/// They are safe in the log.
+pub struct Schedule {
+    sync_entries: u64,
+    /// The applied index and the bytes of log at the last update.
+    updated: (u64, u64),
+    /// The applied index at the last check.
+    checked_index: u64,
+    checks_since_update: u32,
+    checks_since_write: u32,
+    is_busy: bool,
+}
+
+impl Schedule {
+    pub fn new(entries_per_checkpoint: u64) -> Self {
+        let sync_entries = SYNC_ENTRIES.min(entries_per_checkpoint);
+        Self {
+            sync_entries,
+            updated: (0, 0),
+            checked_index: 0,
+            // The first check is due.
+            checks_since_update: QUIET_CHECKS_MAX,
+            checks_since_write: 0,
+            is_busy: true,
+        }
+    }
+
+    /// Returns the time until the next call of [`Self::is_due`].
+    pub fn interval(&self) -> Duration {
+        if self.is_busy { BUSY_SYNC_INTERVAL } else { QUIET_INTERVAL }
+    }
+
+    pub fn is_due(&mut self, applied: u64, log_bytes: u64) -> bool {
+        let has_written = std::mem::replace(&mut self.checked_index, applied) != applied;
+        self.checks_since_write = if has_written { 0 } else { self.checks_since_write.saturating_add(1) };
+        self.checks_since_update += 1;
+        let has_much = applied - self.updated.0 >= self.sync_entries || log_bytes - self.updated.1 >= SYNC_LOG_BYTES;
+        let has_stopped = (1..=IDLE_UPDATES).contains(&self.checks_since_write);
+        self.is_busy = has_much || self.is_busy && has_stopped;
+        let is_due = has_much || has_stopped || self.checks_since_update >= QUIET_CHECKS_MAX;
+        if is_due {
+            (self.updated, self.checks_since_update) = ((applied, log_bytes), 0);
+        }
+        is_due
+    }
+}
+
+pub struct Wiring {
+    pub storage: Arc<dyn Storage>,
+    pub raft: RaftSender,
+    /// Returns how far the store has applied the log. The newest changes might not be synced yet.
+    pub progress: Box<dyn Fn() -> Progress + Send>,
+    /// Called with the progress of the store after each sync.
+    pub record_progress: Box<dyn Fn(Progress) + Send>,
+    pub entries_per_checkpoint: u64,
+    /// Bytes written to the log since the process started.
+    pub log_bytes: Arc<AtomicU64>,
+    pub metrics: Metrics,
+}
+
+pub struct Checkpoints {
+    wiring: Wiring,
+    /// Index up to which the store is synced. 0 before the first sync.
+    synced_index: u64,
+    /// Index of the last checkpoint. Before the first one, the applied index at startup.
+    checkpointed_index: u64,
+    /// Value of [`Wiring::log_bytes`] at the last checkpoint.
+    checkpointed_log_bytes: u64,
+    /// Whether raft was told that no entries were applied since the last update.
+    has_reported_idle: bool,
+}
+
+impl Checkpoints {
+    pub fn new(wiring: Wiring) -> Self {
+        let applied = (wiring.progress)().applied_index;
+        let checkpoints = Self {
+            wiring,
+            synced_index: 0,
+            checkpointed_index: applied,
+            checkpointed_log_bytes: 0,
+            has_reported_idle: false,
+        };
+        checkpoints.publish_disk_usage();
+        checkpoints
+    }
+
+    fn publish_disk_usage(&self) {
+        self.wiring.metrics.store_disk_bytes.set(self.wiring.storage.disk_bytes() as f64);
+    }
+
+    /// Updates the metric of the disk usage, frees memory of the store, and syncs the store if entries were applied.
+    /// Called regularly.
+    pub fn update(&mut self) {
+        self.publish_disk_usage();
+        // IMPORTANT: read the index before the sync, so that the sync covers all batches up to this index.
+        let progress = (self.wiring.progress)();
+        let applied = progress.applied_index;
+        let is_idle = applied == self.synced_index;
+        if let Err(e) = self.wiring.storage.free_memory(is_idle) {
+            panic!("cannot write a table: {e}");
+        }
+        if is_idle {
+            if !std::mem::replace(&mut self.has_reported_idle, true) {
+                self.wiring.raft.control(raft::Control::StoreIdle(applied));
+            }
+            return;
+        }
+        self.has_reported_idle = false;
+        let began = Instant::now();
+        if let Err(e) = self.wiring.storage.sync() {
+            panic!("cannot sync the store: {e}");
+        }
+        self.wiring.metrics.store_sync_times.record(began.elapsed());
+        self.synced_index = applied;
+        (self.wiring.record_progress)(progress);
+        let log_bytes = self.wiring.log_bytes.load(Ordering::Relaxed);
+        if applied - self.checkpointed_index > self.wiring.entries_per_checkpoint
+            || log_bytes - self.checkpointed_log_bytes > CHECKPOINT_LOG_BYTES
+        {
+            self.checkpointed_index = applied;
+            self.checkpointed_log_bytes = log_bytes;
+            self.wiring.raft.control(raft::Control::StoreSynced(applied));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_kit::actor::Inbox;
+    use actd_store::storage::MemStorage;
+
+    use super::*;
+
+    #[test]
+    fn few_writes_wait_for_their_sync_unless_they_stop() {
+        let mut schedule = Schedule::new(10_000);
+        let mut due_checks = |states: &[(u64, u64)]| -> String {
+            states.iter().map(|(applied, bytes)| if schedule.is_due(*applied, *bytes) { 'x' } else { '-' }).collect()
+        };
+        assert_eq!(due_checks(&[1, 2, 3, 4, 5, 6].map(|applied| (applied, 0))), "x----x");
+        assert_eq!(due_checks(&[(106, 0), (206, 0), (207, SYNC_LOG_BYTES)]), "xxx");
+        assert_eq!(due_checks(&[(207, SYNC_LOG_BYTES); 14]), "xxxx----x----x");
+    }
+
+    #[test]
+    fn checkpoints_depend_on_the_size_of_the_log_and_on_pauses() {
+        let (raft, raft_inbox) = Inbox::new("raft", 100, 1000);
+        let applied = Arc::new(AtomicU64::new(0));
+        let wiring = Wiring {
+            storage: Arc::new(MemStorage::new()),
+            raft,
+            progress: Box::new({
+                let applied = applied.clone();
+                move || Progress { applied_index: applied.load(Ordering::Relaxed), revision: 1 }
+            }),
+            record_progress: Box::new(|_| ()),
+            entries_per_checkpoint: 10_000,
+            log_bytes: Arc::default(),
+            metrics: Metrics::default(),
+        };
+        let log_bytes = wiring.log_bytes.clone();
+        let mut checkpoints = Checkpoints::new(wiring);
+        let mut report_after_update = || {
+            checkpoints.update();
+            raft_inbox.try_recv_control().map(|control| match control {
+                raft::Control::StoreSynced(index) => ("synced", index),
+                raft::Control::StoreIdle(index) => ("idle", index),
+                _ => panic!("unexpected message"),
+            })
+        };
+        for (index, bytes, expected) in [(1, 1, None), (2, CHECKPOINT_LOG_BYTES, Some(("synced", 2))), (3, 1, None)] {
+            applied.store(index, Ordering::Relaxed);
+            log_bytes.fetch_add(bytes, Ordering::Relaxed);
+            assert_eq!(report_after_update(), expected);
+            assert_eq!(report_after_update(), Some(("idle", index)));
+            assert_eq!(report_after_update(), None);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Carries out the effects of the snapshotter on other threads.
+
+use std::{cell::Cell, sync::Arc, time::Instant};
+
+use actd_kit::{
+    actor::{
+        Environment, Worker, jobs,
+        placement::{ActorThreads, Thread},
+        shell::exit_on_panic,
+        threads,
+    },
+    metrics::InProgress,
+};
+use actd_store::{apply::ViewCell, storage::Storage};
+use actix_rt::ArbiterHandle;
+use arc_swap::ArcSwapOption;
+use tokio::sync::oneshot;
+
+use super::{
+    Checkpoints, Error, Snapshotter, SnapshotterInbox,
+    actor::{Effect, Message, SnapshotterActor, StoreForIndex},
+    backup, checkpoints,
+    jobs::Job,
+    saved_index, transfer,
+};
+use crate::metrics::Metrics;
+
+/// Starts the snapshotter and the thread for checkpoints.
+pub fn start(
+    actor_threads: &mut ActorThreads,
+    (snapshotter, inbox): (Snapshotter, SnapshotterInbox),
+    wiring: checkpoints::Wiring,
+    view: ViewCell,
+    store_for_index: StoreForIndex,
+) {
+    let checkpoint_start = snapshotter.checkpoint_start.clone();
+    let schedule = checkpoints::Schedule::new(wiring.entries_per_checkpoint);
+    let actor = SnapshotterActor::new(snapshotter, schedule, view, wiring.log_bytes.clone(), store_for_index);
+    let environment = Threads {
+        storage: wiring.storage.clone(),
+        metrics: wiring.metrics.clone(),
+        checkpoint_thread: actor_threads.thread_handle(Thread::Checkpoint),
+        checkpoints: Cell::new(Some(Checkpoints::new(wiring))),
+        checkpoint_start,
+        index_writer: Worker::default(),
+    };
+    actor_threads.start(inbox, environment, move || actor);
+}
+
+struct Threads {
+    storage: Arc<dyn Storage>,
+    metrics: Metrics,
+    checkpoint_thread: ArbiterHandle,
+    /// Moves to the thread for each checkpoint, and comes back. The actor starts only one at a time.
+    checkpoints: Cell<Option<Checkpoints>>,
+    checkpoint_start: Arc<ArcSwapOption<Instant>>,
+    index_writer: Worker,
+}
+
+impl Environment<SnapshotterActor> for Threads {
+    async fn run(&self, effect: Effect) -> Message {
+        match effect {
+            Effect::Checkpoint => {
+                self.run_checkpoint().await;
+                Message::CheckpointEnded
+            }
+            Effect::SaveIndex(store, view) => {
+                self.index_writer.run(move || saved_index::save(&*store, &view)).await;
+                Message::IndexSaved
+            }
+            Effect::Run(job) => {
+                let (kind, storage, metrics) = (job.kind(), self.storage.clone(), self.metrics.clone());
+                let run = move || {
+                    threads::lower_priority();
+                    match job {
+                        Job::Send(job) => transfer::send_database(&*storage, *job),
+                        Job::Receive(job) => job.run(),
+                        Job::Backup(mut client) => send_backup(&*storage, &mut *client, &metrics),
+                    }
+                };
+                if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
+                    tracing::warn!(job = kind.name(), "cannot transfer the store: {e}");
+                }
+                Message::JobEnded(kind)
+            }
+        }
+    }
+}
+
+impl Threads {
+    async fn run_checkpoint(&self) {
+        // They are only missing if the thread has stopped, because the member stops.
+        let Some(mut checkpoints) = self.checkpoints.take() else { return };
+        let (start, (ended_tx, ended)) = (self.checkpoint_start.clone(), oneshot::channel());
+        self.checkpoint_thread.spawn(exit_on_panic("checkpoints", async move {
+            start.store(Some(Arc::new(Instant::now())));
+            checkpoints.update();
+            start.store(None);
+            let _ = ended_tx.send(checkpoints);
+        }));
+        self.checkpoints.set(ended.await.ok());
+    }
+}
+
+fn send_backup(storage: &dyn Storage, client: &mut dyn backup::Client, metrics: &Metrics) {
+    let _running = InProgress::start(&metrics.backups_running);
+    let began = Instant::now();
+    let result = backup::send(storage, client);
+    match &result {
+        Ok(()) => metrics.backup_times.record(began.elapsed()),
+        Err(Error::Disconnected) => {
+            tracing::info!("a backup ended early: its client disconnected");
+            return;
+        }
+        Err(e) => tracing::warn!("a backup failed: {e}"),
+    }
+    client.end(result);
+}

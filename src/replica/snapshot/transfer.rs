@@ -1,0 +1,374 @@
+//! Sends the leader's store to a follower that needs log entries which the leader no longer has.
+//!
+//! 1. The leader's raft asks for a snapshot. [`StoreTransfers::open`] reads the store of the leader, and the connection
+//!    to the follower sends it as a database file.
+//! 2. On the follower, [`StoreTransfers::receive`] builds a new store from this file, beside the current one.
+//! 3. The follower's raft checks whether it still needs the snapshot, and writes a snapshot record to its log. From
+//!    then on, the new store replaces the old one. If the process ends before the new store is in use, the next start
+//!    completes the installation.
+//! 4. The applier calls [`install`], which replaces the store.
+//!
+//! If a step fails, the leader's raft is notified and starts again.
+
+use std::{
+    fs::File,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::raftpb::{Message, Snapshot, SnapshotMetadata};
+use actd_kit::actor::{jobs, jobs::block_on};
+use actd_store::{
+    apply::{self, ViewCell},
+    storage::{CurrentStore, FjallStorage, Options, Storage, StoreDir},
+};
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    Error, Snapshotter,
+    bbolt::Source,
+    checksum::Checksum,
+    export::Export,
+    import::{self, ExpectedSnapshot},
+    jobs::Job,
+    v2_member_tree,
+};
+use crate::{
+    metrics::Metrics,
+    raft::{self, InstallSnapshot, RaftSender},
+};
+
+/// A database on its way to another member.
+pub struct Database {
+    /// Number of bytes. `None` if the other member has not declared it, which is the case for etcd.
+    pub length: Option<u64>,
+    /// The bytes as a bounded stream: the sender waits until the receiver has room.
+    pub chunks: mpsc::Receiver<io::Result<Bytes>>,
+}
+
+/// Opens databases to send them to members that are too far behind, and installs databases from other members.
+pub trait DatabaseSnapshots: Send + Sync + 'static {
+    /// Opens a database to send it to another member. `request` is the `MsgSnap` that this member's raft wants to send.
+    /// The index of the database must be at least the one in `request`. Returns `request` with the actual index, term
+    /// and membership of the database, and the database itself, which is sent after this message.
+    fn open(&self, request: Message) -> BoxFuture<'static, io::Result<(Message, Database)>>;
+    /// Replaces this member's store by a database from another member. Ignores the database if raft no longer needs it.
+    /// An error text is sent to the other member.
+    fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>>;
+}
+
+/// Sends this member's store to others, and receives theirs.
+#[derive(Clone)]
+pub struct StoreTransfers {
+    pub snapshotter: Snapshotter,
+    pub raft: RaftSender,
+    pub view: ViewCell,
+    pub metrics: Metrics,
+    /// Whether so little disk space is left that this member accepts no new data.
+    pub is_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader sees the progress
+    /// by this. Its own count is not enough, because the network buffers megabytes.
+    pub imported_bytes: Arc<AtomicU64>,
+    /// The directory in which the store of a received snapshot is built.
+    pub dir: Arc<StoreDir>,
+    /// The file for a database that is being received.
+    pub incoming_file: PathBuf,
+}
+
+/// How long to wait until this member has applied all entries that the database must contain.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of chunks that are queued between the thread that reads rows and the connection that sends them.
+const CHUNKS_MAX: usize = 8;
+
+impl DatabaseSnapshots for StoreTransfers {
+    fn open(&self, message: Message) -> BoxFuture<'static, io::Result<(Message, Database)>> {
+        let (view, snapshotter) = (self.view.clone(), self.snapshotter.clone());
+        async move {
+            let index = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).and_then(|m| m.index).unwrap_or(0);
+            let applied = view.until(|view| view.applied_index >= index);
+            tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+            let (prepared_sender, prepared) = oneshot::channel();
+            let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
+            snapshotter.run(Job::Send(Box::new(SendJob { message, prepared_sender, chunks })));
+            let no_answer = |_| io::Error::other("the snapshotter could not read the store");
+            let (message, length) = prepared.await.map_err(no_answer)??;
+            Ok((message, Database { length: Some(length), chunks: receiver }))
+        }
+        .boxed()
+    }
+
+    fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>> {
+        let (transfers, (result_sender, result)) = (self.clone(), oneshot::channel());
+        self.snapshotter.run(Job::Receive(Box::new(ReceiveJob { transfers, message, database, result_sender })));
+        async {
+            let result =
+                result.await.unwrap_or_else(|_| Err(anyhow::anyhow!("the snapshotter could not receive the database")));
+            result.map_err(|e| format!("{e:#}"))
+        }
+        .boxed()
+    }
+}
+
+pub struct SendJob {
+    message: Message,
+    prepared_sender: oneshot::Sender<io::Result<(Message, u64)>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+}
+
+pub struct ReceiveJob {
+    transfers: StoreTransfers,
+    message: Message,
+    database: Database,
+    result_sender: oneshot::Sender<anyhow::Result<()>>,
+}
+
+impl ReceiveJob {
+    pub(super) fn run(self) {
+        // The other member may have disconnected while this job was waiting.
+        if !self.result_sender.is_closed() {
+            let _ = self.result_sender.send(self.transfers.receive_database(self.message, self.database));
+        }
+    }
+}
+
+/// Sends the store to `chunks`, as pieces of a database file. Before the first chunk, adds the index, term and members
+/// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
+pub(super) fn send_database(storage: &dyn Storage, SendJob { mut message, prepared_sender, chunks }: SendJob) {
+    let prepare = || -> Result<_, Error> {
+        let export = Export::take(storage)?;
+        let layout = export.measure(&mut || !prepared_sender.is_closed())?;
+        Ok((export, layout))
+    };
+    let (export, layout) = match prepare() {
+        Ok(prepared) => prepared,
+        Err(e) => {
+            let _ = prepared_sender.send(Err(io::Error::other(e)));
+            return;
+        }
+    };
+    let metadata = SnapshotMetadata {
+        conf_state: Some(export.members().conf_state()),
+        index: Some(export.index()),
+        term: Some(export.term()),
+    };
+    message.context = Some(layout.checksum.to_context().into());
+    message.snapshot =
+        Some(Snapshot { data: Some(v2_member_tree::encode(export.members()).into()), metadata: Some(metadata) });
+    if prepared_sender.send(Ok((message, layout.file_len()))).is_err() {
+        return;
+    }
+    let sent = export.send(&layout, &mut |chunk| block_on(chunks.send(Ok(chunk))).map_err(|_| Error::Disconnected));
+    match sent {
+        Ok(()) | Err(Error::Disconnected) => {}
+        Err(e) => {
+            let _ = block_on(chunks.send(Err(io::Error::other(e))));
+        }
+    }
+}
+
+impl StoreTransfers {
+    /// Builds a store from a database of another member, and passes the snapshot message to raft. Returns when the new
+    /// store is in use, or was ignored because raft does not need it.
+    fn receive_database(&self, message: Message, database: Database) -> anyhow::Result<()> {
+        let meta = message.snapshot.as_ref().and_then(|s| s.metadata.clone()).unwrap_or_default();
+        let expected = ExpectedSnapshot {
+            index: meta.index.unwrap_or(0),
+            term: meta.term.unwrap_or(0),
+            conf_state: meta.conf_state.unwrap_or_default(),
+            checksum: message.context.as_deref().and_then(Checksum::from_context),
+        };
+        // The new store needs space beside the current one.
+        ensure!(!(self.is_disk_full)(), "the disk is almost full");
+        let index = expected.index;
+        let is_newer = index > self.view.load().applied_index;
+        let began = Instant::now();
+        let built = if is_newer { self.build_store(database, &expected) } else { skip_database(database) };
+        // etcd has the same text. The reason follows in parentheses.
+        built.map_err(|e| anyhow::anyhow!("failed to save KV snapshot ({e:#})"))?;
+        self.metrics.snapshot_save_times.record(began.elapsed());
+        let (accepted_sender, accepted) = oneshot::channel();
+        self.raft.control(raft::Control::StepSnapshot(Box::new(message), accepted_sender));
+        match block_on(accepted) {
+            // The next job must not begin before the new store is in use. The log already refers to this store, and
+            // another database with the same index would overwrite it.
+            Ok(true) => _ = block_on(self.view.until(|view| view.applied_index >= index)),
+            Ok(false) => {
+                tracing::info!(index, "ignored a snapshot from the leader: raft no longer needs it");
+                if is_newer && let Err(e) = import::discard(&self.dir, index) {
+                    tracing::warn!("cannot delete the store of the snapshot at {index}: {e}");
+                }
+            }
+            Err(_) => bail!("failed to process raft message (the member stops)"),
+        }
+        Ok(())
+    }
+
+    /// Writes a received database to a file, and builds a store from it.
+    fn build_store(
+        &self,
+        Database { length, mut chunks }: Database,
+        expected: &ExpectedSnapshot,
+    ) -> anyhow::Result<()> {
+        let path = &self.incoming_file;
+        let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
+        // Delete the name of the open file now, so that a crash leaves no file behind.
+        std::fs::remove_file(path)?;
+        // Number of bytes for which there is enough space.
+        let mut checked_bytes = length.unwrap_or(0);
+        check_free_space(&file, checked_bytes)?;
+        let mut written_bytes = 0;
+        while let Some(chunk) = block_on(chunks.recv()) {
+            let chunk = chunk?;
+            written_bytes += chunk.len() as u64;
+            self.imported_bytes.fetch_add(chunk.len() as u64, Relaxed);
+            if written_bytes > checked_bytes {
+                check_free_space(&file, SPACE_CHECK_BYTES)?;
+                checked_bytes = written_bytes + SPACE_CHECK_BYTES;
+            }
+            file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
+        }
+        let file = CountedFile { file, read_bytes: self.imported_bytes.clone() };
+        import::prepare_store(Box::new(file), &self.dir, Some(expected))?;
+        Ok(())
+    }
+}
+
+struct CountedFile {
+    file: File,
+    read_bytes: Arc<AtomicU64>,
+}
+
+impl Source for CountedFile {
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_bytes.fetch_add(buffer.len() as u64, Relaxed);
+        self.file.read_exact_at(buffer, offset)
+    }
+}
+
+/// Reads a database that this member does not need, so that the other member can send it to the end.
+fn skip_database(mut database: Database) -> anyhow::Result<()> {
+    while let Some(chunk) = block_on(database.chunks.recv()) {
+        chunk?;
+    }
+    Ok(())
+}
+
+/// Free disk space that a received database must leave to this member, for example for the next segment of its log.
+const FREE_SPACE_MIN: u64 = 64 << 20;
+/// While a database of unknown length is received, the free disk space is checked again after this many bytes.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
+
+/// Fails if the disk of `file` has no room for `bytes` more bytes and [`FREE_SPACE_MIN`].
+fn check_free_space(file: &File, bytes: u64) -> anyhow::Result<()> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    let free = disk.f_bavail * disk.f_frsize;
+    let needed = bytes.saturating_add(FREE_SPACE_MIN);
+    ensure!(free >= needed, "not enough disk space for the database: {needed} bytes needed, {free} free");
+    Ok(())
+}
+
+/// Returns the function with which the applier installs a snapshot.
+pub fn installer(
+    current_store: Arc<CurrentStore>,
+    dir: Arc<StoreDir>,
+    options: Options,
+    settings: apply::Settings,
+) -> Box<dyn FnMut(InstallSnapshot) -> anyhow::Result<apply::Core> + Send> {
+    Box::new(move |snapshot| install(snapshot, &current_store, &dir, &options, &settings))
+}
+
+/// Makes the store of a snapshot the current one. Returns the state with which the applier continues.
+fn install(
+    snapshot: InstallSnapshot,
+    current_store: &Arc<CurrentStore>,
+    dir: &StoreDir,
+    options: &Options,
+    settings: &apply::Settings,
+) -> anyhow::Result<apply::Core> {
+    let old_name = dir.current_name()?;
+    import::make_current(dir, snapshot.index)?;
+    let name = dir.current_name()?.context("the file CURRENT is missing, although it was just written")?;
+    let new_store = Arc::new(FjallStorage::open(&dir.path(&name), options)?);
+    let mut core = apply::Core::open(new_store.clone(), settings.clone())?;
+    core.members().check_release(settings.release)?;
+    ensure!(
+        core.applied_index() == snapshot.index,
+        "the store is at index {}, but the snapshot at {}",
+        core.applied_index(),
+        snapshot.index
+    );
+    // Replace the store only after all checks have passed. From now on, rows of the old view may be missing. Reads that
+    // miss a row retry with the new view.
+    let old_store = current_store.replace(new_store);
+    core.use_storage(current_store.clone());
+    if let Some(path) = old_name.map(|name| dir.path(&name)) {
+        // Delete the old store when the last read or backup that uses it has ended. If the process ends earlier, the
+        // next start deletes it.
+        jobs::start_thread("old-store", move || {
+            let mut old_store = old_store;
+            while let Err(still_used) = delete_if_unused(old_store, &path) {
+                old_store = still_used;
+                jobs::sleep(Duration::from_millis(100));
+            }
+        })?;
+    }
+    Ok(core)
+}
+
+/// Deletes a replaced store. If reads or backups still use it, returns it instead.
+fn delete_if_unused(store: Arc<FjallStorage>, path: &Path) -> Result<(), Arc<FjallStorage>> {
+    drop(Arc::try_unwrap(store)?);
+    if let Err(e) = std::fs::remove_dir_all(path) {
+        tracing::warn!("cannot delete the replaced store {}: {e}; the next start deletes it", path.display());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_store::storage::{Bucket, WriteBatch};
+
+    use super::*;
+
+    #[test]
+    fn a_replaced_store_is_kept_while_a_backup_reads_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("old");
+        // The store has more tables than may stay open, so the engine has to open them again to read them.
+        let options = Options { open_tables: 2, ..Options::default() };
+        let create = |path: &Path| FjallStorage::create(path, &options).unwrap();
+        let old = create(&path);
+        for n in 0..10_u8 {
+            let mut batch = WriteBatch::default();
+            batch.put(Bucket::Key, vec![n], vec![n; 1000]);
+            old.commit(batch).unwrap();
+            old.flush_key_memtable();
+        }
+        let current_store = CurrentStore::new(old);
+
+        let backup = current_store.snapshot();
+        let old = current_store.replace(Arc::new(create(&dir.path().join("new"))));
+        let first_attempt = delete_if_unused(old, &path);
+        let mut rows = 0;
+        let mut count = |_: &[u8], _| {
+            rows += 1;
+            true
+        };
+        backup.scan(Bucket::Key, b"", b"", &mut count).expect("the tables are still there");
+        assert_eq!(rows, 10);
+        drop(backup);
+        assert!(delete_if_unused(first_attempt.unwrap_err(), &path).is_ok() && !path.exists());
+    }
+}

@@ -1,0 +1,344 @@
+//! The log writer. This actor combines queued appends into one write and one sync.
+//!
+//! The log writer owns the open log. Its inbox holds up to 64 appends or 64 MiB from raft. While the inbox is full,
+//! raft prepares no new appends, so the next append becomes larger. The server sends [`Control::Stop`] after raft has
+//! stopped.
+//!
+//! Invariants:
+//! 1. Before [`WalNotice::Persisted`] is sent, all appends up to its number are synced. Exception: appends whose field
+//!    [`Append::must_sync`] is false may still be lost in a crash.
+//! 2. A failed write or sync ends the process, so no write is acknowledged after it.
+
+use std::sync::Arc;
+
+use actd_client::pb::{raftpb, walpb};
+use actd_kit::actor::{
+    Actor, Inbox, Message, NoEffect, Sender, Turn,
+    placement::{ActorThreads, StopSignal},
+    shell::Flow,
+};
+
+use super::{AppendStats, Error, Wal};
+
+/// Entries and state that raft appends to the log. Appends are written in the order in which raft sends them.
+#[derive(Debug)]
+pub struct Append {
+    /// Number that raft has given to this append. Later appends have higher numbers. [`WalNotice::Persisted`] confirms
+    /// all appends up to a number.
+    pub number: u64,
+    /// A snapshot from the leader, which replaces all earlier entries. Its record is written before `entries`.
+    pub snapshot: Option<walpb::Snapshot>,
+    pub entries: Vec<raftpb::Entry>,
+    pub hard_state: Option<raftpb::HardState>,
+    /// Whether this append must be synced. False if the append only changes the commit index, which may be lost in a
+    /// crash.
+    pub must_sync: bool,
+}
+
+impl Message for Append {
+    const KINDS: &'static [&'static str] = &["append"];
+
+    fn bytes(&self) -> usize {
+        self.entries.iter().map(|e| e.data.as_ref().map_or(0, |d| d.len()) + 64).sum::<usize>() + 64
+    }
+}
+
+/// Messages from the log writer to raft.
+#[derive(Debug)]
+pub enum WalNotice {
+    /// All appends up to this number are durable, except those that need no sync.
+    Persisted(u64),
+    /// The log contains a snapshot record at this index, so raft may drop the entries up to this index from memory.
+    SnapshotRecorded(u64),
+    /// A write or sync failed. The process is about to exit.
+    Failed,
+}
+
+/// Control messages to the log writer. It handles them before queued appends.
+#[derive(Debug)]
+pub enum Control {
+    /// Writes a snapshot record and deletes the segments that are no longer needed.
+    RecordSnapshot(walpb::Snapshot),
+    /// Syncs buffered records and stops the actor. Appends that are still queued are lost. This is safe, because raft
+    /// has stopped, and it never acknowledges an append before the append is durable. The actor drops the channel when
+    /// it has stopped.
+    Stop(StopSignal),
+}
+
+/// A callback that receives the statistics of each write, for metrics.
+pub type WriteCallback = Arc<dyn Fn(&AppendStats) + Send + Sync>;
+
+/// When a batch reaches this size, it is written, even if more appends are queued. Without this limit a single write
+/// could take so long that raft would consider the disk stuck.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// Appends that are written and synced together.
+#[derive(Default)]
+struct AppendBatch {
+    bytes: usize,
+    entries: Vec<raftpb::Entry>,
+    hard_state: Option<raftpb::HardState>,
+    must_sync: bool,
+    /// Number of the newest append in the batch.
+    number: Option<u64>,
+}
+
+impl AppendBatch {
+    fn add(&mut self, append: Append) {
+        self.bytes += append.bytes();
+        if let Some(first) = append.entries.first() {
+            // Entries of a new leader replace entries of an older leader that are still in the batch.
+            let kept = self.entries.partition_point(|entry| entry.index() < first.index());
+            self.entries.truncate(kept);
+        }
+        self.entries.extend(append.entries);
+        self.hard_state = append.hard_state.or(self.hard_state.take());
+        self.must_sync |= append.must_sync;
+        self.number = Some(append.number);
+    }
+}
+
+/// The logic of the log writer. It collects appends and writes them to the log in batches.
+pub struct Writer {
+    wal: Wal,
+    keep_files: usize,
+    batch: AppendBatch,
+    on_write: WriteCallback,
+}
+
+impl Writer {
+    /// After each snapshot record, the writer deletes segments that a restart does not need, until `keep_files` are
+    /// left. If `keep_files` is 0, all segments are kept.
+    pub fn new(wal: Wal, keep_files: usize, on_write: WriteCallback) -> Self {
+        Self { wal, keep_files, batch: AppendBatch::default(), on_write }
+    }
+
+    /// Adds an append to the batch, and writes the batch if it is large enough. If appends were written, returns the
+    /// number of the newest one.
+    pub fn add(&mut self, append: Append) -> Result<Option<u64>, Error> {
+        let mut durable_number = None;
+        if let Some(snapshot) = &append.snapshot {
+            // Write the earlier appends first. If their entries followed the snapshot record in the log, a restart
+            // would use them, although the snapshot has replaced them.
+            durable_number = self.write()?;
+            let hard_state = append.hard_state.as_ref().expect("a snapshot comes with the hard state that commits it");
+            (self.on_write)(&self.wal.install_snapshot(snapshot, hard_state)?);
+        }
+        self.batch.add(append);
+        Ok(if self.batch.bytes < BATCH_BYTES_MAX { durable_number } else { self.write()? })
+    }
+
+    /// Writes the batch, and syncs it if one of its appends requires this. Returns the number of the newest append, or
+    /// `None` if the batch is empty.
+    pub fn write(&mut self) -> Result<Option<u64>, Error> {
+        let batch = std::mem::take(&mut self.batch);
+        if batch.number.is_some() {
+            (self.on_write)(&self.wal.append(&batch.entries, batch.hard_state.as_ref(), batch.must_sync)?);
+        }
+        Ok(batch.number)
+    }
+
+    /// Writes a snapshot record and deletes the segments that are no longer needed.
+    pub fn write_snapshot_record(&mut self, record: &walpb::Snapshot) -> Result<(), Error> {
+        self.wal.append_snapshot(record)?;
+        // If old segments cannot be deleted now, the writer tries again after the next snapshot record.
+        if let Err(e) = self.wal.purge(record.index(), self.keep_files) {
+            tracing::warn!("cannot delete old segments of the write-ahead log: {e}");
+        }
+        Ok(())
+    }
+
+    /// Writes and syncs the batch and all buffered records.
+    pub fn finish(&mut self) -> Result<(), Error> {
+        self.write()?;
+        self.wal.sync_all().map(drop)
+    }
+}
+
+pub type WalSender = Sender<Append, Control>;
+
+/// Maximum number and bytes of appends in the log writer's inbox. While the inbox is full, raft prepares no new
+/// appends. A few appends are enough to keep the disk busy.
+const APPENDS_MAX: usize = 64;
+const APPEND_BYTES_MAX: usize = 64 << 20;
+
+/// Starts the log writer. After its inbox was full, it wakes `raft` as soon as half of the inbox is free.
+pub fn start<M, C>(
+    actor_threads: &mut ActorThreads,
+    raft: &Sender<M, C>,
+    writer: Writer,
+    notify_raft: Box<dyn Fn(WalNotice) + Send>,
+) -> WalSender {
+    let (sender, mut inbox) = Inbox::new("wal", APPENDS_MAX, APPEND_BYTES_MAX);
+    inbox.wake_when_free(raft);
+    actor_threads.start(inbox, (), move || WalActor::new(writer, notify_raft));
+    sender
+}
+
+pub struct WalActor {
+    writer: Writer,
+    notify_raft: Box<dyn Fn(WalNotice) + Send>,
+    /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that the actor has
+    /// stopped.
+    stopped_tx: Option<StopSignal>,
+}
+
+impl WalActor {
+    pub fn new(writer: Writer, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> Self {
+        Self { writer, notify_raft, stopped_tx: None }
+    }
+
+    fn exit_on_error(&self, error: Error) -> ! {
+        tracing::error!("{error}; the process exits, because it can no longer store writes");
+        (self.notify_raft)(WalNotice::Failed);
+        actd_kit::actor::shell::exit()
+    }
+
+    fn report_durable(&self, durable_number: Result<Option<u64>, Error>) {
+        match durable_number {
+            Ok(None) => {}
+            Ok(Some(number)) => {
+                (self.notify_raft)(WalNotice::Persisted(number));
+            }
+            Err(e) => self.exit_on_error(e),
+        }
+    }
+}
+
+impl Actor for WalActor {
+    type Message = Append;
+    type Control = Control;
+    type Effect = NoEffect;
+
+    fn on_message(&mut self, append: Append, _: &mut Turn<Self>) {
+        let durable_number = self.writer.add(append);
+        self.report_durable(durable_number);
+    }
+
+    fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
+        match message {
+            Control::RecordSnapshot(record) => {
+                if let Err(e) = self.writer.write_snapshot_record(&record) {
+                    self.exit_on_error(e);
+                }
+                (self.notify_raft)(WalNotice::SnapshotRecorded(record.index()));
+                Flow::Continue
+            }
+            Control::Stop(stopped_tx) => {
+                if let Err(e) = self.writer.finish() {
+                    self.exit_on_error(e);
+                }
+                self.stopped_tx = Some(stopped_tx);
+                Flow::Stop
+            }
+        }
+    }
+
+    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
+        let durable_number = self.writer.write();
+        self.report_durable(durable_number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use actd_kit::{
+        actor::{Inbox, shell},
+        disk::sim::SimDisk,
+    };
+
+    use super::*;
+    use crate::wal::{Options, tests as log_tests};
+
+    /// Creates a message to the log writer that appends entries with these indexes.
+    fn append(number: u64, term: u64, indexes: std::ops::RangeInclusive<u64>) -> Append {
+        let entry = |index| raftpb::Entry { term: Some(term), index: Some(index), ..Default::default() };
+        Append { number, snapshot: None, entries: indexes.map(entry).collect(), hard_state: None, must_sync: true }
+    }
+
+    /// Collects the appends in one batch. Returns index and term of the entries that would be written.
+    fn batched_entries(appends: Vec<Append>) -> Vec<(u64, u64)> {
+        let mut batch = AppendBatch::default();
+        appends.into_iter().for_each(|append| batch.add(append));
+        batch.entries.iter().map(|entry| (entry.index(), entry.term())).collect()
+    }
+
+    #[test]
+    fn replaced_entries_are_not_written() {
+        // After a pause of its process, a member may receive entries from an old and a new leader at the same time.
+        let appends = vec![append(1, 2, 5..=8), append(2, 3, 7..=7), append(3, 3, 8..=9)];
+        assert_eq!(batched_entries(appends), [(5, 2), (6, 2), (7, 3), (8, 3), (9, 3)]);
+        assert_eq!(batched_entries(vec![append(1, 2, 5..=8), append(2, 3, 4..=5)]), [(4, 3), (5, 3)]);
+    }
+
+    #[test]
+    fn large_batches_are_written_in_several_steps() {
+        let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
+        let wal = Wal::create(options, &log_tests::metadata(), &[], None).unwrap();
+        let mut writer = Writer::new(wal, 1, Arc::new(|_| ()));
+        let durable_numbers: Vec<Option<u64>> = (1..=9)
+            .map(|number| {
+                let mut append = append(number, 1, number..=number);
+                append.entries[0].data = Some(vec![0; 2 << 20].into());
+                writer.add(append).unwrap()
+            })
+            .collect();
+        assert_eq!(durable_numbers.iter().flatten().collect::<Vec<_>>(), [&4, &8]);
+        assert_eq!(writer.write().unwrap(), Some(9));
+    }
+
+    #[test]
+    fn acknowledged_appends_survive_a_stop() {
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        for written in [0, 1, 3] {
+            let disk = SimDisk::default();
+            let options = Options { disk: Arc::new(disk.clone()), ..Options::new(log_tests::dir()) };
+            let wal = Wal::create(options.clone(), &log_tests::metadata(), &[], None).unwrap();
+            let (notices, received_notices) = std::sync::mpsc::channel();
+            let (sender, inbox) = Inbox::new("wal", 64, 1 << 20);
+            let system = actix_rt::System::new();
+            let arbiter = system.block_on(async { actix_rt::Arbiter::new() });
+            shell::spawn(&arbiter.handle(), inbox, move || {
+                WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), Box::new(move |notice| _ = notices.send(notice)))
+            });
+
+            let mut durable_number = 0;
+            let mut acknowledged = || {
+                while let Ok(notice) = received_notices.try_recv() {
+                    let WalNotice::Persisted(number) = notice else { panic!("{notice:?}") };
+                    durable_number = number;
+                }
+                durable_number
+            };
+            for number in 1..=written {
+                sender.try_send(append(number, 1, number..=number)).unwrap();
+            }
+            let deadline = std::time::Instant::now() + TIMEOUT;
+            while acknowledged() < written {
+                assert!(std::time::Instant::now() < deadline, "timed out waiting for the writer");
+                std::thread::yield_now();
+            }
+            // Queue more appends while the actor is paused, so that they are still in its inbox when it stops.
+            sender.stats.set_state(actd_kit::actor::tuning::ActorState::Paused);
+            for number in written + 1..=written + 3 {
+                sender.try_send(append(number, 1, number..=number)).unwrap();
+            }
+            let (stopped_tx, stopped_rx) = flume::bounded(0);
+            sender.control(Control::Stop(stopped_tx));
+            assert_eq!(stopped_rx.recv_timeout(TIMEOUT), Err(flume::RecvTimeoutError::Disconnected));
+            arbiter.stop();
+            arbiter.join().unwrap();
+
+            disk.crash(written);
+            let (_, recovered) = Wal::open(options).unwrap();
+            let last = recovered.entries.last().map_or(0, raftpb::Entry::index);
+            assert!(
+                acknowledged() >= written && last >= acknowledged(),
+                "acknowledged {}, but the log ends at {last}",
+                acknowledged()
+            );
+        }
+    }
+}

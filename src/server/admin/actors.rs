@@ -1,0 +1,508 @@
+//! The endpoints `/actors`, `/gates` and `/budgets`. They show the load of each actor and gate and the use of budgets, and
+//! change their limits while the server runs. `/causes` names the keys behind problems.
+//!
+//! Every client that can read `/metrics` can read these endpoints, except for names of keys. These and changes need the role
+//! `root`. Only resuming a paused
+//! actor is always allowed for clients on this machine. While authentication is disabled, only clients on this machine
+//! can make changes. Changes by web pages of other sites are always refused.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use actd_control::{
+    accounts::{budgets::BudgetChange, owners},
+    monitor::{
+        Health,
+        counters::{EarlierCounters, Work},
+        load::CLIENTS,
+    },
+};
+use actd_kit::{
+    actor::{
+        Gate, Stats,
+        control::{self, SettingChange},
+        placement,
+        threads::{self, ThreadStats},
+        tuning::{ActorSettings, ActorState, GateSettings, PrefixBudget},
+    },
+    web::{self, BodyError, Response},
+};
+use actd_replica::snapshot::jobs::JobKind;
+use actd_store::{
+    cluster::{Member, ids::hex, version::ETCD_VERSION},
+    mvcc::prefix_sizes::prefix_summary,
+    request::stages::STAGE_NAMES,
+};
+use futures_util::FutureExt;
+use http::{Method, Request, StatusCode, header};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use crate::{
+    api::Handler,
+    http::{allow_lists, runtime::ServedEndpoints},
+    node::Node,
+};
+
+/// Size limit of the body of a change request.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Time limit for checking whether the user of the dashboard may make changes.
+const AUTHORIZATION_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Number of owners that are shown for each kind of load.
+const OWNERS_PER_RANK: usize = 5;
+
+/// The status and the text of an error response.
+type Refusal = (StatusCode, String);
+
+/// Returns whether [`respond`] handles `path`.
+pub fn handles_path(path: &str) -> bool {
+    ["/actors", "/gates", "/budgets", "/causes"]
+        .iter()
+        .any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
+}
+
+/// Handles a request for `/actors` or `/gates`. `endpoints` are those of the listener that received the request.
+pub async fn respond<B>(handler: &Handler, endpoints: ServedEndpoints, request: &Request<()>, body: B) -> Response
+where
+    B: http_body::Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let answer = match *request.method() {
+        Method::GET => read(handler, endpoints, request).await,
+        Method::PATCH if endpoints == ServedEndpoints::Metrics => {
+            Err((StatusCode::FORBIDDEN, "this port is read-only; send changes to a client port".to_owned()))
+        }
+        Method::PATCH => change_settings(handler, request, body).await,
+        _ => Err((StatusCode::METHOD_NOT_ALLOWED, "only GET and PATCH are supported".to_owned())),
+    };
+    let (status, value) = match answer {
+        Ok(value) => (StatusCode::OK, value),
+        Err((status, text)) => (status, json!({ "error": text })),
+    };
+    let mut response = web::ok("application/json", format!("{value}\n"));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Handles a GET request, which returns the state of actors or gates.
+async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<()>) -> Result<Value, Refusal> {
+    let (node, path) = (&handler.node, request.uri().path());
+    let health = node.health();
+    let report = StatusReport { node, now: Instant::now(), health: &health, earlier: health.load.earlier_counters() };
+    let gates = || node.registry.gates();
+    let not_found = |kind, name| (StatusCode::NOT_FOUND, format!("there is no {kind} {name:?}"));
+    match path.trim_end_matches('/').split('/').collect::<Vec<_>>()[..] {
+        ["", "actors"] => {
+            let mut overview = report.overview();
+            let serves_clients = endpoints != ServedEndpoints::Metrics;
+            // To check a new token, this member may have to ask the leader. The dashboard must not wait long for that.
+            let authorization =
+                tokio::time::timeout(AUTHORIZATION_TIMEOUT, authorized_client(handler, request, false)).await;
+            let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
+            overview["may_change"] = json!(may_change);
+            if may_change || serves_clients && !node.replica.view().load().auth.is_enabled() {
+                overview["budgets"] = budgets_json(node);
+            }
+            // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
+            // machine may do so, and for them this check completes at once.
+            let may_resume = serves_clients
+                && authorized_client(handler, request, true).now_or_never().is_some_and(|found| found.is_ok());
+            overview["may_resume"] = json!(may_resume);
+            overview["shows_keys"] = json!(serves_clients && node.replica.settings().gateway);
+            overview["needs_login"] = json!(serves_clients && node.replica.view().load().auth.is_enabled());
+            Ok(overview)
+        }
+        ["", "actors", name] => {
+            let actors = node.registry.actors();
+            let actor = actors.iter().find(|actor| actor.name == name).ok_or_else(|| not_found("actor", name))?;
+            let mut actor_json = report.actor_json(actor);
+            actor_json["types"] = report.message_type_totals(actor);
+            Ok(actor_json)
+        }
+        ["", name @ ("budgets" | "causes")] => {
+            // Prefixes are names of keys.
+            if node.replica.view().load().auth.is_enabled() {
+                authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
+            }
+            Ok(if name == "budgets" { budgets_json(node) } else { json!(node.keys_behind_problems()) })
+        }
+        ["", "gates"] => Ok(gates().iter().map(gate_json).collect()),
+        ["", "gates", name] => {
+            gates().iter().find(|gate| gate.name() == name).map(gate_json).ok_or_else(|| not_found("gate", name))
+        }
+        _ => Err((StatusCode::NOT_FOUND, format!("there is no {path}"))),
+    }
+}
+
+/// Handles a PATCH request, which changes the settings of an actor or a gate.
+async fn change_settings<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Value, Refusal>
+where
+    B: http_body::Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let body = web::read_body(body, BODY_BYTES_MAX, crate::api::RECEIVE_TIMEOUT).await;
+    let body = body.map_err(|e| {
+        let is_late = matches!(e, BodyError::Timeout);
+        (if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST }, e.to_string())
+    })?;
+    // Clients on this machine can resume an actor without a login, because nobody can log in while raft, the log writer
+    // or the applier is paused.
+    let resume = ActorSettings { state: Some(ActorState::Running), ..Default::default() };
+    let only_resumes =
+        request.uri().path().starts_with("/actors/") && parse::<ActorSettings>(&body).is_ok_and(|new| new == resume);
+    let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
+    let authorized_client = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
+        handler.node.replica.audit_denial(&caller, &audited, &reason);
+        (StatusCode::FORBIDDEN, reason)
+    })?;
+    let registry = &handler.node.registry;
+    let (name, changed) = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
+        ["", "actors", name] => (name, registry.configure(name, &parse::<ActorSettings>(&body)?)),
+        ["", "gates", name] => (name, registry.configure_gate(name, &parse::<GateSettings>(&body)?)),
+        ["", "budgets"] => {
+            let change = parse::<BudgetChange>(&body)?;
+            tracing::info!(?change, author = authorized_client, "changing budgets");
+            handler.node.replica.accounts().change_budgets(change).await.map_err(|e| (StatusCode::BAD_REQUEST, e))?;
+            handler.node.replica.audit_administration(&caller, &audited);
+            return Ok(budgets_json(&handler.node));
+        }
+        _ => return Err((StatusCode::NOT_FOUND, "name an actor or a gate, as in /actors/wal".to_owned())),
+    };
+    let changed = changed.map_err(|e| {
+        let is_unknown = matches!(e, control::Error::Unknown { .. });
+        (if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::BAD_REQUEST }, e.to_string())
+    })?;
+    handler.node.replica.audit_administration(&caller, &audited);
+    control::log_changes(name, &changed, &authorized_client);
+    let change_json = |SettingChange { setting, old, new }: &SettingChange| {
+        ((*setting).to_owned(), json!({ "old": old, "new": new }))
+    };
+    Ok(json!({ "name": name, "changed": changed.iter().map(change_json).collect::<serde_json::Map<_, _>>() }))
+}
+
+/// Returns all budgets, with the current use of those of prefixes.
+fn budgets_json(node: &Node) -> Value {
+    let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
+    let prefix_json = |(prefix, budget): (&String, &PrefixBudget)| {
+        let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
+        let used = json!({ "keys": sum.live_keys, "bytes": sum.stored_bytes() });
+        (prefix.clone(), json!({ "budget": budget, "used": used }))
+    };
+    let is_etcd = |member: &&Member| {
+        let is_self = member.id == node.replica.settings().member_id;
+        !is_self && node.replica.member_connections().report(member.id).release.is_none()
+    };
+    json!({
+        "version": budgets.version,
+        "owners": budgets.owners,
+        "prefixes": budgets.prefixes.iter().map(prefix_json).collect::<serde_json::Map<_, _>>(),
+        // Members that run etcd, or that are not connected.
+        "members_without_budgets": view.members.iter().filter(is_etcd).map(|member| &member.name).collect::<Vec<_>>(),
+    })
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).map_err(|e| (StatusCode::BAD_REQUEST, format!("the request is invalid: {e}")))
+}
+
+/// Checks that the client may change settings. Returns a description of the client for the log. `only_resumes` is true
+/// if the change only resumes a paused actor.
+pub async fn authorized_client(handler: &Handler, request: &Request<()>, only_resumes: bool) -> Result<String, String> {
+    let client = handler.caller.address.map_or("a local socket".to_owned(), |address| address.to_string());
+    // Such pages cannot change settings even if `--cors` allows them to use keys.
+    if allow_lists::is_from_other_site(request) {
+        return Err("a web page of another site must not change settings".to_owned());
+    }
+    let is_local = handler.caller.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
+        // This check prevents DNS rebinding, an attack in which the host name of a malicious site resolves to this
+        // machine. The request then contains the name of that site and not a loopback name.
+        && is_loopback_name(&allow_lists::host_name(request));
+    let is_auth_enabled = handler.node.replica.view().load().auth.is_enabled();
+    if is_auth_enabled && !(only_resumes && is_local) {
+        let caller = handler.http_caller(request.headers());
+        handler
+            .node
+            .replica
+            .require_root(&caller)
+            .await
+            .map_err(|e| format!("{e}; log in as a user with the role root"))?;
+        return Ok(format!("root at {client}"));
+    }
+    if !is_local {
+        return Err(
+            "changes must come from this machine, through a loopback address, while authentication is disabled"
+                .to_owned(),
+        );
+    }
+    Ok(client)
+}
+
+fn is_loopback_name(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Creates the JSON about actors and gates.
+struct StatusReport<'a> {
+    node: &'a Node,
+    now: Instant,
+    health: &'a Health,
+    /// The counters of a few seconds ago, to compute rates.
+    earlier: Option<&'a EarlierCounters>,
+}
+
+impl StatusReport<'_> {
+    fn overview(&self) -> Value {
+        let node = self.node;
+        let mut actors = node.registry.actors();
+        actors.sort_by_key(|actor| (placement::table_index(actor.name), actor.name));
+        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
+        let load = &self.health.load;
+        let members = view.members.iter().map(|member| {
+            let is_self = member.id == node.replica.settings().member_id;
+            let matched = load.matched_index(member.id);
+            json!({
+                "id": hex(member.id),
+                "name": member.name,
+                "role": match member.id {
+                    id if id == raft.leader => "leader",
+                    _ if node.replica.is_standby(member) => "standby",
+                    _ if member.is_learner => "learner",
+                    _ => "follower",
+                },
+                "is_self": is_self,
+                "connected": is_self || node.replica.connected_since(member.id).is_some(),
+                // Only the leader knows how many entries the other members have not received yet.
+                "lag_entries": matched.map(|matched| raft.last_index.saturating_sub(matched)),
+            })
+        });
+        let applied_per_second =
+            self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
+        let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
+        let writes = write_count(&node.replica.metrics().stages.write_totals());
+        let own_member = view.members.get(node.replica.settings().member_id);
+        json!({
+            "member": {
+                "id": hex(node.replica.settings().member_id),
+                "name": own_member.map(|member| member.name.as_str()),
+                "version": ETCD_VERSION,
+                "leader": hex(raft.leader),
+                "term": raft.term,
+                "revision": view.kv.revision,
+                "keys": view.kv.index.count(actd_store::mvcc::KeyRange::ALL, view.kv.revision),
+                "store_bytes": view.store_bytes(),
+                "requests_per_second": node.calls_per_second(),
+                // Writes of this member's clients. They are part of the requests.
+                "writes_per_second": self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
+                // Applied log entries. They contain the writes of all members' clients.
+                "entries_per_second": applied_per_second,
+            },
+            "members": members.collect::<Vec<_>>(),
+            "problems": self.health.problems,
+            "bottleneck": load.bottleneck().map(|(actor, waiting)| json!({
+                "actor": actor,
+                "waiting": waiting,
+                "seconds": match actor {
+                    CLIENTS => Some(load.watch_lag(self.now).as_secs_f64()),
+                    _ => load.wait_time(actor).map(|time| time.as_secs_f64()),
+                },
+                "text": load.explain_wait(actor),
+            })),
+            "stages": self.average_stage_times(),
+            "clients_waiting": load.waiting.get(CLIENTS),
+            "actors": actors.iter().map(|actor| self.actor_json(actor)).collect::<Vec<_>>(),
+            "threads": node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect::<Vec<_>>(),
+            "thread_cpu_seconds": threads::cpu_times().into_iter().map(|(name, time)| (name, json!(time.as_secs_f64()))).collect::<Value>(),
+            "gates": node.registry.gates().iter().map(gate_json).collect::<Vec<_>>(),
+            "owners": self.owners(),
+        })
+    }
+
+    /// Returns the owners with the highest rates of each kind, those with most time in the applier first.
+    fn owners(&self) -> Vec<Value> {
+        let reports = self.node.replica.accounts().owners.reports(self.now);
+        let mut found: Vec<&owners::Report> = Vec::new();
+        for rank in owners::RANKS {
+            for owner in owners::highest(&reports, |owner| rank(&owner.per_second), OWNERS_PER_RANK) {
+                if !found.iter().any(|other| other.name == owner.name) {
+                    found.push(owner);
+                }
+            }
+        }
+        let owner_json = |owners::Report { name, totals, per_second, .. }: &owners::Report| {
+            json!({
+                "name": name,
+                "requests_per_second": per_second.requests,
+                "refused_per_second": per_second.refused,
+                // The part of the time in which the applier worked for this owner.
+                "apply": per_second.apply_seconds,
+                "rows_per_second": per_second.rows_read,
+                "bytes_per_second": per_second.sent_bytes,
+                "watchers": totals.watchers,
+                "requests": totals.requests,
+            })
+        };
+        found.into_iter().map(owner_json).collect()
+    }
+
+    /// Returns how much a counter has grown per second since `earlier`, from `old_value` to `new_value`.
+    fn rate(&self, earlier: &EarlierCounters, old_value: u64, new_value: u64) -> f64 {
+        new_value.saturating_sub(old_value) as f64 / (self.now - earlier.copied_at).as_secs_f64().max(0.001)
+    }
+
+    /// Returns the average time that writes have spent in each stage since `self.earlier`, in seconds.
+    fn average_stage_times(&self) -> Value {
+        let earlier_totals = self.earlier.map(|earlier| earlier.stages).unwrap_or_default();
+        let totals = self.node.replica.metrics().stages.write_totals().into_iter().zip(earlier_totals);
+        let average = |((count, time), (count_before, time_before)): ((u64, Duration), (u64, Duration))| {
+            (time.saturating_sub(time_before)).as_secs_f64() / (count - count_before).max(1) as f64
+        };
+        STAGE_NAMES.iter().map(|stage| (*stage).to_owned()).zip(totals.map(average).map(Value::from)).collect()
+    }
+
+    fn thread_json(&self, thread: &ThreadStats) -> Value {
+        let busy = self.earlier.map(|earlier| {
+            let before = earlier.threads.get(&thread.name).copied().unwrap_or_default();
+            let seconds = (self.now - earlier.copied_at).as_secs_f64().max(0.001);
+            (thread.busy_time().saturating_sub(before).as_secs_f64() / seconds).min(1.0)
+        });
+        json!({ "name": &*thread.name, "busy": busy })
+    }
+
+    fn actor_json(&self, actor: &Stats) -> Value {
+        let snapshot = actor.snapshot(self.now);
+        let work = Work::of(&snapshot, &self.node.registry);
+        let before = self.earlier.and_then(|earlier| earlier.actors.get(actor.name)).cloned().unwrap_or_default();
+        let period_start = self.earlier.map_or(self.now, |earlier| earlier.copied_at);
+        let seconds = (self.now - period_start).as_secs_f64().max(0.001);
+        // The histograms of all types of messages have the same buckets, so any of them can compute the quantiles.
+        let any_kind = snapshot.kinds.first();
+        let p99 = |times: Option<&actd_kit::metrics::AtomicHistogram>,
+                   now: &actd_kit::metrics::BucketCounts,
+                   before| { times.and_then(|times| times.quantile(0.99, &now.since(before))) };
+        json!({
+            "name": actor.name,
+            "about": placement::actor_info(actor.name).task,
+            "messages": snapshot.depth,
+            "bytes": snapshot.bytes,
+            "oldest_seconds": snapshot.oldest_age_seconds,
+            "doing": snapshot.current_message_kind,
+            "doing_seconds": snapshot.current_turn_time.as_secs_f64(),
+            "waiting": self.health.load.waiting.get(actor.name),
+            "busy": (work.busy_time.saturating_sub(before.busy_time).as_secs_f64() / seconds).min(1.0),
+            "per_second": work.messages.saturating_sub(before.messages) as f64 / seconds,
+            "wait_p99_seconds": p99(any_kind.map(|kind| &*kind.wait_times), &work.wait_times, &before.wait_times),
+            "service_p99_seconds": p99(any_kind.map(|kind| &*kind.service_times), &work.service_times, &before.service_times),
+            "refused": snapshot.refusals.iter().map(|(_, count)| count).sum::<u64>(),
+            "restarts": snapshot.restarts,
+            "blocks": snapshot.total_sender_wait.map(|(actor, time)| json!({ "actor": actor, "seconds": time.as_secs_f64() })),
+            "settings": ActorSettings::of(actor),
+            "state": self.actor_state(actor.name),
+        })
+    }
+
+    /// Returns for each type of message how many the actor has handled since the start of the server, how long they
+    /// waited in the inbox, and how long the actor worked on them.
+    fn message_type_totals(&self, actor: &Stats) -> Value {
+        let kinds = actor.snapshot(self.now).kinds;
+        kinds
+            .iter()
+            .map(|kind| {
+                let counts = kind.wait_times.counts();
+                let value = json!({
+                    "messages": counts.total(),
+                    "wait_seconds": kind.wait_times.sum().as_secs_f64(),
+                    "wait_p99_seconds": kind.wait_times.quantile(0.99, &counts),
+                    "service_seconds": kind.service_times.sum().as_secs_f64(),
+                    "service_p99_seconds": kind.service_times.quantile(0.99, &kind.service_times.counts()),
+                });
+                (kind.name.to_owned(), value)
+            })
+            .collect()
+    }
+
+    /// Returns a few values from the actor's state that help to diagnose problems.
+    fn actor_state(&self, name: &str) -> Value {
+        let node = self.node;
+        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
+        match name.split_once('-').map_or(name, |(kind, _)| kind) {
+            "raft" => json!({
+                "term": raft.term,
+                "leader": hex(raft.leader),
+                "last_index": raft.last_index,
+                "commit": raft.commit,
+                "proposals_pending": node.replica.raft_status().proposals_pending.load(std::sync::atomic::Ordering::Relaxed),
+            }),
+            "wal" => json!({ "last_index": raft.last_index }),
+            "apply" => json!({
+                "applied": view.applied_index,
+                "revision": view.kv.revision,
+                "compact_revision": view.kv.compact_revision,
+            }),
+            "lease_expirer" => json!({ "leases": view.leases.len() }),
+            "snapshotter" => {
+                let counts = JobKind::ALL.map(|kind| {
+                    let (running, waiting) = node.snapshotter.counts(kind);
+                    (kind.name().to_owned(), json!({ "running": running, "waiting": waiting }))
+                });
+                counts.into_iter().collect()
+            }
+            "watch_hub" => {
+                let hub = name.rsplit('-').next().and_then(|index| node.watches.hubs.get(index.parse::<usize>().ok()?));
+                json!({ "lag_revisions": hub.map(|hub| hub.lag()) })
+            }
+            _ => json!({}),
+        }
+    }
+}
+
+fn gate_json(gate: &Gate) -> Value {
+    let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
+    #[derive(Serialize)]
+    struct GateJson {
+        name: &'static str,
+        slots_used: usize,
+        bytes_used: usize,
+        waiting: usize,
+        waits: u64,
+        /// How many requests are admitted at the moment. This follows the load.
+        window: usize,
+        settings: GateSettings,
+    }
+    let settings = GateSettings { slots: Some(slots), bytes: Some(bytes) };
+    let values = GateJson {
+        name: gate.name(),
+        slots_used,
+        bytes_used,
+        waiting: gate.waiting(),
+        window: gate.window().0,
+        waits: gate.total_waits(),
+        settings,
+    };
+    serde_json::to_value(values).expect("a struct of numbers is valid JSON")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loopback_names_are_recognized() {
+        for (host, is_loopback) in [
+            ("localhost", true),
+            ("127.0.0.1", true),
+            ("127.3.2.1", true),
+            ("::1", true),
+            ("example.com", false),
+            ("localhost.example.com", false),
+            ("10.0.0.1", false),
+            ("", false),
+        ] {
+            assert_eq!(is_loopback_name(host), is_loopback, "{host}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The endpoint `/cluster`: the state and the problems of all members side by side. This member asks the others through
+//! their peer ports. Like `/metrics`, it contains operational data only, so it needs no login.
+
+use std::time::{Duration, Instant};
+
+use actd_client::admin::{ClusterStatus, MemberStatus};
+use actd_kit::web::{self, Response};
+use actd_replica::peer::client;
+use actd_store::cluster::{
+    Member,
+    ids::hex,
+    version::{ACTD_VERSION, ETCD_VERSION},
+};
+use futures_util::future::join_all;
+
+use crate::node::Node;
+
+/// The response is cached for this time. So many clients cause no more requests between members than a single one.
+const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
+/// Timeout of the request to another member. The tools promise an answer within two seconds.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the state of this member.
+pub fn own_status(node: &Node) -> MemberStatus {
+    let (settings, view) = (node.replica.settings(), node.replica.view().load());
+    let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
+    let health = node.health();
+    let unlisted = Member { id: settings.member_id, ..Member::default() };
+    MemberStatus {
+        answers: true,
+        version: ETCD_VERSION.to_owned(),
+        release: ACTD_VERSION.to_owned(),
+        revision: view.kv.revision,
+        store_bytes: view.store_bytes(),
+        disk_free_bytes: health.disk_free_bytes(),
+        disk_sync_p99_seconds: node.log_sync_p99(),
+        requests_per_second: node.calls_per_second(),
+        connections: node.traffic.connections(),
+        problems: health.problems.clone(),
+        last_index: raft.last_index,
+        last_term: raft.last_term,
+        identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
+        ..listed_status(node, own.unwrap_or(&unlisted))
+    }
+}
+
+/// Returns what this member knows about `member` without asking it.
+fn listed_status(node: &Node, member: &Member) -> MemberStatus {
+    let role = match member.id {
+        id if id == node.replica.raft_status().read().leader => "leader",
+        _ if node.replica.is_standby(member) => "standby",
+        _ if member.is_learner => "learner",
+        _ => "follower",
+    };
+    MemberStatus {
+        id: hex(member.id),
+        name: member.name.clone(),
+        client_urls: member.client_urls.clone(),
+        role: role.to_owned(),
+        ..MemberStatus::default()
+    }
+}
+
+/// Handles `/cluster`.
+pub async fn respond(node: &Node) -> Response {
+    let mut last = node.cluster_status.lock().await;
+    let body = match &*last {
+        Some((time, body)) if time.elapsed() < RESPONSE_AGE_MAX => body.clone(),
+        _ => {
+            let body = ask_all_members(node).await;
+            last.insert((Instant::now(), body)).1.clone()
+        }
+    };
+    web::ok("application/json", body)
+}
+
+/// Returns a [`ClusterStatus`] as JSON.
+async fn ask_all_members(node: &Node) -> String {
+    let view = node.replica.view().load_full();
+    let members = view.members.iter().map(|member| async {
+        if member.id == node.replica.settings().member_id {
+            MemberStatus { is_self: true, ..own_status(node) }
+        } else {
+            ask_member(node, member).await
+        }
+    });
+    let mut members = join_all(members).await;
+    let last_index =
+        members.iter().filter(|member| member.role == "leader" && member.answers).map(|m| m.last_index).max();
+    for member in members.iter_mut().filter(|member| member.answers && !member.release.is_empty()) {
+        member.lag_entries = last_index.map(|last| last.saturating_sub(member.last_index));
+    }
+    serde_json::to_string(&ClusterStatus { members }).expect("the status is valid JSON") + "\n"
+}
+
+async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
+    let listed = listed_status(node, member);
+    let id = &listed.id;
+    let ask = |url| async move {
+        let status: MemberStatus = node.replica.peer_client().status(url, MEMBER_TIMEOUT).await?;
+        let reason = "another member has this URL".to_owned();
+        if status.id == *id { Ok(status) } else { Err(client::Error::NoValidResponse { url: url.to_owned(), reason }) }
+    };
+    match client::ask_member(&member.peer_urls, ask).await {
+        // The other member may see another leader, for example if it is cut off.
+        Ok(status) => status,
+        Err(client::Error::Unsupported { .. }) => MemberStatus { answers: true, version: "etcd".to_owned(), ..listed },
+        Err(e) => MemberStatus { error: Some(e.to_string()), ..listed },
+    }
+}

@@ -1,0 +1,102 @@
+//! The endpoint `/du`: which keys fill the store, by prefix.
+//!
+//! `GET /du?prefix=/registry/` returns the size of all keys that begin with the prefix, and its largest children:
+//!
+//! ```json
+//! {
+//!   "prefix": "/registry/", "keys": 1200, "bytes": 4000000, "growth_bytes_per_hour": 50000,
+//!   "children": [
+//!     { "prefix": "/registry/events/", "is_key": false, "keys": 900, "bytes": 3000000, "growth_bytes_per_hour": null }
+//!   ],
+//!   "others": { "count": 0, "keys": 0, "bytes": 0 }
+//! }
+//! ```
+//!
+//! - The prefix in the request is percent-encoded. It can contain any bytes. Without it, the response is about all keys.
+//! - `keys` counts the keys that are not deleted. `bytes` also includes old revisions that are not compacted yet.
+//! - `growth_bytes_per_hour` is null if the prefix is small or if its growth is not known yet.
+//! - `is_key` is true if the child is a single key.
+//! - If a prefix is not valid UTF-8, the field `prefix_base64` contains its bytes, and `prefix` only a readable form.
+//!
+//! While authentication is enabled, the caller must have the permission to read all keys that begin with the prefix.
+
+use actd_kit::web::{self, Response};
+use actd_store::mvcc::{growth::GrowthHistory, index::Summary, prefix_sizes::Children};
+use base64::{Engine, prelude::BASE64_STANDARD};
+use http::{Request, StatusCode, header};
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::{api::Handler, gateway};
+
+/// Maximum length of the prefix in a request. The response contains the prefix up to a hundred times.
+const PREFIX_BYTES_MAX: usize = 16 << 10;
+
+pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
+    let prefix = requested_bytes(request.uri().query().unwrap_or(""), "prefix");
+    let caller = handler.http_caller(request.headers());
+    let found = if prefix.len() > PREFIX_BYTES_MAX {
+        Err(Status::invalid_argument(format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes")))
+    } else {
+        handler.node.keys.sizes_of_prefix(&caller, prefix.clone()).await.map_err(Status::from)
+    };
+    let (status, value) = match found {
+        Ok((sum, children)) => (StatusCode::OK, to_json(&prefix, &sum, &children, &handler.node.health().growth)),
+        Err(e) => (gateway::http_status(e.code()), json!({ "error": e.message() })),
+    };
+    let mut response = web::ok("application/json", format!("{value}\n"));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Returns the bytes of a parameter in a query string.
+pub fn requested_bytes(query: &str, name: &str) -> Vec<u8> {
+    let values = query.split('&').filter_map(|parameter| parameter.split_once('='));
+    let value = values.filter(|(found, _)| *found == name).map(|(_, value)| value).next().unwrap_or("");
+    percent_encoding::percent_decode_str(&value.replace('+', " ")).collect()
+}
+
+fn to_json(prefix: &[u8], sum: &Summary, children: &Children, growth: &GrowthHistory) -> Value {
+    let with_prefix = |prefix: &[u8], mut value: Value| {
+        value["prefix"] = String::from_utf8_lossy(prefix).into();
+        if std::str::from_utf8(prefix).is_err() {
+            value["prefix_base64"] = BASE64_STANDARD.encode(prefix).into();
+        }
+        value["growth_bytes_per_hour"] = growth.bytes_per_hour(prefix).into();
+        value
+    };
+    let listed = children.listed.iter().map(|child| {
+        with_prefix(&child.prefix, json!({ "is_key": child.is_key, "keys": child.keys, "bytes": child.bytes }))
+    });
+    let value = json!({
+        "keys": sum.live_keys,
+        "bytes": sum.stored_bytes(),
+        "children": listed.collect::<Vec<_>>(),
+        "others": { "count": children.other_count, "keys": children.other_keys, "bytes": children.other_bytes },
+    });
+    with_prefix(prefix, value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_can_contain_any_bytes() {
+        assert_eq!(requested_bytes("prefix=%2Fa%26%ff+b%2B", "prefix"), b"/a&\xff b+");
+        assert_eq!(requested_bytes("x=1&prefix=/a/", "prefix"), b"/a/");
+        assert_eq!(requested_bytes("", "prefix"), b"");
+    }
+
+    #[test]
+    fn names_that_are_not_utf8_are_also_encoded() {
+        let value =
+            |prefix: &[u8]| to_json(prefix, &Summary::default(), &Children::default(), &GrowthHistory::default());
+        assert_eq!(
+            (&value(b"\xffa")["prefix"], &value(b"\xffa")["prefix_base64"]),
+            (&json!("\u{fffd}a"), &json!("/2E="))
+        );
+        assert_eq!(value(b"a")["prefix_base64"], Value::Null);
+    }
+}

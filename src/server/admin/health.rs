@@ -1,0 +1,146 @@
+//! The health checks `/health`, `/livez` and `/readyz`.
+
+use std::fmt::Write;
+
+use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
+use actd_kit::{
+    logs::PerCauseLogLimiter,
+    web::{self, PLAIN_TEXT, Response, not_found, text_error},
+};
+use http::StatusCode;
+use http_body_util::Full;
+
+use crate::{admin::query_values, api::Handler};
+
+/// Handles `/health`: checks the alarms, then the leader, then a linearizable read (M-14).
+pub async fn health(handler: &Handler, query: &str) -> Response {
+    let excluded = query_values(query, "exclude");
+    let serializable = query_values(query, "serializable").iter().any(|v| v == "true");
+    let reason = find_problem(handler, &excluded, serializable).await;
+    let metrics = handler.node.replica.metrics();
+    match reason {
+        None => {
+            metrics.health_ok.increment(1);
+            web::ok(PLAIN_TEXT, r#"{"health":"true","reason":""}"#)
+        }
+        Some(reason) => {
+            metrics.health_failed.increment(1);
+            let reason = serde_json::Value::from(reason);
+            text_error(StatusCode::SERVICE_UNAVAILABLE, &format!(r#"{{"health":"false","reason":{reason}}}"#))
+        }
+    }
+}
+
+async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializable: bool) -> Option<String> {
+    let node = &handler.node;
+    for alarm in node.replica.view().load().alarms.list(AlarmType::None as i32) {
+        let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
+        if !excluded_alarms.iter().any(|e| e == name) {
+            return Some(format!("ALARM {name}"));
+        }
+    }
+    if serializable {
+        return None;
+    }
+    if node.replica.raft_status().read().leader == 0 {
+        return Some("RAFT NO LEADER".to_owned());
+    }
+    if !node.has_joined.initialized() {
+        return Some("the member has not joined its cluster yet".to_owned());
+    }
+    match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
+        Ok(_) => None,
+        Err(e) => Some(format!("RANGE ERROR:etcdserver: {e}")),
+    }
+}
+
+const LIVE_CHECKS: &[&str] = &["serializable_read"];
+const READY_CHECKS: &[&str] = &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
+static UNKNOWN_CHECK_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+
+/// Returns whether `path` is the path of a single check, such as `/livez/serializable_read`.
+pub fn is_check(path: &str) -> bool {
+    let is_check_of = |family, all: &[&str]| path.strip_prefix(family).is_some_and(|check| all.contains(&check));
+    is_check_of("/livez/", LIVE_CHECKS) || is_check_of("/readyz/", READY_CHECKS)
+}
+
+/// Runs all checks of `/livez` or `/readyz`, or the single check at the end of the path (M-15).
+pub async fn run_checks(handler: &Handler, path: &str, query: &str) -> Response {
+    let (all, rest) = match path.strip_prefix("/livez") {
+        Some(rest) => (LIVE_CHECKS, rest),
+        None => (READY_CHECKS, path.strip_prefix("/readyz").unwrap_or(path)),
+    };
+    let selected: Vec<&str> = match rest {
+        "" => {
+            let excluded = query_values(query, "exclude");
+            // The warnings for `/livez` and `/readyz` are limited separately. The limiter tells the two endpoints apart
+            // by the name of their first check, `all[0]`.
+            if let Some(name) = excluded.iter().find(|e| !all.contains(&e.as_str()))
+                && let Some(suppressed) = UNKNOWN_CHECK_LOG_LIMITER.admit(all[0])
+            {
+                tracing::warn!(check = name, suppressed, "ignoring an unknown health check in the exclude parameter");
+            }
+            all.iter().copied().filter(|check| !excluded.iter().any(|e| e == check)).collect()
+        }
+        _ => match all.iter().find(|check| rest.strip_prefix('/') == Some(check)) {
+            Some(check) => vec![*check],
+            None => return not_found(),
+        },
+    };
+    let mut lines = String::new();
+    let mut failed = false;
+    for check in selected {
+        let result = run_check(handler, check).await;
+        let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+        let (metrics, labels) = (handler.node.replica.metrics(), [("type", endpoint), ("name", check)]);
+        metrics.check_results.with(&labels).set(u8::from(result.is_ok()));
+        let status = if result.is_ok() { "success" } else { "error" };
+        metrics.checks.with(&[labels[0], labels[1], ("status", status)]).increment(1);
+        match result {
+            Ok(()) => {
+                let _ = writeln!(lines, "[+]{check} ok");
+            }
+            Err(e) => {
+                failed = true;
+                let _ = writeln!(lines, "[-]{check} failed: {e}");
+            }
+        }
+    }
+    let verbose = !query_values(query, "verbose").is_empty();
+    let problems = if verbose { problem_lines(&handler.node.health().problems) } else { String::new() };
+    if failed {
+        return text_error(StatusCode::SERVICE_UNAVAILABLE, &(lines + &problems));
+    }
+    // As in etcd, this response has the same headers as an error.
+    let mut response = text_error(StatusCode::OK, "ok");
+    if verbose {
+        *response.body_mut() = Full::from(format!("{lines}ok\n{problems}"));
+    }
+    response
+}
+
+/// Returns a line for each problem, in the same words as the dashboard and `actdctl doctor`. They follow after the lines
+/// that etcd has, too.
+fn problem_lines(problems: &[Problem]) -> String {
+    let line = |problem: &Problem| {
+        let Problem { severity, since, text, effect, advice, .. } = problem;
+        format!("[!]{} since {since}: {text}. {effect} {advice}\n", severity.name())
+    };
+    problems.iter().map(line).collect()
+}
+
+async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
+    let node = &handler.node;
+    match check {
+        "data_corruption" if node.replica.view().load().alarms.is_active(AlarmType::Corrupt) => {
+            Err("alarm activated: CORRUPT".to_owned())
+        }
+        "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
+            Ok(_) => Ok(()),
+            Err(e) => Err(format!("etcdserver: {e}")),
+        },
+        "non_learner" if node.replica.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
+        // The check has passed. `serializable_read` always passes, because it only reads memory.
+        _ => Ok(()),
+    }
+}

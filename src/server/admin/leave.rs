@@ -1,0 +1,72 @@
+//! Handles `POST /leave`: this member leaves its cluster and stops. `actdctl member leave` sends this request.
+
+use actd_kit::web::{self, Response, clients::Clients};
+use http::{Method, Request, StatusCode};
+use serde_json::json;
+
+use super::actors::authorized_client;
+use crate::{api::Handler, http::connection::Connection, node::Error};
+
+pub const PATH: &str = "/leave";
+
+pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
+    if request.method() != Method::POST {
+        return web::method_not_allowed("POST");
+    }
+    let refused = |status, text: String| {
+        let mut response = web::ok("application/json", format!("{}\n", json!({ "error": text })));
+        *response.status_mut() = status;
+        response
+    };
+    let client = match authorized_client(handler, request, false).await {
+        Ok(client) => client,
+        Err(reason) => return refused(StatusCode::FORBIDDEN, reason),
+    };
+    let replica = &handler.node.replica;
+    if replica.raft_status().read().is_only_member {
+        let text = "this is the only member of its cluster; stop it instead";
+        return refused(StatusCode::CONFLICT, text.to_owned());
+    }
+    tracing::info!(client, "leaving the cluster, as a client requested");
+    let clients = handler.client.all();
+    let drain = async || clients.drain(replica.settings().request_timeout, || replica.has_proposals()).await;
+    // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
+    let disconnected = async {
+        match request.extensions().get::<Connection>() {
+            Some(connection) => connection.clone().disconnected().await,
+            None => std::future::pending().await,
+        }
+    };
+    let resume = ResumeOnDrop(clients);
+    let left = tokio::select! {
+        biased;
+        // The others do not talk to a removed member, so the response of the leader may be lost.
+        _ = handler.node.removed.wait() => Ok(()),
+        () = disconnected => {
+            tracing::warn!(client, "stopped leaving the cluster, because the client has disconnected");
+            return refused(StatusCode::BAD_REQUEST, "the client has disconnected".to_owned());
+        }
+        left = handler.node.members.leave(drain) => left,
+    };
+    match left {
+        Ok(()) => {
+            std::mem::forget(resume);
+            web::ok("application/json", "{}\n")
+        }
+        Err(Error::Unhealthy) => {
+            let text = "this member cannot leave its cluster: the others would have no quorum that works; start the \
+                        missing members, or remove them with `actdctl member remove`";
+            refused(StatusCode::CONFLICT, text.to_owned())
+        }
+        Err(e) => refused(StatusCode::SERVICE_UNAVAILABLE, format!("this member cannot leave its cluster: {e}")),
+    }
+}
+
+/// Accepts clients again if the member stays.
+struct ResumeOnDrop<'a>(&'a Clients);
+
+impl Drop for ResumeOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.resume();
+    }
+}

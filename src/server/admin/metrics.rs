@@ -1,0 +1,352 @@
+//! `/metrics`: renders metrics that the member updates all the time, and metrics that are computed for each scrape.
+
+use std::{
+    io::Write as _,
+    sync::{LazyLock, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
+use actd_control::{
+    accounts::owners::{self, Totals},
+    monitor::counters,
+};
+use actd_kit::{
+    actor::{
+        Worker,
+        placement::{self, InboxLimit},
+        threads,
+        tuning::ActorState,
+    },
+    web::{self, Response},
+};
+use actd_store::{
+    cluster::{
+        ids::hex,
+        version::{ACTD_VERSION, ETCD_VERSION},
+    },
+    watch,
+};
+use flate2::{Compression, write::GzEncoder};
+use http::{HeaderValue, header};
+
+use crate::{
+    api::Handler,
+    config::{ACTD_BUILD, ACTD_COMMIT},
+    node::Node,
+    telemetry::{Metrics, Readings},
+};
+
+/// Number of owners in each metric.
+const OWNERS_MAX: usize = 20;
+
+/// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
+pub async fn respond(handler: Handler, gzip: bool) -> Response {
+    static RENDERER: LazyLock<Worker> = LazyLock::new(|| Worker::with_thread("metrics").unwrap_or_default());
+    RENDERER.run(move || render(&handler, gzip)).await
+}
+
+/// Renders all metrics, compressed if `gzip` is set.
+fn render(handler: &Handler, gzip: bool) -> Response {
+    let readings = Readings::default();
+    update_member_metrics(&readings, handler);
+    update_store_metrics(&readings, handler);
+    update_actor_metrics(&readings, &handler.node);
+    update_load_metrics(&readings, handler);
+    update_owner_metrics(&readings, &handler.node);
+    update_memory_metrics(&readings, &handler.node);
+    update_process_metrics(&readings);
+    let metrics = handler.node.replica.metrics();
+    let text = sort_metrics(&(metrics.render() + &readings.render()));
+    metrics.scrapes.with(&[("code", "200")]).increment(1);
+    let body = if gzip { compress(text.as_bytes()) } else { text.into_bytes() };
+    let mut response = web::ok("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", body);
+    if gzip {
+        response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    }
+    response
+}
+
+/// Sorts metrics by name, because the exporter writes them in random order. The samples of a counter or gauge are also
+/// sorted by their labels.
+fn sort_metrics(text: &str) -> String {
+    let mut families: Vec<Vec<&str>> = text.split_terminator("\n\n").map(|family| family.lines().collect()).collect();
+    families.sort_unstable();
+    for lines in &mut families {
+        if lines.iter().any(|line| line.starts_with("# TYPE") && (line.ends_with("counter") || line.ends_with("gauge")))
+        {
+            lines.sort_unstable();
+        }
+    }
+    families.concat().join("\n") + "\n"
+}
+
+fn compress(text: &[u8]) -> Vec<u8> {
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+    gzip.write_all(text).and_then(|()| gzip.finish()).expect("writing to memory cannot fail")
+}
+
+fn update_member_metrics(readings: &Readings, handler: &Handler) {
+    let node = &handler.node;
+    let (raft, status) = (node.replica.raft_status().read(), node.replica.raft_status());
+    let view = node.replica.view().load();
+    readings.has_leader.set(u8::from(raft.leader != 0));
+    readings.is_leader.set(u8::from(raft.is_leader));
+    readings.is_learner.set(u8::from(raft.is_learner));
+    readings.leader_changes.absolute(status.leader_changes.load(Relaxed));
+    readings.heartbeat_failures.absolute(status.heartbeat_send_failures.load(Relaxed));
+    readings.proposals_applied.set(view.applied_index as f64);
+    readings.proposals_committed.set(raft.commit as f64);
+    readings.proposals_pending.set(status.proposals_pending.load(Relaxed) as f64);
+    readings.proposals_failed.absolute(status.proposals_failed.load(Relaxed));
+    readings.quota_bytes.set(node.replica.settings().quota_bytes.unwrap_or(0) as f64);
+    let id = hex(node.replica.settings().member_id);
+    readings.server_id.with(&[("server_id", &id)]).set(1);
+    readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
+    readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
+    for Problem { id, severity, .. } in &node.health().problems {
+        readings.problems.with(&[("problem", id), ("severity", severity.name())]).set(1);
+    }
+    if let Some(version) = view.members.cluster_version() {
+        let text = version.to_string();
+        let minor = text.rsplit_once('.').map_or(text.as_str(), |(minor, _)| minor);
+        readings.cluster_version.with(&[("cluster_version", minor)]).set(1);
+    }
+    for alarm in view.alarms.list(AlarmType::None as i32) {
+        let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
+        readings.alarms.with(&[("server_id", &hex(alarm.member_id)), ("alarm_type", kind)]).set(1);
+    }
+    for (name, stage, is_enabled) in &node.replica.settings().features {
+        readings.features.with(&[("name", name), ("stage", stage)]).set(u8::from(*is_enabled));
+    }
+    for member in view.members.iter() {
+        readings.known_peers.with(&[("Local", &id), ("Remote", &hex(member.id))]).set(1);
+    }
+    readings.auth_revision.set(view.auth.revision() as f64);
+    update_v2_metrics(readings, node);
+    readings.scrapes_running.set(1);
+}
+
+/// Updates the metrics of the v2 API. The counters of reads and watches count only the requests that this member has
+/// served.
+fn update_v2_metrics(readings: &Readings, node: &Node) {
+    let (view, local_counts) = (node.replica.view().load(), &node.v2.counts);
+    let recursive_reads = local_counts.recursive_gets.load(Relaxed);
+    let all_reads = local_counts.gets.load(Relaxed) + local_counts.gets_failed.load(Relaxed);
+    readings.v2_reads.with(&[("action", "get")]).absolute(all_reads.saturating_sub(recursive_reads));
+    readings.v2_reads.with(&[("action", "getRecursive")]).absolute(recursive_reads);
+    for (action, count) in view.v2.counts().writes() {
+        readings.v2_writes.with(&[("action", action.name())]).absolute(count);
+    }
+    readings.v2_expired.absolute(view.v2.counts().expired);
+    readings.v2_watch_requests.absolute(local_counts.watch_requests.load(Relaxed));
+    readings.v2_watchers.set(local_counts.watchers.load(Relaxed) as f64);
+}
+
+fn update_store_metrics(readings: &Readings, handler: &Handler) {
+    let node = &handler.node;
+    let view = node.replica.view().load();
+    let kv = &view.kv;
+    readings.keys.set(kv.index.count(actd_store::mvcc::KeyRange::ALL, kv.revision) as f64);
+    readings.revision.set(kv.revision as f64);
+    readings.compact_revision.set(kv.compact_revision as f64);
+    readings.store_bytes.set(view.store_bytes() as f64);
+    readings.store_bytes_in_use.set((kv.sizes.in_use + view.v2.bytes()) as f64);
+    readings.store_blocked.with(&[]).add(0, node.replica.storage().load().blocked_time());
+}
+
+/// Adds the difference between two reports of a watch hub to the metrics of watches.
+pub fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStats, new_stats: &watch::HubStats) {
+    for (gauge, old, new) in [
+        (&metrics.watch_streams, old_stats.streams, new_stats.streams),
+        (&metrics.watchers, old_stats.watchers, new_stats.watchers),
+        (&metrics.watchers_behind, old_stats.behind, new_stats.behind),
+        (&metrics.watch_queued_bytes, old_stats.queued_bytes, new_stats.queued_bytes),
+    ] {
+        if old != new {
+            gauge.increment(new as f64 - old as f64);
+        }
+    }
+    metrics.watch_events.increment(new_stats.events_sent - old_stats.events_sent);
+}
+
+/// Updates the metrics of all actors, gates and threads.
+fn update_actor_metrics(readings: &Readings, node: &Node) {
+    let (now, registry) = (Instant::now(), &node.registry);
+    for actor in registry.actors() {
+        let (actor, labels) = (actor.snapshot(now), [("actor", actor.name)]);
+        readings.actor_messages.with(&labels).set(actor.depth as f64);
+        readings.actor_bytes.with(&labels).set(actor.bytes as f64);
+        // Omit the capacity of inboxes that are limited only by the number of client requests.
+        if placement::actor_info(actor.name).inbox_limit != InboxLimit::Clients {
+            readings.actor_capacity.with(&labels).set(actor.capacity as f64);
+        }
+        readings.actor_messages_max.with(&labels).set(actor.depth_max as f64);
+        readings.actor_oldest_message_age.with(&labels).set(actor.oldest_age_seconds);
+        readings.actor_paused.with(&labels).set(u8::from(actor.state == ActorState::Paused));
+        readings.actor_turns.with(&labels).absolute(actor.turns.0);
+        readings.actor_busy.with(&labels).add(0, counters::busy_time(&actor, registry));
+        readings.actor_handled.with(&labels).absolute(actor.messages);
+        readings.actor_batches.add_existing(&labels, &actor.batch_sizes);
+        readings.actor_restarts.with(&labels).absolute(actor.restarts);
+        // The snapshotter syncs the store on a thread of its own.
+        let is_snapshotter = actor.name == "snapshotter";
+        let sync_time = if is_snapshotter { node.snapshotter.checkpoint_time(now) } else { Duration::ZERO };
+        readings.actor_turn_time.with(&labels).set(actor.current_turn_time.max(sync_time).as_secs_f64());
+        if let Some((sender, wait_time)) = actor.total_sender_wait {
+            readings.actor_blocked.with(&[("actor", sender), ("by", actor.name)]).add(0, wait_time);
+        }
+        for kind in &actor.kinds {
+            let labels = [("actor", actor.name), ("message", kind.name)];
+            readings.actor_wait.add_existing(&labels, &kind.wait_times);
+            readings.actor_service.add_existing(&labels, &kind.service_times);
+        }
+        for (reason, count) in &actor.refusals {
+            readings.actor_refusals.with(&[("actor", actor.name), ("reason", reason)]).absolute(*count);
+        }
+    }
+    for gate in registry.gates() {
+        let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
+        let labels = [("gate", gate.name())];
+        readings.gate_slots_used.with(&labels).set(slots_used as f64);
+        readings.gate_slots.with(&labels).set(slots as f64);
+        readings.gate_bytes_used.with(&labels).set(bytes_used as f64);
+        readings.gate_bytes.with(&labels).set(bytes as f64);
+        readings.gate_waits.with(&labels).absolute(gate.total_waits());
+        readings.gate_waiting.with(&labels).set(gate.waiting() as f64);
+    }
+    for thread in registry.threads() {
+        let labels = [("thread", &*thread.name)];
+        readings.thread_busy.with(&labels).add(0, thread.busy_time());
+        readings.thread_stalls.add_existing(&labels, &thread.delays);
+    }
+    for (name, time) in threads::cpu_times() {
+        readings.thread_cpu.with(&[("thread", &name)]).add(0, time);
+    }
+}
+
+/// Updates the metrics that show where requests wait.
+fn update_load_metrics(readings: &Readings, handler: &Handler) {
+    let node = &handler.node;
+    let health = node.health();
+    for (&actor, &waiting) in &health.load.waiting {
+        readings.waiting_for_actor.with(&[("actor", actor)]).set(waiting);
+    }
+    if let Some((actor, _)) = health.load.bottleneck() {
+        readings.bottleneck.with(&[("actor", actor)]).set(1);
+    }
+    for (index, hub) in node.watches.hubs.iter().enumerate() {
+        readings.watch_lag.with(&[("actor", &format!("watch_hub-{index}"))]).set(hub.lag() as f64);
+    }
+    readings.watch_lag_seconds.set(health.load.watch_lag(Instant::now()).as_secs_f64());
+}
+
+/// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
+fn update_owner_metrics(readings: &Readings, node: &Node) {
+    let reports = node.replica.accounts().owners.reports(Instant::now());
+    let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
+    for owner in highest(|totals| totals.requests) {
+        readings.owner_requests.with(&[("owner", &owner.name)]).absolute(owner.totals.requests as u64);
+    }
+    for owner in highest(|totals| totals.refused) {
+        readings.owner_refusals.with(&[("owner", &owner.name)]).absolute(owner.totals.refused as u64);
+    }
+    for owner in highest(|totals| totals.apply_seconds) {
+        let time = Duration::from_secs_f64(owner.totals.apply_seconds);
+        readings.owner_apply_time.with(&[("owner", &owner.name)]).add(0, time);
+    }
+    for owner in highest(|totals| totals.rows_read) {
+        readings.owner_rows.with(&[("owner", &owner.name)]).absolute(owner.totals.rows_read as u64);
+    }
+    for owner in highest(|totals| totals.sent_bytes) {
+        readings.owner_sent_bytes.with(&[("owner", &owner.name)]).absolute(owner.totals.sent_bytes as u64);
+    }
+    for owner in highest(|totals| totals.watchers) {
+        readings.owner_watchers.with(&[("owner", &owner.name)]).set(owner.totals.watchers);
+    }
+}
+
+fn update_memory_metrics(readings: &Readings, node: &Node) {
+    let storage = node.replica.storage().load();
+    let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
+    let responses =
+        node.replica.limits().answer_pieces.byte_usage().0 + node.replica.limits().whole_answers.byte_usage().0;
+    for (part, bytes) in [
+        ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
+        ("value_cache", storage.value_cache_bytes() as f64),
+        ("store", storage.engine_memory_bytes() as f64),
+        ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
+        ("inboxes", inboxes as f64),
+        ("responses", responses as f64),
+    ] {
+        readings.memory.with(&[("part", part)]).set(bytes);
+    }
+}
+
+/// CPU times in `/proc` are in ticks. Every Linux system has the same number of ticks per second.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// Updates the process metrics that every Prometheus client library provides.
+fn update_process_metrics(readings: &Readings) {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The second field is the process name in parentheses. It may contain spaces and parentheses itself. `field` counts
+    // the fields after the name, beginning with 0: 11 and 12 are the CPU times in user and kernel mode, 19 is the start
+    // time, and 20 is the size of the virtual memory.
+    let fields: Vec<&str> = stat.rsplit_once(") ").map_or("", |(_, fields)| fields).split(' ').collect();
+    let field = |n: usize| fields.get(n).and_then(|text| text.parse::<f64>().ok()).unwrap_or(0.0);
+    readings.cpu.with(&[]).add(0, Duration::from_secs_f64((field(11) + field(12)) / TICKS_PER_SECOND));
+    readings.virtual_memory.set(field(20));
+    readings.resident_memory.set(super::debug::resident_bytes() as f64);
+    let limit = |resource| rustix::process::getrlimit(resource).current;
+    readings.virtual_memory_max.set(limit(rustix::process::Resource::As).map_or(-1.0, |n| n as f64));
+    let boot_time = std::fs::read_to_string("/proc/stat")
+        .ok()
+        .and_then(|text| text.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<f64>().ok()));
+    readings.start_time.set(boot_time.unwrap_or(0.0) + field(19) / TICKS_PER_SECOND);
+    let open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as f64;
+    let open_files_max = limit(rustix::process::Resource::Nofile).unwrap_or(0) as f64;
+    readings.open_fds.set(open_files);
+    readings.fds_used.set(open_files);
+    readings.max_fds.set(open_files_max);
+    readings.fds_limit.set(open_files_max);
+    let io = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+    let io = |name| io.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0);
+    readings.disk_written.absolute(io("write_bytes: "));
+    readings.disk_read.absolute(io("read_bytes: "));
+    // Add up the bytes of all network interfaces in the network namespace of the process.
+    let devices = std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default();
+    for (_, numbers) in devices.lines().filter_map(|line| line.split_once(':')) {
+        let number = |n: usize| numbers.split_whitespace().nth(n).and_then(|text| text.parse().ok()).unwrap_or(0);
+        readings.network_received.increment(number(0));
+        readings.network_sent.increment(number(8));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::{Arc, mpsc},
+        thread,
+        time::Duration,
+    };
+
+    use actd_kit::web::clients::Client;
+
+    use super::*;
+    use crate::node::{Caller, test_support::test_node};
+
+    #[test]
+    fn a_scrape_does_not_wait_for_the_storage_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _inbox) = test_node(dir.path());
+        let handler = Handler::new(Arc::new(node), Caller::client(1), Client::unlimited());
+        let storage = handler.node.replica.storage().load();
+        let locked = storage.lock_engine();
+        let (status_tx, status_rx) = mpsc::channel();
+        let scrape = thread::spawn(move || status_tx.send(render(&handler, false).status()));
+        let status = status_rx.recv_timeout(Duration::from_secs(10));
+        drop(locked);
+        scrape.join().unwrap().unwrap();
+        assert_eq!(status.expect("an answer while the engine is locked"), 200);
+    }
+}

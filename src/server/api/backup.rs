@@ -1,0 +1,161 @@
+//! Streams backups to clients. For each backup, a job of the snapshotter reads the store and sends it in parts. A
+//! client that stops reading is disconnected if other backups wait.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use actd_client::pb::etcdserverpb::SnapshotResponse;
+use actd_replica::snapshot::{
+    self,
+    backup::{self, Part},
+    jobs::{Job, JobKind},
+};
+use tokio::sync::mpsc;
+use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tonic::{Response, Status};
+
+use crate::node::Node;
+
+/// A backup without progress for this time is canceled if other backups wait.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of parts, of 32 KiB each, that are buffered for the client.
+const PARTS_BUFFERED: usize = 4;
+
+type Item = Result<SnapshotResponse, Status>;
+
+pub type BackupStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
+
+/// Starts a backup of the current state.
+pub fn start(node: &Arc<Node>) -> Response<BackupStream> {
+    let snapshotter = node.snapshotter.clone();
+    let others_wait = move || snapshotter.counts(JobKind::Backup).1 > 0;
+    let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));
+    // A client that disconnects closes the channel. The job then ends at the next part and releases the old rows.
+    node.snapshotter.run(Job::Backup(Box::new(client)));
+    Response::new(Box::pin(ReceiverStream::new(parts)))
+}
+
+/// The connection from a backup to its client.
+struct Client {
+    parts: mpsc::Sender<Item>,
+    /// Reserved room in the channel for an error. Without the error, a failed backup would look complete. `None` after
+    /// the end of the backup.
+    error_slot: Option<mpsc::OwnedPermit<Item>>,
+    stall_timeout: Duration,
+    /// Returns whether other backups wait until this one ends.
+    others_wait: Box<dyn Fn() -> bool + Send>,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Client {
+    fn new(stall_timeout: Duration, others_wait: Box<dyn Fn() -> bool + Send>) -> (Self, mpsc::Receiver<Item>) {
+        let (sender, parts) = mpsc::channel(PARTS_BUFFERED + 1);
+        let error_slot = sender.clone().try_reserve_owned().ok();
+        let runtime = tokio::runtime::Handle::current();
+        (Self { parts: sender, error_slot, stall_timeout, others_wait, runtime }, parts)
+    }
+
+    fn send_error(&mut self, status: Status) {
+        if let Some(slot) = self.error_slot.take() {
+            slot.send(Err(status));
+        }
+    }
+
+    /// Must be called after the last part. Otherwise, the client receives an error.
+    fn finish(&mut self) {
+        self.error_slot = None;
+    }
+
+    /// Sends a part, waiting for room in the channel. Returns false if the client has disconnected, or has stopped
+    /// reading while other backups wait.
+    async fn send(&mut self, response: SnapshotResponse) -> bool {
+        loop {
+            match tokio::time::timeout(self.stall_timeout, self.parts.reserve()).await {
+                Ok(room) => return room.map(|room| room.send(Ok(response))).is_ok(),
+                Err(_) if (self.others_wait)() => break,
+                Err(_) => {}
+            }
+        }
+        tracing::warn!(stalled = ?self.stall_timeout, "canceled a stalled backup, because other backups wait");
+        self.send_error(Status::aborted("the backup made no progress while others waited"));
+        false
+    }
+}
+
+impl backup::Receiver for Client {
+    fn is_connected(&self) -> bool {
+        !self.parts.is_closed()
+    }
+
+    fn send_part(&mut self, Part { blob, remaining_bytes, version }: Part) -> bool {
+        // Like etcd, send no header (M-33).
+        let response = SnapshotResponse { header: None, remaining_bytes, blob, version };
+        self.runtime.clone().block_on(self.send(response))
+    }
+}
+
+impl backup::Client for Client {
+    fn end(&mut self, result: Result<(), snapshot::Error>) {
+        match result {
+            Ok(()) => self.finish(),
+            Err(e) => self.send_error(Status::internal(e.to_string())),
+        }
+    }
+}
+
+impl Drop for Client {
+    /// Reports a backup that did not run to its end: its job has panicked, or the snapshotter has refused it.
+    fn drop(&mut self) {
+        self.send_error(Status::unavailable("the backup failed, or too many backups are waiting; try again later"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{backup::Receiver, *};
+
+    const TIMEOUT: Duration = Duration::from_millis(50);
+
+    fn part(remaining_bytes: u64) -> Part {
+        Part { remaining_bytes, blob: bytes::Bytes::new(), version: String::new() }
+    }
+
+    #[tokio::test]
+    async fn a_stalled_backup_is_canceled_with_an_error_while_others_wait() {
+        let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
+        let sending = std::thread::spawn(move || (0..100).take_while(|&n| client.send_part(part(n))).count());
+        while !sending.is_finished() {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(sending.join().expect("no panic"), PARTS_BUFFERED);
+        for n in 0..PARTS_BUFFERED {
+            assert_eq!(parts.recv().await.expect("a part").expect("no error").remaining_bytes, n as u64);
+        }
+        let error = parts.recv().await.expect("an error").expect_err("the backup is not complete");
+        assert_eq!(error.code(), tonic::Code::Aborted);
+        assert!(parts.recv().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_backup_that_does_not_run_to_its_end_is_no_success() {
+        let (client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
+        drop(client);
+        assert!(parts.recv().await.expect("an error").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_slow_backup_continues_if_no_other_backup_waits() {
+        let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| false));
+        let sending = std::thread::spawn(move || {
+            let sent = (0..10).take_while(|&n| client.send_part(part(n))).count();
+            client.finish();
+            sent
+        });
+        tokio::time::sleep(4 * TIMEOUT).await;
+        assert!(!sending.is_finished(), "the backup waits for its client");
+        for _ in 0..10 {
+            parts.recv().await.expect("a part").expect("no error");
+        }
+        assert!(parts.recv().await.is_none());
+        assert_eq!(sending.join().expect("no panic"), 10);
+    }
+}

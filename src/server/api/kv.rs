@@ -1,0 +1,197 @@
+//! The KV service. The module [`long_response`] sends long responses.
+
+use std::{sync::Arc, time::Instant};
+
+use actd_client::pb::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv, request_op, response_op,
+};
+use actd_store::{
+    apply::View,
+    auth::Access,
+    mvcc::{self, range, txn},
+    request::{self, durations::RequestKind},
+};
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::{Handler, headers, long_response, service, status::to_status};
+use crate::node::{Caller, Replica, span_attributes, validate};
+
+/// A range with at least this number of rows counts as a list.
+const LIST_ROWS_MIN: usize = 100;
+
+service!(Kv, keys {
+        put(PutRequest) -> PutResponse;
+        delete_range(DeleteRangeRequest) -> DeleteRangeResponse;
+        compact(CompactionRequest) -> CompactionResponse;
+    }
+
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        range(self, &self.caller(&request), request.into_inner()).await
+    }
+
+    type RangeStreamStream = long_response::PlaceholderStream<RangeStreamResponse>;
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let is_compressed = request.metadata().as_ref().get(headers::ENCODING).is_some_and(|encoding| encoding == "gzip");
+        range_stream(&self.node.replica, &self.caller(&request), request.into_inner(), is_compressed).await
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let caller = self.caller(&request);
+        let request = request.into_inner();
+        self.node.keys.check_txn(&caller, &request)?;
+        if txn::is_read_only(&request) {
+            return read_only_txn(self, &caller, request).await;
+        }
+        Ok(Response::new(self.node.keys.write_txn(&caller, request).await?))
+    }
+);
+
+async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
+    let (replica, client) = (&handler.node.replica, &handler.client);
+    validate::range(&request)?;
+    let caller = &caller.with_span("range", || span_attributes::range(&request));
+    replica.metrics().store.ranges.increment(1);
+    let began = Instant::now();
+    let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
+    let view = replica.checked_view(caller, request.serializable, may_read).await?;
+    // A read round can end the wait of many reads at once. Their responses may not all fit into memory.
+    client.wait_for_memory().await;
+    let (read_began, checked_auth_revision) = (Instant::now(), view.auth.revision_if_enabled());
+    let read = |view: &View| match request.range_end.is_empty() {
+        // A single row is always read on this thread, even if the row is large.
+        true => range::range(&view.kv, &**replica.storage(), &request),
+        false => range::range_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request),
+    };
+    let short_read = replica.read(view.clone(), read);
+    if short_read
+        .as_ref()
+        .map_or_else(|e| matches!(e, mvcc::Error::TooLong), |(_, read)| read.kvs.len() >= LIST_ROWS_MIN)
+    {
+        caller.note_list(&request.key, &request.range_end);
+    }
+    // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
+    let result = match short_read {
+        Err(mvcc::Error::TooLong) if range::RangeCursor::supports(&request) => {
+            Box::pin(long_response::send_in_pieces(replica, caller, view, request)).await
+        }
+        Err(mvcc::Error::TooLong) => {
+            Box::pin(send_whole_range(replica, caller, view, request, |response| response)).await
+        }
+        result => result.map_err(to_status).and_then(|(view, response)| {
+            view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
+            caller.count_rows(response.kvs.len());
+            let header = Some(replica.header_of(&view));
+            Ok(Response::new(RangeResponse { header, ..response }))
+        }),
+    };
+    let ended = Instant::now();
+    replica.metrics().range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
+    replica.metrics().record_request(RequestKind::Range, result.is_ok(), ended - began);
+    result
+}
+
+async fn range_stream(
+    replica: &Arc<Replica>,
+    caller: &Caller,
+    request: RangeRequest,
+    is_compressed: bool,
+) -> Result<Response<long_response::PlaceholderStream<RangeStreamResponse>>, Status> {
+    validate::range(&request)?;
+    validate::range_stream(&request)?;
+    let caller = &caller.with_span("range_streaming", || span_attributes::range_stream(&request));
+    let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
+    let view = replica.checked_view(caller, request.serializable, may_read).await?;
+    caller.note_list(&request.key, &request.range_end);
+    if !range::RangeCursor::supports(&request) {
+        // Sorting by anything but the key needs the whole range in memory (KV-38).
+        let to_message = |response| RangeStreamResponse { range_response: Some(response) };
+        let response = send_whole_range(replica, caller, view, request, to_message).await?;
+        return Ok(response.map(|_| tokio_stream::empty()));
+    }
+    long_response::send_range_stream(replica, caller, &view, &request, is_compressed).map_err(to_status)
+}
+
+/// Reads a whole range at once, and sends it as one message. `to_message` creates this message from the range.
+async fn send_whole_range<T: Message + Default + 'static>(
+    replica: &Arc<Replica>,
+    caller: &Caller,
+    view: Arc<View>,
+    request: RangeRequest,
+    to_message: fn(RangeResponse) -> T,
+) -> Result<Response<T>, Status> {
+    let rows = range::count_visited_keys(&view.kv, &request) as usize;
+    let (request_clone, replica_clone) = (request.clone(), replica.clone());
+    let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
+    let read = move |view: &View| {
+        let mut response = range::range(&view.kv, &**replica_clone.storage(), &request)?;
+        response.header = Some(replica_clone.header_of(view));
+        Ok((to_message(response), ()))
+    };
+    long_response::send_whole(replica, caller, view, rows, estimate, read).await.map(|(response, ())| response)
+}
+
+async fn read_only_txn(
+    handler: &Handler,
+    caller: &Caller,
+    request: TxnRequest,
+) -> Result<Response<TxnResponse>, Status> {
+    let (replica, client) = (&handler.node.replica, &handler.client);
+    let caller = &caller.with_span("txn", || span_attributes::txn(&request));
+    let began = Instant::now();
+    let serializable = has_only_serializable_ranges(&request);
+    let view = replica.checked_view(caller, serializable, |access| access.check_txn(&request)).await?;
+    client.wait_for_memory().await;
+    let checked_auth_revision = view.auth.revision_if_enabled();
+    let complete = |replica: &Replica, view: &View, (mut response, lookups): (TxnResponse, u64)| {
+        let revision = response.header.as_ref().map_or(view.kv.revision, |h| h.revision);
+        response.header = Some(replica.header(revision, replica.raft_status().read().term));
+        (response, lookups)
+    };
+    let read = |view: &View| {
+        txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request)
+    };
+    let result = match replica.read(view.clone(), read) {
+        Err(mvcc::Error::TooLong) => {
+            let (request_to_estimate, request_to_read, replica_clone) =
+                (request.clone(), request.clone(), replica.clone());
+            let estimate = move |view: &View| txn::estimate_bytes(&view.kv, &request_to_estimate);
+            let read = move |view: &View| {
+                let response = txn::txn_read_only(&view.kv, &**replica_clone.storage(), &request_to_read)?;
+                Ok(complete(&replica_clone, view, response))
+            };
+            let rows = txn::count_visited_keys(&view.kv, &request, u32::MAX.into()) as usize;
+            Box::pin(long_response::send_whole(replica, caller, view, rows, estimate, read)).await
+        }
+        result => result.map_err(to_status).and_then(|(view, response)| {
+            view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
+            let (response, lookups) = complete(replica, &view, response);
+            let rows = response.responses.iter().map(|op| match &op.response {
+                Some(response_op::Response::ResponseRange(range)) => range.kvs.len(),
+                _ => 0,
+            });
+            caller.count_rows(rows.sum());
+            Ok((Response::new(response), lookups))
+        }),
+    };
+    replica.metrics().record_request(RequestKind::ReadonlyTxn, result.is_ok(), began.elapsed());
+    let (response, lookups) = result?;
+    // Like etcd, count each compare as a range, and count a transaction only if it has executed more than one compare
+    // or range.
+    replica.metrics().store.ranges.increment(lookups);
+    replica.metrics().store.txns.increment(u64::from(lookups > 1));
+    Ok(response)
+}
+
+/// Returns whether all operations of a transaction are serializable ranges. If there are no operations, returns false,
+/// so that the compares use current data (KV-68).
+fn has_only_serializable_ranges(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure).peekable();
+    operations.peek().is_some()
+        && operations.all(|operation| match &operation.request {
+            Some(request_op::Request::RequestRange(range)) => range.serializable,
+            _ => false,
+        })
+}

@@ -1,0 +1,582 @@
+//! Wraps the request and response bodies of a call.
+//!
+//! For each call, the wrappers count messages and bytes and record the final status. They also:
+//! * refuse requests that arrive too slowly,
+//! * count the memory of requests and responses for their client,
+//! * split large data frames, so that several responses can share a connection,
+//! * end streams at their deadline, or after a long time without a leader, even if the client reads nothing.
+
+use std::{
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Poll, Waker},
+    time::{Duration, Instant},
+};
+
+use actd_kit::{
+    actor::Owner,
+    web::clients::{Client, HeldMemory},
+};
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Frame, SizeHint};
+use tokio::{task::AbortHandle, time::Sleep};
+use tonic::{Code, Status, body::Body};
+
+use super::headers;
+use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
+
+/// A message may announce any length. Beyond this one, only the bytes that have arrived are counted.
+const ANNOUNCED_BYTES_MAX: usize = 2 << 20;
+/// When memory is nearly used up, messages above this size are refused if their client uses more than its share.
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+
+/// Counts the gRPC messages in a body. Each message begins with 5 bytes, called head here: one that tells whether the
+/// message is compressed, and 4 with its length.
+#[derive(Debug, Default)]
+struct MessageCounter {
+    head: [u8; 5],
+    /// Number of bytes in `head` that have arrived.
+    head_bytes: usize,
+    /// Number of bytes of the current message that have not arrived yet.
+    missing_bytes: usize,
+}
+
+impl MessageCounter {
+    /// Returns how many messages end in `data`, and how many bytes `data` has without the heads of the messages.
+    fn count(&mut self, mut data: &[u8]) -> (u64, u64) {
+        let (mut messages, mut bytes) = (0, 0);
+        while !data.is_empty() {
+            if self.head_bytes < self.head.len() {
+                let n = data.len().min(self.head.len() - self.head_bytes);
+                self.head[self.head_bytes..][..n].copy_from_slice(&data[..n]);
+                self.head_bytes += n;
+                data = &data[n..];
+                if self.head_bytes < self.head.len() {
+                    break;
+                }
+                let [_, length @ ..] = self.head;
+                self.missing_bytes = u32::from_be_bytes(length) as usize;
+            }
+            let n = data.len().min(self.missing_bytes);
+            self.missing_bytes -= n;
+            bytes += n as u64;
+            data = &data[n..];
+            if self.missing_bytes == 0 {
+                self.head_bytes = 0;
+                messages += 1;
+            }
+        }
+        (messages, bytes)
+    }
+
+    /// Returns how many bytes of the current message have arrived, including its head.
+    fn partial_bytes(&self) -> usize {
+        let [_, length @ ..] = self.head;
+        match self.head_bytes == self.head.len() {
+            true => self.head_bytes + u32::from_be_bytes(length) as usize - self.missing_bytes,
+            false => self.head_bytes,
+        }
+    }
+
+    /// Returns the size of the current message as its head announces it, or 0 if the head has not arrived.
+    fn announced_bytes(&self) -> usize {
+        let [_, length @ ..] = self.head;
+        if self.head_bytes == self.head.len() { u32::from_be_bytes(length) as usize } else { 0 }
+    }
+
+    /// Adds the messages in `data` to the metrics in `traffic`. Returns how many messages end in `data`.
+    fn add(&mut self, data: &[u8], traffic: &Traffic) -> u64 {
+        let (messages, bytes) = self.count(data);
+        traffic.add(messages, bytes);
+        messages
+    }
+}
+
+/// A call of a gRPC method that exists, with its metrics and trace span.
+#[derive(Clone)]
+pub struct Call {
+    metrics: Metrics,
+    /// Position of the method in `metrics.rpcs`.
+    method_index: usize,
+    began: Instant,
+    span: Span,
+}
+
+impl Call {
+    /// Counts a call as started. `method_index` is the position of its method in `metrics.rpcs`.
+    pub fn start(metrics: &Metrics, method_index: usize, began: Instant, span: Span) -> Self {
+        metrics.rpcs.method_metrics(method_index).started.increment(1);
+        Self { metrics: metrics.clone(), method_index, began, span }
+    }
+
+    pub fn method(&self) -> &MethodMetrics {
+        self.metrics.rpcs.method_metrics(self.method_index)
+    }
+
+    fn record_end(&self, code: Code, message: &str) {
+        self.method().record_completion(code, self.began.elapsed());
+        self.span.end_call(code, message);
+    }
+}
+
+/// A call without a response yet. If it is dropped before [`Self::meter`] runs, the client has canceled the call.
+pub struct PendingCall(Option<Call>);
+
+impl PendingCall {
+    pub fn new(call: Call) -> Self {
+        Self(Some(call))
+    }
+
+    /// Wraps the response so that its messages and its final status are counted, and `interrupt` can end it early.
+    pub fn meter(
+        mut self,
+        response: http::Response<Body>,
+        interrupt: Option<Interrupt>,
+        client: Client,
+        owner: Owner,
+    ) -> http::Response<Body> {
+        let Some(call) = self.0.take() else { return response };
+        // An error without any response message has its status in the headers.
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            // Like etcd, count the error of a unary call as a message.
+            call.method().sent.add(u64::from(!call.method().is_stream()), 0);
+            call.record_end(status.code(), status.message());
+            return response;
+        }
+        response.map(|body| {
+            let (message_counter, unsent_data) = (MessageCounter::default(), Bytes::new());
+            let body = ResponseBody { body, unsent_data, message_counter, call, client, owner, is_end_recorded: false };
+            match interrupt {
+                Some(interrupt) => Body::new(InterruptibleBody::new(body, interrupt)),
+                None => Body::new(body),
+            }
+        })
+    }
+}
+
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        if let Some(call) = self.0.take() {
+            call.record_end(Code::Cancelled, "");
+        }
+    }
+}
+
+/// The state of a request that is being received.
+pub struct RequestProgress {
+    /// Number of messages that have arrived completely.
+    pub messages: AtomicU64,
+    /// Whether the client has disconnected or reset the stream before the request was complete.
+    pub is_broken: AtomicBool,
+    /// The memory of the request. It is held until the call has a response.
+    memory: HeldMemory,
+}
+
+impl RequestProgress {
+    pub fn new(client: &Client) -> Self {
+        Self { messages: 0.into(), is_broken: false.into(), memory: client.hold_transfer(0) }
+    }
+}
+
+pub struct RequestBody<B> {
+    body: B,
+    message_counter: MessageCounter,
+    call: Option<Call>,
+    progress: Arc<RequestProgress>,
+    /// Number of bytes that have arrived. If the client can send several requests, only the current request counts.
+    bytes: usize,
+    /// The call is refused if its request is not complete after this time.
+    timeout: Duration,
+    /// Set while the call waits for the rest of its request.
+    timer: Option<Pin<Box<Sleep>>>,
+    /// Frames that a reader has put back. They are read again before the rest of `body`.
+    frames_put_back: std::vec::IntoIter<ReceivedFrame>,
+}
+
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub type ReceivedFrame = Result<Frame<Bytes>, BoxError>;
+
+impl<B> RequestBody<B> {
+    pub fn new(body: B, call: Option<Call>, progress: Arc<RequestProgress>, timeout: Duration) -> Self {
+        Self {
+            body,
+            message_counter: MessageCounter::default(),
+            call,
+            progress,
+            bytes: 0,
+            timeout,
+            timer: None,
+            frames_put_back: Vec::new().into_iter(),
+        }
+    }
+
+    /// Takes back frames that were already read from this body. The next reader gets them again.
+    pub fn put_back(&mut self, frames: Vec<ReceivedFrame>) {
+        self.frames_put_back = frames.into_iter();
+    }
+
+    /// Returns whether the client can send several requests in this call.
+    fn is_request_stream(&self) -> bool {
+        self.call.as_ref().is_some_and(|call| call.method().kind == "bidi_stream")
+    }
+
+    /// Fails if the client must not use more memory.
+    fn on_data(&mut self, data: &[u8]) -> Result<(), Status> {
+        let Some(call) = &self.call else { return Ok(()) };
+        let messages = self.message_counter.add(data, &call.method().received);
+        self.progress.messages.fetch_add(messages, Relaxed);
+        self.bytes += data.len();
+        if self.is_request_stream() && messages > 0 {
+            self.bytes = self.message_counter.partial_bytes();
+            self.timer = None;
+        }
+        // Count the whole message as soon as its length is known, so that no more messages are received at the same
+        // time than there is memory for.
+        let announced = self.message_counter.announced_bytes().min(ANNOUNCED_BYTES_MAX);
+        let (bytes, memory) = (self.bytes.max(announced), &self.progress.memory);
+        // Refuse the message now. If it had to wait for memory, its data would block all other calls of the connection.
+        if bytes > LARGE_MESSAGE_BYTES && memory.bytes() == 0 && memory.client().must_refuse() {
+            let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
+            return Err(Status::resource_exhausted(text));
+        }
+        memory.resize(bytes);
+        Ok(())
+    }
+
+    /// Called when more data is expected but has not arrived yet. Fails if the call must not wait any longer.
+    fn on_wait(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        if self.is_request_stream() && self.bytes == 0 {
+            return Ok(()); // the client may pause between two requests
+        }
+        let timeout = self.timeout;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        match timer.as_mut().poll(cx) {
+            Poll::Ready(()) => Err(Status::deadline_exceeded("etcdserver: the request did not arrive in time")),
+            Poll::Pending => Ok(()),
+        }
+    }
+}
+
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body::Body for RequestBody<B> {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ReceivedFrame>> {
+        let this = &mut *self;
+        if let Some(frame) = this.frames_put_back.next() {
+            return Poll::Ready(Some(frame));
+        }
+        match Pin::new(&mut this.body).poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame))) => {
+                let checked = frame.data_ref().map_or(Ok(()), |data| this.on_data(data));
+                Poll::Ready(Some(checked.map(|()| frame).map_err(BoxError::from)))
+            }
+            Poll::Ready(Some(Err(e))) => {
+                this.progress.is_broken.store(true, Relaxed);
+                Poll::Ready(Some(Err(e.into())))
+            }
+            Poll::Ready(None) => {
+                this.timer = None;
+                Poll::Ready(None)
+            }
+            Poll::Pending => match this.on_wait(cx) {
+                Ok(()) => Poll::Pending,
+                Err(refused) => Poll::Ready(Some(Err(refused.into()))),
+            },
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.frames_put_back.len() == 0 && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl<B> Drop for RequestBody<B> {
+    fn drop(&mut self) {
+        // Like etcd, count the end of the client's stream as one more received message.
+        if self.is_request_stream()
+            && let Some(call) = &self.call
+        {
+            call.method().received.add(1, 0);
+        }
+    }
+}
+
+/// A future that completes when a stream must end. Its result is the stream's final status.
+pub type Interrupt = Pin<Box<dyn Future<Output = Status> + Send>>;
+
+/// Size limit of the data frames passed to the HTTP/2 library. For each frame, the library reserves space in the
+/// connection's flow-control window. With larger frames, other responses on the connection would have to wait.
+const FRAME_BYTES_MAX: usize = 16 << 10;
+
+struct ResponseBody {
+    body: Body,
+    /// The part of the body's last data frame that has not been sent yet.
+    unsent_data: Bytes,
+    message_counter: MessageCounter,
+    call: Call,
+    client: Client,
+    /// Whose call it is.
+    owner: Owner,
+    is_end_recorded: bool,
+}
+
+impl ResponseBody {
+    /// Records the final status of the call. Has no effect if it is already recorded.
+    fn record_end(&mut self, code: Code, message: &str) {
+        if !std::mem::replace(&mut self.is_end_recorded, true) {
+            self.call.record_end(code, message);
+        }
+    }
+
+    fn next_frame(&mut self) -> Frame<Bytes> {
+        let bytes = self.unsent_data.len().min(FRAME_BYTES_MAX);
+        Frame::data(self.unsent_data.split_to(bytes))
+    }
+}
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        if !this.unsent_data.is_empty() {
+            return Poll::Ready(Some(Ok(this.next_frame())));
+        }
+        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        match polled {
+            Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
+                Ok(data) => {
+                    this.message_counter.add(&data, &this.call.method().sent);
+                    this.owner.take_sent(data.len());
+                    this.unsent_data = this.client.hold_data(data);
+                    Poll::Ready(Some(Ok(this.next_frame())))
+                }
+                Err(frame) => {
+                    if let Some(trailers) = frame.trailers_ref() {
+                        // Almost all calls succeed, and creating a `Status` takes much longer than this comparison.
+                        if trailers.get(headers::STATUS).is_some_and(|status| status == "0") {
+                            this.record_end(Code::Ok, "");
+                        } else if let Some(status) = Status::from_header_map(trailers) {
+                            this.record_end(status.code(), status.message());
+                        } else {
+                            this.record_end(Code::Unknown, "");
+                        }
+                    }
+                    Poll::Ready(Some(Ok(frame)))
+                }
+            },
+            Poll::Ready(Some(Err(status))) => {
+                this.record_end(status.code(), status.message());
+                Poll::Ready(Some(Err(status)))
+            }
+            Poll::Ready(None) => {
+                this.record_end(Code::Ok, "");
+                Poll::Ready(None)
+            }
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.unsent_data.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        // If the end is not recorded yet, the client has disconnected. A unary call still counts as successful, because
+        // its response was complete.
+        self.record_end(if self.call.method().is_stream() { Code::Cancelled } else { Code::Ok }, "");
+    }
+}
+
+/// The body of a stream that an [`Interrupt`] can end.
+///
+/// A task waits for the interrupt and then releases the stream's resources. The body cannot do this itself, because the
+/// HTTP library does not poll a body while its client accepts no data.
+struct InterruptibleBody {
+    stream: Arc<Mutex<InterruptibleState>>,
+    task: AbortHandle,
+}
+
+/// The part of an [`InterruptibleBody`] that its task also uses.
+struct InterruptibleState {
+    /// `None` after the interrupt.
+    body: Option<ResponseBody>,
+    /// The gRPC status that ends the interrupted response. `None` before the interrupt, and after the status was sent.
+    status: Option<Status>,
+    /// Wakes the HTTP library, which then sends the status.
+    waker: Option<Waker>,
+}
+
+fn lock(stream: &Mutex<InterruptibleState>) -> MutexGuard<'_, InterruptibleState> {
+    stream.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl InterruptibleBody {
+    fn new(body: ResponseBody, interrupt: Interrupt) -> Self {
+        let stream = Arc::new(Mutex::new(InterruptibleState { body: Some(body), status: None, waker: None }));
+        // A weak reference, so that this task does not keep a stream alive after its client has disconnected.
+        let interrupted = Arc::downgrade(&stream);
+        let task = tokio::spawn(async move {
+            let status = interrupt.await;
+            let Some(interrupted) = interrupted.upgrade() else { return };
+            let (body, waker) = {
+                let stream = &mut *lock(&interrupted);
+                let Some(mut body) = stream.body.take_if(|body| !body.is_end_recorded) else { return };
+                body.record_end(status.code(), status.message());
+                stream.status = Some(status);
+                (body, stream.waker.take())
+            };
+            drop(body);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
+        });
+        Self { stream, task: task.abort_handle() }
+    }
+}
+
+impl http_body::Body for InterruptibleBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let stream = &mut *lock(&self.stream);
+        if let Some(body) = &mut stream.body {
+            let polled = Pin::new(body).poll_frame(cx);
+            stream.waker = polled.is_pending().then(|| cx.waker().clone());
+            return polled;
+        }
+        Poll::Ready(stream.status.take().map(|status| {
+            let mut trailers = HeaderMap::new();
+            let _ = status.add_header(&mut trailers);
+            Ok(Frame::trailers(trailers))
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let stream = lock(&self.stream);
+        stream.body.as_ref().map_or(stream.status.is_none(), http_body::Body::is_end_stream)
+    }
+}
+
+impl Drop for InterruptibleBody {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_kit::web::clients::Clients;
+    use http_body_util::BodyExt;
+    use tokio::{sync::oneshot, time::timeout};
+
+    use super::*;
+
+    /// A body that sends no data and never ends. Its channel is closed when it is dropped.
+    struct SilentBody(#[allow(dead_code)] oneshot::Sender<()>);
+
+    impl http_body::Body for SilentBody {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            Poll::Pending
+        }
+    }
+
+    fn start_call(path: &str) -> Call {
+        let metrics = Metrics::default();
+        let method_index = metrics.rpcs.method_index(path).expect("the method exists");
+        Call::start(&metrics, method_index, Instant::now(), Span::NONE)
+    }
+
+    /// Begins a request with `data` and sends nothing more. Returns the status if the call is refused, or `None` if the
+    /// server still waits for more data.
+    async fn begin_request(path: &str, data: &'static [u8], request_timeout: Duration) -> Option<Code> {
+        let first = tokio_stream::once(Ok::<_, Status>(Frame::data(Bytes::from_static(data))));
+        let body = http_body_util::StreamBody::new(tokio_stream::StreamExt::chain(first, tokio_stream::pending()));
+        let progress = Arc::new(RequestProgress::new(&Client::unlimited()));
+        let mut body = RequestBody::new(body, Some(start_call(path)), progress, request_timeout);
+        assert!(body.frame().await.expect("a frame").is_ok());
+        let refused =
+            timeout(Duration::from_millis(300), body.frame()).await.ok()?.expect("a frame").expect_err("refused");
+        Some(Status::from_error(refused).code())
+    }
+
+    #[tokio::test]
+    async fn incomplete_requests_are_refused() {
+        const INCOMPLETE_MESSAGE: &[u8] = b"\0\0\0\0\x08half";
+        const COMPLETE_MESSAGE: &[u8] = b"\0\0\0\0\x04full";
+        const MESSAGE_AND_HEAD: &[u8] = b"\0\0\0\0\x04full\0\0\0\0\x08";
+        const SHORT: Duration = Duration::from_millis(10);
+        for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"] {
+            assert_eq!(begin_request(path, INCOMPLETE_MESSAGE, SHORT).await, Some(Code::DeadlineExceeded), "{path}");
+            assert_eq!(begin_request(path, INCOMPLETE_MESSAGE, Duration::from_secs(60)).await, None, "{path}");
+        }
+        // The client of a stream may pause between two requests.
+        assert_eq!(begin_request("/etcdserverpb.Watch/Watch", COMPLETE_MESSAGE, Duration::ZERO).await, None);
+        // The next request has begun, but only its head has arrived.
+        let refused = begin_request("/etcdserverpb.Watch/Watch", MESSAGE_AND_HEAD, SHORT).await;
+        assert_eq!(refused, Some(Code::DeadlineExceeded));
+    }
+
+    #[tokio::test]
+    async fn memory_of_a_message_is_held_until_its_call_has_a_response() {
+        let clients = Clients::new(10, 16 << 20);
+        let client = clients.open(None, true).await.expect("a free connection").client.clone();
+        let progress = Arc::new(RequestProgress::new(&client));
+        // The head announces 1 MiB, of which 4 bytes have arrived.
+        let frames = [Ok::<_, Status>(Frame::data(Bytes::from_static(b"\0\0\x10\0\0part")))];
+        let body = http_body_util::StreamBody::new(tokio_stream::iter(frames));
+        let call = start_call("/etcdserverpb.KV/Put");
+        let mut body = RequestBody::new(body, Some(call), progress.clone(), Duration::from_secs(60));
+        assert!(body.frame().await.expect("a frame").is_ok());
+        drop(body);
+        assert_eq!(clients.memory().0, 1 << 20);
+        drop(progress);
+        assert_eq!(clients.memory().0, 0);
+    }
+
+    #[tokio::test]
+    async fn interrupted_stream_is_released_even_if_its_client_accepts_no_data() {
+        let (held, released) = oneshot::channel();
+        let call = start_call("/etcdserverpb.Watch/Watch");
+        let interrupt: Interrupt = Box::pin(async { Status::deadline_exceeded("late") });
+        let response = http::Response::new(Body::new(SilentBody(held)));
+        let mut response =
+            PendingCall::new(call).meter(response, Some(interrupt), Client::unlimited(), Owner::new(1, "a"));
+        timeout(Duration::from_secs(10), released).await.expect("in time").expect_err("the body is dropped");
+        let trailers = response.body_mut().frame().await.expect("a frame").expect("no error").into_trailers();
+        assert_eq!(trailers.expect("trailers")["grpc-status"], "4");
+        assert!(response.body_mut().frame().await.is_none());
+    }
+
+    #[test]
+    fn message_count_does_not_depend_on_the_size_of_chunks() {
+        let data = [b"\0\0\0\0\x03abc".as_slice(), b"\0\0\0\0\0", b"\x01\0\0\x01\0", &[7; 256]].concat();
+        for chunk_bytes in 1..data.len() {
+            let mut counter = MessageCounter::default();
+            let counts = data.chunks(chunk_bytes).map(|chunk| counter.count(chunk));
+            assert_eq!(counts.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)), (3, 259), "in chunks of {chunk_bytes}");
+        }
+        let mut counter = MessageCounter::default();
+        assert_eq!(counter.count(&data[..data.len() - 1]), (2, 258), "the last message is incomplete");
+    }
+}

@@ -1,0 +1,116 @@
+//! The gRPC services of etcd, one file per service. Handlers pass each request to [`Node`] and convert errors to gRPC
+//! statuses. They keep no state.
+
+pub mod auth;
+pub mod backup;
+pub mod cluster;
+pub mod election;
+pub mod headers;
+pub mod health;
+pub mod kv;
+pub mod lease;
+pub mod lock;
+mod long_response;
+pub mod maintenance;
+mod metered;
+mod overload;
+mod reflection;
+mod routes;
+pub mod status;
+mod unary;
+pub mod watch;
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use actd_control::accounts::owners::ConnectionOwner;
+use actd_kit::{actor::Owner, web::clients::Client};
+use http::HeaderMap;
+pub use routes::{RECEIVE_TIMEOUT, Routes};
+
+use crate::{
+    node::{Caller, Node},
+    telemetry::Span,
+};
+
+/// Handles the calls of all services. Each RPC runtime has a handler, and each connection gets a copy of it.
+#[derive(Clone)]
+pub struct Handler {
+    pub node: Arc<Node>,
+    /// Template for the callers of this connection. It contains the properties that all calls have in common, such as
+    /// the client's address. Each call uses a copy with the token, deadline and trace span from its metadata.
+    pub caller: Caller,
+    /// The client for which the memory of requests and responses is counted.
+    pub client: Client,
+    /// Finds the owner of each call on this connection.
+    pub owner: Arc<ConnectionOwner>,
+}
+
+impl Handler {
+    pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
+        let owner = Arc::new(node.replica.accounts().owners.of_connection(None, None));
+        Self { node, caller, client, owner }
+    }
+
+    /// Returns the owner of a call with these headers.
+    fn owner_of(&self, headers: &HeaderMap) -> Owner {
+        let replica = &self.node.replica;
+        // A token that is not readable text is invalid, so it names no user.
+        let token = || headers.get(headers::TOKEN).or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok();
+        let token = replica.view().load().auth.is_enabled().then(token).flatten();
+        // Each proxy may add a line of its own. Those before the last one can be forged.
+        let forwarded_for = || headers.get_all(headers::FORWARDED_FOR).iter().next_back()?.to_str().ok();
+        replica.owner(&self.owner, token, self.owner.is_trusted_proxy.then(forwarded_for).flatten())
+    }
+
+    /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.
+    pub fn http_caller(&self, headers: &HeaderMap) -> Caller {
+        let mut caller = self.caller.clone();
+        let token = headers.get(http::header::AUTHORIZATION);
+        caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+        caller.owner = Some(self.owner_of(headers));
+        caller
+    }
+
+    /// Describes the caller of `request`: its token, certificate, deadline and trace span.
+    fn caller<T>(&self, request: &tonic::Request<T>) -> Caller {
+        let metadata = request.metadata().as_ref();
+        let token = metadata.get(headers::TOKEN).or_else(|| metadata.get(http::header::AUTHORIZATION));
+        let mut caller = self.caller.clone();
+        // If a gateway forwards the call, the certificate is the gateway's and does not identify the client.
+        if metadata.contains_key(headers::FROM_GATEWAY) {
+            caller.certificate_name = None;
+        }
+        // Keep a token that is not valid UTF-8: it must be rejected later, not ignored.
+        caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
+        caller.deadline = routes::timeout_of(metadata).ok().flatten().map(|t| Instant::now() + t);
+        caller.span = request.extensions().get::<Span>().cloned().unwrap_or_default();
+        let owner = self.owner_of(metadata);
+        owner.usage.requests.fetch_add(1, Relaxed);
+        caller.owner = Some(owner);
+        caller
+    }
+}
+
+/// Implements a gRPC service. Each method in the braces passes its request to the method with the same name in a part of
+/// [`Node`]. The items after the braces are copied into the `impl` block unchanged.
+macro_rules! service {
+    ($service:ident, $part:ident { $($method:ident($request:ty) -> $response:ty;)* } $($other:item)*) => {
+        #[tonic::async_trait]
+        impl $service for $crate::api::Handler {
+            $(
+                async fn $method(
+                    &self,
+                    request: tonic::Request<$request>,
+                ) -> Result<tonic::Response<$response>, tonic::Status> {
+                    let caller = self.caller(&request);
+                    Ok(tonic::Response::new(self.node.$part.$method(&caller, request.into_inner()).await?))
+                }
+            )*
+            $($other)*
+        }
+    };
+}
+use service;

@@ -1,0 +1,184 @@
+//! Adds an explanation to errors that clients get because the member is overloaded or its store is full: which actor is
+//! slow, and which limits are reached.
+//!
+//! The message of the gRPC status is still the same as in etcd. The explanation is logged, and added to the status's
+//! details as an `ErrorInfo` of Google's error model.
+
+use std::{collections::HashMap, sync::atomic::Ordering::Relaxed};
+
+use actd_kit::{actor::Owner, logs::PerCauseLogLimiter, web::refusals};
+use bytes::Bytes;
+use http::{HeaderMap, Response};
+use prost::Message;
+use prost_types::Any;
+use tonic::{Status, body::Body};
+
+use super::{Handler, headers};
+use crate::node::Node;
+
+static REFUSAL_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+
+/// The protobuf message `google.rpc.Status`.
+#[derive(Clone, PartialEq, Message)]
+struct RpcStatus {
+    #[prost(int32, tag = "1")]
+    code: i32,
+    #[prost(string, tag = "2")]
+    message: String,
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<Any>,
+}
+
+/// The protobuf message `google.rpc.ErrorInfo`.
+#[derive(Clone, PartialEq, Message)]
+struct ErrorInfo {
+    #[prost(string, tag = "1")]
+    reason: String,
+    #[prost(string, tag = "2")]
+    domain: String,
+    #[prost(map = "string, string", tag = "3")]
+    metadata: HashMap<String, String>,
+}
+
+/// Errors of a member that is overloaded or whose store is full. A response gets an explanation if its error text
+/// begins with one of these texts.
+const OVERLOAD_ERRORS: [&str; 5] = [
+    TOO_MANY_REQUESTS_ERROR,
+    "etcdserver: too many long responses",
+    TIMEOUT_ERROR,
+    "etcdserver: the client read the response too slowly",
+    NO_SPACE_ERROR,
+];
+const TOO_MANY_REQUESTS_ERROR: &str = "etcdserver: too many requests";
+const TIMEOUT_ERROR: &str = "etcdserver: request timed out";
+const NO_SPACE_ERROR: &str = "etcdserver: mvcc: database space exceeded";
+
+/// Errors of clients that may not do what they want. If there are many, a client or its user is not set up correctly.
+const PERMISSION_ERRORS: [&str; 4] = [
+    "etcdserver: authentication failed, invalid user ID or password",
+    "etcdserver: invalid auth token",
+    "etcdserver: permission denied",
+    "etcdserver: user name is empty",
+];
+
+/// Counts refused requests, and adds the reason to the response of a request that failed because the member is
+/// overloaded or its store is full.
+pub fn explain(handler: &Handler, owner: &Owner, method: &str, response: Response<Body>) -> Response<Body> {
+    let Some(status) = error_of(response.headers()) else { return response };
+    let (node, is_overloaded) = (&handler.node, is_overload_error(&status));
+    if status.message().starts_with(TOO_MANY_REQUESTS_ERROR) {
+        owner.usage.refused.fetch_add(1, Relaxed);
+    }
+    // Refused logins have an event of their own.
+    if PERMISSION_ERRORS.contains(&status.message()) && method != "Authenticate" {
+        let mut caller = handler.caller.clone();
+        caller.owner = Some(owner.clone());
+        node.replica.audit_denial(&caller, method, status.message());
+    }
+    // A full store and a missing leader are problems of their own.
+    if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text))
+        || PERMISSION_ERRORS.contains(&status.message())
+    {
+        refusals::count(status.message());
+    }
+    match status.message() {
+        _ if !is_overloaded || !status.details().is_empty() => response,
+        NO_SPACE_ERROR => log_and_add_details(&status, space_details(node)).into_http(),
+        _ => log_and_add_details(&status, overload_details(node)).into_http(),
+    }
+}
+
+/// Adds the reason to the error for a write whose prefix has reached its budget.
+pub(super) fn explain_full_prefix(status: &Status, prefix: &str) -> Status {
+    let reason = format!(
+        "the prefix {prefix} has reached its budget; delete keys and compact, or raise the budget with `actdctl limit`"
+    );
+    log_and_add_details(status, HashMap::from([("reason".to_owned(), reason)]))
+}
+
+fn error_of(response_headers: &HeaderMap) -> Option<Status> {
+    // Successful responses have no status in their headers: it follows after the body.
+    response_headers.get(headers::STATUS).filter(|status| *status != "0")?;
+    Status::from_header_map(response_headers)
+}
+
+fn is_overload_error(status: &Status) -> bool {
+    OVERLOAD_ERRORS.iter().any(|text| status.message().starts_with(text))
+}
+
+/// Returns the details for the error of a full store or disk: the reason, the store's size and its quota.
+fn space_details(node: &Node) -> HashMap<String, String> {
+    let size = node.replica.view().load().store_bytes();
+    let quota = node.replica.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
+    let reason = match node.health().lacks_space() {
+        true => "the disks of this member or of too many others are almost full; when there is space, writes go on",
+        false => "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE",
+    };
+    HashMap::from([
+        ("reason".to_owned(), reason.to_owned()),
+        ("quota_bytes".to_owned(), quota),
+        ("store_bytes".to_owned(), size.to_string()),
+    ])
+}
+
+/// Returns the details for the error of an overloaded member: the actor for which most work waits, and all gates at
+/// which requests wait.
+fn overload_details(node: &Node) -> HashMap<String, String> {
+    let mut details = HashMap::new();
+    let health = node.health();
+    if let Some((actor, waiting)) = health.load.bottleneck() {
+        details.insert("actor".to_owned(), actor.to_owned());
+        details.insert("waiting".to_owned(), format!("{waiting:.0}"));
+        details.insert("reason".to_owned(), health.load.explain_wait(actor));
+    }
+    for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
+        let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());
+        let text = format!("{slots_used} of {slots} slots and {bytes_used} of {bytes} bytes are in use");
+        details.insert(format!("gate_{}", gate.name()), text);
+    }
+    details
+}
+
+/// Adds `refusal_details` to the status and logs them.
+fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>) -> Status {
+    if let Some(suppressed) = REFUSAL_LOG_LIMITER.admit(status.message()) {
+        let detail = |name: &str| refusal_details.get(name).map(String::as_str);
+        let mut gates: Vec<_> = refusal_details.iter().filter(|(name, _)| name.starts_with("gate_")).collect();
+        gates.sort();
+        let (error, gates) = (status.message(), (!gates.is_empty()).then(|| format!("{gates:?}")));
+        tracing::warn!(
+            error,
+            actor = detail("actor"),
+            reason = detail("reason"),
+            gates,
+            suppressed,
+            "refused a request because this member is overloaded or its store is full"
+        );
+    }
+    let info = ErrorInfo { reason: "OVERLOADED".to_owned(), domain: "actd".to_owned(), metadata: refusal_details };
+    let details =
+        vec![Any { type_url: "type.googleapis.com/google.rpc.ErrorInfo".to_owned(), value: info.encode_to_vec() }];
+    let rpc = RpcStatus { code: status.code() as i32, message: status.message().to_owned(), details };
+    Status::with_details(status.code(), status.message(), Bytes::from(rpc.encode_to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn explained_error_keeps_its_code_and_message() {
+        let status = Status::unknown("etcdserver: too many requests");
+        let headers = status.clone().into_http::<Body>().headers().clone();
+        let found = error_of(&headers).filter(is_overload_error).expect("an error to explain");
+        let explained = log_and_add_details(&found, HashMap::from([("actor".to_owned(), "apply".to_owned())]));
+        assert_eq!((explained.code(), explained.message()), (Code::Unknown, status.message()));
+        let rpc = RpcStatus::decode(explained.details()).expect("a status");
+        let info = ErrorInfo::decode(&*rpc.details[0].value).expect("an ErrorInfo");
+        assert_eq!((info.reason.as_str(), info.metadata["actor"].as_str()), ("OVERLOADED", "apply"));
+        let other = Status::not_found("etcdserver: too many operations in txn request").into_http::<Body>();
+        assert!(!error_of(other.headers()).is_some_and(|status| is_overload_error(&status)));
+    }
+}

@@ -1,0 +1,384 @@
+//! Routes gRPC calls to their services. For each call, the router also checks the metadata, enforces the deadline,
+//! converts errors of tonic and updates the metrics.
+
+use std::{
+    convert::Infallible,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::{
+    etcdserverpb::{
+        auth_server::AuthServer,
+        cluster_server::ClusterServer,
+        kv_server::{Kv, KvServer},
+        lease_server::LeaseServer,
+        maintenance_server::MaintenanceServer,
+        watch_server::WatchServer,
+    },
+    health::health_server::HealthServer,
+    v3electionpb::election_server::ElectionServer,
+    v3lockpb::lock_server::LockServer,
+};
+use actd_kit::actor::Owner;
+use actd_store::request::stages;
+use futures_util::future::OptionFuture;
+use http::{HeaderMap, HeaderValue, Request, Response};
+use prost::Message;
+use tonic::{Code, Status, body::Body, codec::CompressionEncoding, codegen::Service};
+
+use super::{
+    Handler, headers, long_response,
+    metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress},
+    overload, reflection, status, unary,
+};
+use crate::telemetry::Span;
+
+/// The response of a service, or of one of its methods.
+type ResponseFuture<'a, R, E> = Pin<Box<dyn Future<Output = Result<R, E>> + Send + 'a>>;
+
+/// All services of one RPC runtime. Each connection gets a copy, see [`Self::for_client`].
+#[derive(Clone)]
+pub struct Routes {
+    handler: Handler,
+    kv: KvServer<Handler>,
+    watch: WatchServer<Handler>,
+    lease: LeaseServer<Handler>,
+    cluster: ClusterServer<Handler>,
+    maintenance: MaintenanceServer<Handler>,
+    auth: AuthServer<Handler>,
+    lock: LockServer<Handler>,
+    election: ElectionServer<Handler>,
+    health: HealthServer<Handler>,
+    /// Size limit for received messages, in bytes.
+    receive_bytes_max: usize,
+    /// The server's address on this client's connection, for trace spans.
+    pub server_address: Option<SocketAddr>,
+}
+
+/// A call is refused if its request has not arrived completely after this time.
+pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The methods that a learner supports (C-25). On a learner, the handler of `Range` also rejects reads that are not
+/// serializable.
+const LEARNER_METHODS: [&str; 3] =
+    ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+
+impl Routes {
+    pub fn new(handler: Handler) -> Self {
+        let receive_bytes_max = status::receive_bytes_max(handler.node.replica.settings().max_request_bytes);
+        macro_rules! service {
+            ($server:ident) => {
+                $server::new(handler.clone())
+                    .max_decoding_message_size(receive_bytes_max)
+                    .max_encoding_message_size(usize::MAX)
+                    .accept_compressed(CompressionEncoding::Gzip)
+                    .send_compressed(CompressionEncoding::Gzip)
+            };
+        }
+        Self {
+            kv: service!(KvServer),
+            watch: service!(WatchServer),
+            lease: service!(LeaseServer),
+            cluster: service!(ClusterServer),
+            maintenance: service!(MaintenanceServer),
+            auth: service!(AuthServer),
+            lock: service!(LockServer),
+            election: service!(ElectionServer),
+            health: service!(HealthServer),
+            handler,
+            receive_bytes_max,
+            server_address: None,
+        }
+    }
+
+    /// Returns the services for one connection. `describe_client` stores the client's properties, such as its address,
+    /// in the [`Handler`] for all calls of this connection.
+    pub fn for_client(&self, describe_client: impl FnOnce(&mut Handler)) -> Self {
+        let mut handler = self.handler.clone();
+        describe_client(&mut handler);
+        Self { server_address: self.server_address, ..Self::new(handler) }
+    }
+
+    pub fn handler(&self) -> &Handler {
+        &self.handler
+    }
+
+    pub async fn call<B>(&self, mut request: Request<B>) -> Response<Body>
+    where
+        B: http_body::Body<Data = bytes::Bytes> + Unpin + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
+    {
+        let uri = request.uri().clone();
+        let Some((service, method)) = uri.path().strip_prefix('/').and_then(|p| p.split_once('/')) else {
+            return Status::unimplemented(format!("malformed method name: {:?}", uri.path())).into_http();
+        };
+        if let Some(reflection) = reflection::find(service) {
+            return reflection(request.map(Body::new)).await;
+        }
+        let metrics = self.handler.node.replica.metrics();
+        // `None` if the method does not exist.
+        let method_index = metrics.rpcs.method_index(uri.path());
+        let span = match &self.handler.node.tracing {
+            Some(tracing) if method_index.is_some() => {
+                tracing.begin_call(uri.path(), request.headers(), self.server_address)
+            }
+            _ => Span::NONE,
+        };
+        let checked = self.check_call(uri.path(), method_index, request.headers());
+        let selected = checked.and_then(|()| select_compression(request.headers_mut()));
+        let timeout = match selected.and_then(|()| timeout_of(request.headers())) {
+            Ok(timeout) => timeout,
+            Err(status) => {
+                span.end_call(status.code(), status.message());
+                return status.into_http();
+            }
+        };
+        if !span.is_empty() {
+            request.extensions_mut().insert(span.clone());
+        }
+        let began = Instant::now();
+        self.handler.node.traffic.count_call();
+        let owner = self.handler.owner_of(request.headers());
+        let call = method_index.map(|index| Call::start(metrics, index, began, span));
+        let pending_call = call.clone().map(PendingCall::new);
+        let is_stream = call.as_ref().is_some_and(|call| call.method().is_stream());
+        // Register for the notification about a lost leader before the handler runs, so that no notification is missed.
+        let interrupt = || self.new_interrupt(timeout.map(|timeout| began + timeout), needs_leader(request.headers()));
+        let interrupt = is_stream.then(interrupt).flatten();
+        let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
+        let client = &self.handler.client;
+        let progress = Arc::new(RequestProgress::new(client));
+        let request = request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT));
+        let is_compressed = request.headers().contains_key(headers::ENCODING);
+        macro_rules! dispatch {
+            ($($name:literal => $field:ident,)*) => {
+                match (service, method) {
+                    ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(request, Kv::put),
+                    ("etcdserverpb.KV", "Range") if !is_compressed => self.call_unary(request, Kv::range),
+                    ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(request, Kv::txn),
+                    $(($name, _) => self.$field.clone().call(request),)*
+                    _ => Box::pin(async { Ok(Status::unimplemented(format!("unknown service {service}")).into_http()) }),
+                }
+            };
+        }
+        let response = dispatch! {
+            "etcdserverpb.KV" => kv,
+            "etcdserverpb.Watch" => watch,
+            "etcdserverpb.Lease" => lease,
+            "etcdserverpb.Cluster" => cluster,
+            "etcdserverpb.Maintenance" => maintenance,
+            "etcdserverpb.Auth" => auth,
+            "v3lockpb.Lock" => lock,
+            "v3electionpb.Election" => election,
+            "grpc.health.v1.Health" => health,
+        };
+        let (response, stages) = stages::run_with_stages(with_deadline(timeout, response)).await;
+        let response = match progress.messages.load(Ordering::Relaxed) {
+            2.. if is_server_stream => status::extra_message_error().into_http(),
+            _ => {
+                long_response::replace_body(self.translate_errors(response, &owner, service, method, is_server_stream))
+            }
+        };
+        let Some(pending_call) = pending_call else { return response };
+        // If the client has disconnected, `pending_call` is dropped here, so that the call counts as canceled.
+        if (!is_stream || is_server_stream) && progress.is_broken.load(Ordering::Relaxed) {
+            return response;
+        }
+        let (took, expected) = (began.elapsed(), self.handler.node.replica.settings().slow_request_threshold);
+        if !is_stream && !expected.is_zero() && took > expected {
+            let remote = self.handler.caller.address.map(tracing::field::display);
+            // Time spent in each stage, such as `gate`, `raft` and `wal`. Reads on a cluster's only member have no
+            // stages.
+            let stages = stages.map(|stages| stages.to_string());
+            tracing::warn!("response type" = uri.path(), "time spent" = ?took, expected = ?expected, remote, stages, "request stats");
+        }
+        pending_call.meter(response, interrupt, client.clone(), owner)
+    }
+
+    /// Handles a frequent call of the KV service without the overhead of tonic, if possible.
+    fn call_unary<'a, B, Q, R>(
+        &'a self,
+        request: Request<RequestBody<B>>,
+        handle: impl FnOnce(&'a Handler, tonic::Request<Q>) -> ResponseFuture<'a, tonic::Response<R>, Status> + Send + 'a,
+    ) -> ResponseFuture<'a, Response<Body>, Infallible>
+    where
+        B: http_body::Body<Data = bytes::Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+        Q: Message + Default,
+        R: Message,
+    {
+        let (parts, mut body) = request.into_parts();
+        Box::pin(async move {
+            match unary::receive(&mut body, self.receive_bytes_max).await {
+                Some(message) => {
+                    drop(body);
+                    unary::to_http_response(handle(&self.handler, unary::request(parts, message)).await)
+                }
+                None => self.kv.clone().call(Request::from_parts(parts, body)).await,
+            }
+        })
+    }
+
+    /// Returns a future that completes when a stream must end: at its deadline or, if the client requires a leader,
+    /// after a long time without a leader (W-48).
+    fn new_interrupt(&self, deadline: Option<Instant>, needs_leader: bool) -> Option<Interrupt> {
+        let no_leader =
+            needs_leader.then(|| self.handler.node.replica.raft_status().no_leader.clone().notified_owned());
+        if deadline.is_none() && no_leader.is_none() {
+            return None;
+        }
+        let deadline = OptionFuture::from(deadline.map(|deadline| tokio::time::sleep_until(deadline.into())));
+        let no_leader = OptionFuture::from(no_leader);
+        Some(Box::pin(async move {
+            tokio::select! {
+                Some(()) = deadline => status::deadline_exceeded(),
+                Some(()) = no_leader => status::no_leader(),
+            }
+        }))
+    }
+
+    /// Rejects calls that this member cannot serve now, or whose metadata is invalid (G-8, G-9).
+    fn check_call(&self, path: &str, method_index: Option<usize>, headers: &HeaderMap) -> Result<(), Status> {
+        let replica = &self.handler.node.replica;
+        // The clients of a standby need a token for their reads.
+        let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
+        if replica.raft_status().read().is_learner && !LEARNER_METHODS.contains(&path) && !is_login_at_standby() {
+            return Err(status::learner_unsupported());
+        }
+        let version =
+            headers.get(headers::CLIENT_API_VERSION).map_or(Ok("unknown"), |v| std::str::from_utf8(v.as_bytes()));
+        let Ok(version) = version else { return Err(status::bad_api_version()) };
+        let metrics = self.handler.node.replica.metrics();
+        if let Some(index) = method_index {
+            let is_stream = metrics.rpcs.method_metrics(index).is_stream();
+            metrics.calls_by_client_version.count_call(version, is_stream);
+        }
+        if needs_leader(headers) && self.handler.node.replica.raft_status().read().leader == 0 {
+            return Err(status::no_leader());
+        }
+        Ok(())
+    }
+
+    /// Replaces errors of tonic with those of etcd's gRPC library, and adds an explanation to overload errors.
+    fn translate_errors(
+        &self,
+        mut response: Response<Body>,
+        owner: &Owner,
+        service: &str,
+        method: &str,
+        is_server_stream: bool,
+    ) -> Response<Body> {
+        if !response.headers().contains_key(headers::STATUS) {
+            return response;
+        }
+        let Some(found) = Status::from_header_map(response.headers()) else { return response };
+        let replaced = match (found.code(), found.message()) {
+            // The service has no such method.
+            (Code::Unimplemented, "") => {
+                Some(Status::unimplemented(format!("unknown method {method} for service {service}")))
+            }
+            (Code::Internal, "Missing request message.") => Some(status::missing_message_error(is_server_stream)),
+            _ if is_server_stream => {
+                status::from_tonic_error(&found, status::STREAM_DECODE_ERROR, self.receive_bytes_max)
+            }
+            _ => status::from_tonic_error(&found, "grpc: error unmarshalling request", self.receive_bytes_max),
+        };
+        if let Some(status) = replaced {
+            response = status.into_http();
+        }
+        overload::explain(&self.handler, owner, method, response)
+    }
+}
+
+/// Like etcd, lets tonic compress the response only if the request is compressed. The encodings that the client accepts
+/// do not matter, so this function replaces the header that lists them.
+fn select_compression(headers: &mut HeaderMap) -> Result<(), Status> {
+    headers.remove(headers::ACCEPT_ENCODING);
+    match headers.get(headers::ENCODING).map(HeaderValue::as_bytes) {
+        None | Some(b"identity") => {}
+        Some(b"gzip") => {
+            headers.insert(headers::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        Some(other) => {
+            let other = String::from_utf8_lossy(other);
+            let text = format!("grpc: Decompressor is not installed for grpc-encoding {other:?}");
+            return Err(Status::unimplemented(text));
+        }
+    }
+    Ok(())
+}
+
+fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get(headers::REQUIRE_LEADER).is_some_and(|value| value == "true")
+}
+
+/// Cancels the handler at the client's deadline (G-4). A request that is already in the log is still applied.
+async fn with_deadline(
+    timeout: Option<Duration>,
+    call: ResponseFuture<'_, Response<Body>, Infallible>,
+) -> Response<Body> {
+    let response = match timeout {
+        None => call.await,
+        Some(timeout) => {
+            let began = Instant::now();
+            match tokio::time::timeout(timeout, call).await {
+                // The timer may fire a little late. So check the time, too, and refuse a response after the deadline.
+                Ok(response) if began.elapsed() < timeout => response,
+                _ => return status::deadline_exceeded().into_http(),
+            }
+        }
+    };
+    response.unwrap_or_else(|never| match never {})
+}
+
+/// Parses the `grpc-timeout` header: up to 8 digits and a unit.
+pub(super) fn timeout_of(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+    let Some(value) = headers.get(headers::TIMEOUT) else { return Ok(None) };
+    let parse = || {
+        let text = value.to_str().ok()?;
+        let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+        if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
+            return None;
+        }
+        let n: u64 = digits.parse().ok()?;
+        Some(match unit {
+            "H" => Duration::from_secs(n * 3600),
+            "M" => Duration::from_secs(n * 60),
+            "S" => Duration::from_secs(n),
+            "m" => Duration::from_millis(n),
+            "u" => Duration::from_micros(n),
+            "n" => Duration::from_nanos(n),
+            _ => return None,
+        })
+    };
+    match parse() {
+        Some(timeout) => Ok(Some(timeout)),
+        None => {
+            let text = String::from_utf8_lossy(value.as_bytes());
+            Err(Status::internal(format!("malformed grpc-timeout: {text:?} is not a timeout")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grpc_timeouts_are_parsed() {
+        let read = |text: &'static str| {
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-timeout", http::HeaderValue::from_static(text));
+            timeout_of(&headers)
+        };
+        assert_eq!(read("3S").unwrap(), Some(Duration::from_secs(3)));
+        assert_eq!(read("250m").unwrap(), Some(Duration::from_millis(250)));
+        assert_eq!(read("99999999n").unwrap(), Some(Duration::from_nanos(99_999_999)));
+        assert_eq!(timeout_of(&HeaderMap::new()).unwrap(), None);
+        for bad in ["", "S", "3", "999999999S", "-1S", "3s"] {
+            assert_eq!(read(bad).unwrap_err().code(), Code::Internal, "{bad}");
+        }
+    }
+}

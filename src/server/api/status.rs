@@ -1,0 +1,199 @@
+//! Converts the errors of all modules to gRPC statuses with etcd's exact codes and texts.
+
+use actd_store::{auth, cluster::Refusal, request};
+use tonic::{Code, Status};
+
+use super::overload;
+use crate::node::{self, recipes};
+
+/// Creates a status whose text begins with `etcdserver: `, like those of etcd.
+fn etcd_status(code: Code, text: &str) -> Status {
+    Status::new(code, format!("etcdserver: {text}"))
+}
+
+/// Converts an error of the store or of a request.
+pub fn to_status(error: impl Into<node::Error>) -> Status {
+    error.into().into()
+}
+
+fn request_status(e: request::Error) -> Status {
+    use request::Error::*;
+    let code = match e {
+        Compacted | FutureRev | LeaseTtlTooLarge => Code::OutOfRange,
+        KeyNotFound | UnknownAlarmAction(_) => Code::InvalidArgument,
+        LeaseNotFound | Member(Refusal::NotFound | Refusal::Removed) => Code::NotFound,
+        // etcd does not assign a code to these errors (G-2).
+        TooManyRequests | Member(Refusal::OnlyVoter) => Code::Unknown,
+        LeaseExists | Member(_) | LearnerNotReady | NotLeader => Code::FailedPrecondition,
+        NoSpace | ResponseTooLong => Code::ResourceExhausted,
+        Corrupt => Code::DataLoss,
+        Timeout | LeaderChanged | Stopped => Code::Unavailable,
+        Auth(e) => return auth_status(e),
+        ProposalDropped => return Status::unknown(e.to_string()),
+        DeadlineExceeded => return Status::deadline_exceeded(e.to_string()),
+        V2(_) => return Status::unknown(e.to_string()),
+    };
+    etcd_status(code, &e.to_string())
+}
+
+impl From<node::Error> for Status {
+    fn from(e: node::Error) -> Status {
+        use node::Error::*;
+        let code = match e {
+            Request(e) => return request_status(e),
+            Invalid(e) => return e.into(),
+            Storage(_) => return Status::internal(e.to_string()),
+            PrefixFull { prefix } => {
+                return overload::explain_full_prefix(&request_status(request::Error::NoSpace), &prefix);
+            }
+            RequestTooLarge => Code::InvalidArgument,
+            TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => {
+                Code::Unavailable
+            }
+            Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
+            // etcd does not assign a code to this error (G-2).
+            NotEnoughStarted => Code::Unknown,
+            NotPrimaryLessor => return Status::unknown(e.to_string()),
+            TooManyKeys { .. } => return Status::resource_exhausted(e.to_string()),
+        };
+        etcd_status(code, &e.to_string())
+    }
+}
+
+impl From<node::Invalid> for Status {
+    fn from(e: node::Invalid) -> Status {
+        match e {
+            node::Invalid::StreamOrder | node::Invalid::StreamFilter => Status::unimplemented(e.to_string()),
+            node::Invalid::DowngradeAction => etcd_status(Code::Unknown, &e.to_string()),
+            _ => etcd_status(Code::InvalidArgument, &e.to_string()),
+        }
+    }
+}
+
+/// Errors inside a lock or election call keep their text, but most get the code `Unknown` (LE-5).
+impl From<recipes::Error> for Status {
+    fn from(e: recipes::Error) -> Status {
+        let recipes::Error::Node(inner) = e else { return Status::unknown(e.to_string()) };
+        let status = Status::from(inner);
+        match status.code() {
+            Code::DeadlineExceeded => status,
+            _ => Status::unknown(status.message()),
+        }
+    }
+}
+
+fn auth_status(e: auth::Error) -> Status {
+    use auth::Error::*;
+    let code = match e {
+        RootUserMissing | RootRoleMissing | UserExists | UserNotFound | RoleExists | RoleNotFound | RoleNotGranted
+        | PermissionNotGranted | NotEnabled => Code::FailedPrecondition,
+        UserEmpty | RoleEmpty | PermissionNotGiven | InvalidManagement | OldRevision | LoginFailed => {
+            Code::InvalidArgument
+        }
+        InvalidToken => Code::Unauthenticated,
+        PermissionDenied => Code::PermissionDenied,
+        NameTooLong => return Status::invalid_argument(e.to_string()),
+        UnusablePassword | VerifyOnly | PasswordTooLong => return Status::unknown(e.to_string()),
+    };
+    etcd_status(code, &e.to_string())
+}
+
+/// Converts an error that tonic has created for an invalid message to the corresponding error of etcd's gRPC library.
+/// Returns `None` for all other errors. If the message cannot be decoded, the new error text begins with
+/// `decode_error`. `limit` is the size limit for messages.
+pub fn from_tonic_error(error: &Status, decode_error: &str, limit: usize) -> Option<Status> {
+    match (error.code(), error.message()) {
+        (Code::OutOfRange, text) if text.starts_with("Error, decoded message length too large") => {
+            let size = text.split_whitespace().find_map(|word| word.parse::<usize>().ok()).unwrap_or(0);
+            Some(Status::resource_exhausted(format!("grpc: received message larger than max ({size} vs. {limit})")))
+        }
+        (Code::ResourceExhausted, text) if text.starts_with("Error decompressing: size limit") => Some(
+            Status::resource_exhausted(format!("grpc: received message after decompression larger than max {limit}")),
+        ),
+        (Code::Internal, text) if text.starts_with("Error decompressing: ") => Some(Status::internal(
+            text.replace("Error decompressing", "grpc: failed to decompress the received message"),
+        )),
+        (Code::Internal, text) if text.contains("message with compressed-flag but no grpc-encoding") => {
+            Some(Status::internal("grpc: compressed flag set with identity or empty encoding"))
+        }
+        (Code::Internal, text) if text.contains("failed to decode Protobuf message") => {
+            let why = match text.contains("invalid string value") {
+                true => "string field contains invalid UTF-8",
+                false => "proto: cannot parse invalid wire-format data",
+            };
+            Some(Status::internal(format!("{decode_error}: {why}")))
+        }
+        _ => None,
+    }
+}
+
+/// Converts the error of a failed request stream to the corresponding error of etcd's gRPC library. Errors that have no
+/// such counterpart stay unchanged.
+pub fn from_stream_error(error: Status, max_request_bytes: usize) -> Status {
+    from_tonic_error(&error, STREAM_DECODE_ERROR, receive_bytes_max(max_request_bytes)).unwrap_or(error)
+}
+
+/// Beginning of the error text if a message of a stream cannot be decoded.
+pub const STREAM_DECODE_ERROR: &str = "grpc: failed to unmarshal the received message";
+
+/// The error for a call without a request message.
+pub fn missing_message_error(is_server_stream: bool) -> Status {
+    if is_server_stream {
+        Status::internal("cardinality violation: received no request message from non-client-streaming RPC")
+    } else {
+        Status::unknown("EOF")
+    }
+}
+
+/// The error for several request messages in a call that takes only one.
+pub fn extra_message_error() -> Status {
+    Status::internal("cardinality violation: received multiple request messages for non-client-streaming RPC")
+}
+
+pub fn deadline_exceeded() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
+/// Size limit for received messages: the maximum request size plus 512 KiB (G-11).
+pub fn receive_bytes_max(max_request_bytes: usize) -> usize {
+    max_request_bytes + (512 << 10)
+}
+
+macro_rules! statuses {
+    ($($(#[$doc:meta])* $name:ident = $code:ident $text:literal;)*) => {
+        $($(#[$doc])* pub fn $name() -> Status { etcd_status(Code::$code, $text) })*
+    };
+}
+
+// Errors of the gRPC services themselves. They have no error type in another module.
+statuses! {
+    bad_api_version = InvalidArgument "invalid client api version";
+    watch_canceled = Cancelled "watch canceled";
+    no_leader = Unavailable "no leader";
+    learner_unsupported = FailedPrecondition "rpc not supported for learner";
+}
+
+/// Formats a status like etcd's gRPC library. Responses for rejected watches contain this text, and clients parse it.
+pub fn to_text(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_without_a_code_in_etcd_have_the_code_unknown() {
+        // Reference: semantics.md G-2, M-40
+        let shown = |status: Status| (status.code(), status.message().to_owned());
+        assert_eq!(
+            shown(to_status(request::Error::ProposalDropped)),
+            (Code::Unknown, "raft proposal dropped".to_owned())
+        );
+        assert_eq!(
+            shown(to_status(request::Error::TooManyRequests)),
+            (Code::Unknown, "etcdserver: too many requests".to_owned())
+        );
+        assert_eq!(shown(node::Error::NotPrimaryLessor.into()), (Code::Unknown, "not a primary lessor".to_owned()));
+    }
+}

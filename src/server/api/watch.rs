@@ -1,0 +1,206 @@
+//! The Watch service: passes the requests of a client to a watch hub, and the responses of the hub to the client. Each
+//! RPC runtime has its own hub.
+
+use std::{
+    collections::HashMap,
+    future::poll_fn,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::Poll,
+};
+
+use actd_client::pb::etcdserverpb::{
+    WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
+};
+use actd_kit::{actor::Owner, web::clients::HeldMemory};
+use actd_store::{
+    auth, request,
+    watch::{self, watched_range},
+};
+use futures_util::StreamExt;
+use opentelemetry::KeyValue;
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{
+    Handler,
+    status::{self, to_status},
+};
+use crate::{
+    node::{self, Caller, Node},
+    telemetry::{Span, spans::text_attribute},
+};
+
+#[tonic::async_trait]
+impl Watch for Handler {
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
+
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+        let (node, caller) = (self.node.clone(), self.caller(&request));
+        let (to_hub, responses) = node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
+        let mut requests = request.into_inner();
+        let (create_requests, spans) = WatcherSpans::for_stream(&caller.span).unzip();
+        let (memory, watchers) = (self.client.hold(0), WatcherCount::default());
+        let mut reader = RequestReader { node, caller, to_hub, create_requests, memory, watchers };
+        tokio::spawn(async move {
+            loop {
+                let next = poll_fn(|cx| match reader.to_hub.poll_closed(cx) {
+                    Poll::Ready(()) => Poll::Ready(None),
+                    Poll::Pending => requests.poll_next_unpin(cx).map(|received| Some(Box::new(received))),
+                });
+                let Some(received) = next.await else { return };
+                // The future of this task stays in memory while the stream is idle. To keep it small, each request is
+                // handled in a separate, boxed future.
+                if !Box::pin(reader.handle(*received)).await {
+                    return;
+                }
+            }
+        });
+        if let Some(mut spans) = spans {
+            return Ok(Response::new(Box::pin(responses.inspect(move |response| spans.on_response(response)))));
+        }
+        Ok(Response::new(Box::pin(responses)))
+    }
+}
+
+/// The trace spans of a stream's watchers, one per watcher. A span lasts as long as its watcher.
+struct WatcherSpans {
+    stream: Span,
+    /// The create requests that the hub has not answered yet. The hub answers them in order.
+    unanswered_requests: mpsc::UnboundedReceiver<WatchCreateRequest>,
+    watchers: HashMap<i64, Span>,
+}
+
+impl WatcherSpans {
+    /// Creates the spans for a stream. Each create request must also be passed to the returned sender. Returns `None`
+    /// if the stream is not traced.
+    fn for_stream(stream: &Span) -> Option<(mpsc::UnboundedSender<WatchCreateRequest>, Self)> {
+        if stream.is_empty() {
+            return None;
+        }
+        let (create_requests, unanswered_requests) = mpsc::unbounded_channel();
+        Some((create_requests, Self { stream: stream.clone(), unanswered_requests, watchers: HashMap::new() }))
+    }
+
+    fn on_response(&mut self, response: &Result<WatchResponse, Status>) {
+        let Ok(response) = response else { return };
+        let request = if response.created { self.unanswered_requests.try_recv().ok() } else { None };
+        if response.canceled {
+            self.watchers.remove(&response.watch_id);
+        } else if let Some(request) = request {
+            let attributes = || {
+                vec![
+                    text_attribute("key", &request.key),
+                    // In a watch request, a single zero byte means that the range has no end.
+                    text_attribute("range_end", if request.range_end == "\0" { b"" } else { &request.range_end }),
+                    KeyValue::new("start_rev", request.start_revision),
+                    KeyValue::new("progress_notify", request.progress_notify),
+                    KeyValue::new("prev_kv", request.prev_kv),
+                    KeyValue::new("fragment", request.fragment),
+                ]
+            };
+            self.watchers.insert(response.watch_id, self.stream.step("watch", attributes));
+        }
+    }
+}
+
+/// Passes the requests of one stream to the hub.
+struct RequestReader {
+    node: Arc<Node>,
+    caller: Caller,
+    to_hub: watch::Requests,
+    /// Passes a copy of each create request to [`WatcherSpans`]. `None` if the stream is not traced.
+    create_requests: Option<mpsc::UnboundedSender<WatchCreateRequest>>,
+    /// The memory of all watchers of the stream.
+    memory: HeldMemory,
+    watchers: WatcherCount,
+}
+
+/// The watchers of one stream, which count for their owner until the stream ends.
+#[derive(Default)]
+struct WatcherCount {
+    owner: Option<Owner>,
+    count: u64,
+}
+
+impl WatcherCount {
+    fn set(&mut self, owner: Option<&Owner>, count: usize) {
+        let (new, old) = (count as u64, std::mem::replace(&mut self.count, count as u64));
+        if let Some(owner) = owner.filter(|_| new != old) {
+            self.owner.get_or_insert_with(|| owner.clone());
+            owner.usage.watchers.fetch_add(new.wrapping_sub(old), Relaxed);
+        }
+    }
+}
+
+impl Drop for WatcherCount {
+    fn drop(&mut self) {
+        if let Some(owner) = &self.owner {
+            owner.usage.watchers.fetch_sub(self.count, Relaxed);
+        }
+    }
+}
+
+impl RequestReader {
+    /// Passes a request to the hub. If the caller lacks the permission, also passes the error text for the client.
+    /// Returns false if the stream has ended.
+    async fn handle(&mut self, received: Option<Result<WatchRequest, Status>>) -> bool {
+        let request = match received {
+            Some(Ok(request)) => request,
+            // The client will send no more requests. It receives events until it disconnects (W-11).
+            None => {
+                poll_fn(|cx| self.to_hub.poll_closed(cx)).await;
+                return false;
+            }
+            Some(Err(e)) if e.code() == tonic::Code::Cancelled => {
+                self.to_hub.end(status::watch_canceled());
+                return false;
+            }
+            Some(Err(e)) => {
+                // If the client has disconnected, the stream does not count as broken. In this case, `e` has a source:
+                // the error of the connection.
+                if std::error::Error::source(&e).is_none() {
+                    let labels = [("API", "watch"), ("Type", "receive")];
+                    self.node.replica.metrics().streams_broken.with(&labels).increment(1);
+                }
+                self.to_hub.end(status::from_stream_error(e, self.node.replica.settings().max_request_bytes));
+                return false;
+            }
+        };
+        if let (Some(create_requests), Some(RequestUnion::CreateRequest(create))) =
+            (&self.create_requests, &request.request_union)
+        {
+            let _ = create_requests.send(create.clone());
+        }
+        let permission_error = permission_error(&self.node, &self.caller, &request).await;
+        let watchers = self.to_hub.send(request, permission_error).await;
+        let (count, bytes) = watchers.unwrap_or_default();
+        self.memory.resize(bytes);
+        self.watchers.set(self.caller.owner.as_ref(), count);
+        watchers.is_some()
+    }
+}
+
+/// Returns etcd's error text if the caller has no permission or no budget to create this watch.
+async fn permission_error(node: &Node, caller: &Caller, request: &WatchRequest) -> Option<String> {
+    let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
+    let range = watched_range(create);
+    match caller.take_budget(0) {
+        Ok(None) => {}
+        Ok(Some(delay)) => delay.await,
+        Err(e) => return Some(status::to_text(&to_status(e))),
+    }
+    let Err(error) = node.replica.check_watch(caller, range.key, range.end).await else {
+        caller.owner.iter().for_each(|owner| owner.usage.watched_prefix.add(range.key, range.end));
+        return None;
+    };
+    node.replica.audit_denial(caller, "Watch", &error.to_string());
+    let status = match error {
+        node::Error::Request(request::Error::Auth(
+            auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,
+        )) => Status::from(error),
+        _ => to_status(auth::Error::PermissionDenied),
+    };
+    Some(status::to_text(&status))
+}

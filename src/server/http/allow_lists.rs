@@ -1,0 +1,139 @@
+//! The settings `--host-whitelist` (host names that a request may be sent to) and `--cors` (web pages that may use this
+//! server).
+//!
+//! A browser lets every web page send requests to all servers that the browser can reach, including those on the same
+//! machine. So a server without authentication must refuse other pages itself. Browsers name the page in the header
+//! `Origin` of each request that can change data, or whose response a page of another site can read. Other clients do
+//! not send this header.
+//!
+//! With DNS rebinding (see [`AllowLists::reject_host`]), a page of another site looks like the server's own page. Then
+//! it can still send GET requests, which have no origin. They read metrics and the keys of the v2 API, but not other
+//! keys. `--host-whitelist` prevents this.
+
+use std::net::IpAddr;
+
+use actd_kit::web::{self, Response, text_error};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header, uri::Authority};
+use serde_json::json;
+
+use crate::config::Config;
+
+#[derive(Clone, Debug)]
+pub struct AllowLists {
+    /// The host names to which requests may be sent. Empty: all names.
+    hosts: Vec<String>,
+    /// The host names under which this server's own page may be opened, besides IP addresses and `localhost`.
+    page_hosts: Vec<String>,
+    /// The origins of other web pages that may use this server. `*` stands for all.
+    origins: Vec<String>,
+}
+
+impl AllowLists {
+    pub fn new(config: &Config) -> Self {
+        let lists_all_hosts = config.host_whitelist.iter().any(|host| host == "*");
+        let hosts = if lists_all_hosts { Vec::new() } else { config.host_whitelist.clone() };
+        let advertised = config.advertise_client_urls.iter().map(|url| url.host().to_owned());
+        let page_hosts = hosts.iter().cloned().chain(advertised).collect();
+        let origins = if config.cors_is_set { config.cors.clone() } else { Vec::new() };
+        Self { hosts, page_hosts, origins }
+    }
+
+    /// Returns a copy that allows any host.
+    pub fn with_any_host(&self) -> Self {
+        Self { hosts: Vec::new(), ..self.clone() }
+    }
+
+    /// Returns an error response if a web page sent the request, and it is neither this server's own page nor allowed
+    /// by `--cors`.
+    pub fn reject_web_page<B>(&self, request: &Request<B>) -> Option<Response> {
+        let mut origins = request.headers().get_all(header::ORIGIN).iter();
+        let origin = origins.find(|origin| !self.is_listed(origin) && !self.is_own_page(request, origin))?;
+        let origin = String::from_utf8_lossy(origin.as_bytes());
+        let text = format!("web pages from {origin} may not use this server; to allow them, list {origin} in --cors");
+        let mut response = web::ok("application/json", json!({ "error": text }).to_string());
+        *response.status_mut() = StatusCode::FORBIDDEN;
+        Some(response)
+    }
+
+    fn is_listed(&self, origin: &HeaderValue) -> bool {
+        self.origins.iter().any(|listed| listed == "*" || listed == origin)
+    }
+
+    /// Returns whether this server's own page sent the request. The name of the host must be known, because of DNS
+    /// rebinding: see [`AllowLists::reject_host`].
+    fn is_own_page<B>(&self, request: &Request<B>, origin: &HeaderValue) -> bool {
+        let host = host_name(request);
+        is_same_site(request, origin)
+            && (host == "localhost" || host.parse::<IpAddr>().is_ok() || self.page_hosts.contains(&host))
+    }
+
+    /// Returns an error response if the request's host is not allowed. This protects against DNS rebinding: a malicious
+    /// site can let its host name resolve to this machine, but browsers still send that name in the request.
+    pub fn reject_host<B>(&self, request: &Request<B>) -> Option<Response> {
+        let host = host_name(request);
+        if self.hosts.is_empty() || self.hosts.contains(&host) {
+            return None;
+        }
+        let text = format!(
+            "\netcd received your request, but the Host header was unrecognized.\n\n\
+             To fix this, choose one of the following options:\n\
+             - Enable TLS, then any HTTPS request will be allowed.\n\
+             - Add the hostname you want to use to the whitelist in settings.\n  \
+             - e.g. etcd --host-whitelist {host:?}\n\n\
+             This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n"
+        );
+        Some(text_error(StatusCode::MISDIRECTED_REQUEST, &text))
+    }
+
+    /// Adds the CORS headers, which allow a web page in a browser to read the response.
+    pub fn add_cors_headers(&self, request: &HeaderMap, response: &mut HeaderMap) {
+        let origin = match request.get(header::ORIGIN) {
+            _ if self.origins.iter().any(|listed| listed == "*") => HeaderValue::from_static("*"),
+            Some(origin) if self.is_listed(origin) => origin.clone(),
+            _ => return,
+        };
+        let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
+        let headers = HeaderValue::from_static("accept, content-type, authorization");
+        response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+        response.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, headers);
+    }
+}
+
+/// Returns the host and port that the request was sent to.
+fn authority<B>(request: &Request<B>) -> Option<Authority> {
+    // HTTP/2 requests have the host in their URI, HTTP/1.1 requests in a header.
+    let header = || Authority::try_from(request.headers().get(header::HOST)?.as_bytes()).ok();
+    request.uri().authority().cloned().or_else(header)
+}
+
+/// Returns the host that the request was sent to, without port and without the brackets of an IPv6 address.
+pub fn host_name<B>(request: &Request<B>) -> String {
+    authority(request).map_or_else(String::new, |authority| authority.host().trim_matches(['[', ']']).to_owned())
+}
+
+/// Returns whether a web page with this origin was loaded from the host and port that the request was sent to.
+fn is_same_site<B>(request: &Request<B>, origin: &HeaderValue) -> bool {
+    let site = ["http://", "https://"].iter().find_map(|scheme| origin.as_bytes().strip_prefix(scheme.as_bytes()));
+    site.is_some() && site == authority(request).as_ref().map(|authority| authority.as_str().as_bytes())
+}
+
+/// Returns whether a web page of another server sent the request.
+pub fn is_from_other_site<B>(request: &Request<B>) -> bool {
+    request.headers().get_all(header::ORIGIN).iter().any(|origin| !is_same_site(request, origin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_names_have_no_port_and_no_brackets() {
+        let cases =
+            [("a.example:80", "a.example"), ("a.example", "a.example"), ("[::1]:5", "::1"), ("[::1]", "::1"), ("", "")];
+        for (host, name) in cases {
+            let request = Request::builder().header(header::HOST, host).body(()).unwrap();
+            assert_eq!(host_name(&request), name, "{host}");
+        }
+    }
+}

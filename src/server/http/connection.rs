@@ -1,0 +1,116 @@
+//! State that a client's socket shares with the handlers of its requests.
+
+use std::{
+    any::Any,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+};
+
+use actd_kit::web::clients::{CallInProgress, Client};
+use bytes::Bytes;
+use http::Response;
+use http_body::{Frame, SizeHint};
+use tokio::sync::Notify;
+use tonic::{Status, body::Body};
+
+/// The state of a client's connection. It is kept until the socket is closed, even if the connection is upgraded to a
+/// WebSocket.
+#[derive(Clone)]
+pub struct Connection(Arc<ConnectionState>);
+
+struct ConnectionState {
+    client: Client,
+    /// The number of open connections is limited, so each connection holds a permit until it ends.
+    _permit: Box<dyn Any + Send + Sync>,
+    must_detect_disconnect: AtomicBool,
+    disconnected: Notify,
+    is_websocket: AtomicBool,
+    /// Bytes that a WebSocket has received since its last complete message.
+    partial_message_bytes: AtomicUsize,
+}
+
+/// The body of a response. Counts its memory until the client has read it.
+struct HeldBody {
+    body: Body,
+    client: Client,
+    _call: Option<CallInProgress>,
+}
+
+/// Counts the memory of a response until the client has read it. `call` ends at the same time.
+pub fn hold_response(client: &Client, response: Response<Body>, call: Option<CallInProgress>) -> Response<Body> {
+    response.map(|body| Body::new(HeldBody { body, client: client.clone(), _call: call }))
+}
+
+impl http_body::Body for HeldBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        polled.map_ok(|frame| frame.map_data(|data| this.client.hold_data(data)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Connection {
+    pub fn new(client: Client, permit: impl Send + Sync + 'static) -> Self {
+        Self(Arc::new(ConnectionState {
+            client,
+            _permit: Box::new(permit),
+            must_detect_disconnect: false.into(),
+            disconnected: Notify::new(),
+            is_websocket: false.into(),
+            partial_message_bytes: 0.into(),
+        }))
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.0.client
+    }
+
+    /// Waits until the client closes its side of the connection.
+    ///
+    /// During a response, the HTTP library does not report that the client has closed its side, because the client may
+    /// still read the response. A watch may send nothing for hours, so a disconnected client would not be detected.
+    /// Like etcd, the gateway therefore ends the call as soon as the client has closed its side.
+    pub async fn disconnected(self) {
+        self.0.must_detect_disconnect.store(true, Relaxed);
+        self.0.disconnected.notified().await;
+    }
+
+    /// Returns whether the socket must check if the client has disconnected.
+    pub fn must_detect_disconnect(&self) -> bool {
+        self.0.must_detect_disconnect.load(Relaxed)
+    }
+
+    pub fn notify_disconnected(&self) {
+        self.0.must_detect_disconnect.store(false, Relaxed);
+        self.0.disconnected.notify_one();
+    }
+
+    /// Must be called when the connection becomes a WebSocket, and after each complete message.
+    pub fn begin_message(&self) {
+        self.0.is_websocket.store(true, Relaxed);
+        self.0.partial_message_bytes.store(0, Relaxed);
+    }
+
+    /// Called after `received` further bytes. Returns how much of an incomplete WebSocket message has arrived.
+    pub fn partial_message_bytes(&self, received: usize) -> usize {
+        match self.0.is_websocket.load(Relaxed) {
+            true => self.0.partial_message_bytes.fetch_add(received, Relaxed) + received,
+            false => 0,
+        }
+    }
+}

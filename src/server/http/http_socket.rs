@@ -1,0 +1,186 @@
+//! The socket of a client. The HTTP library reads and writes it through [`super::write_buffer`].
+//!
+//! The socket does not support vectored writes. With them, the library would pass each small frame to the kernel as a
+//! separate buffer. Without them, it copies the frames into one buffer, which is much cheaper for responses of a few
+//! hundred bytes.
+//!
+//! The socket also replaces invalid authorities, closes connections whose client pings too often, detects clients that
+//! disconnect while they wait for a response, and counts the memory of the HTTP library for the client: calls in
+//! progress, and requests that have arrived only in part.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Instant,
+};
+
+use actd_kit::web::{
+    HEAD_BYTES_MAX,
+    clients::{CALL_BYTES, HeldMemory},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    task::coop,
+};
+
+use super::{authority::AuthorityFilter, connection::Connection, pings::PingLimiter};
+
+/// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
+/// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
+/// requests can proceed between the parts of a large response. Also, the memory of received requests is counted before the
+/// connection reads more of them.
+const BYTES_PER_OPERATION: usize = 128;
+/// Memory that the headers of an HTTP/2 request may need before they are complete: three times the limit for the size
+/// of headers.
+const PARTIAL_HEADERS_BYTES: usize = 3 << 20;
+/// The memory of the HTTP library is counted in steps of this size, so that short requests cost nothing.
+const MEMORY_STEP: usize = 64 << 10;
+
+fn spend_coop_budget(cx: &mut Context<'_>, bytes: usize) {
+    for _ in 0..bytes / BYTES_PER_OPERATION {
+        match coop::poll_proceed(cx) {
+            Poll::Ready(operation) => operation.made_progress(),
+            Poll::Pending => return,
+        }
+    }
+}
+
+pub struct HttpSocket<S> {
+    socket: S,
+    authority_filter: AuthorityFilter,
+    pings: PingLimiter,
+    is_closed: bool,
+    connection: Connection,
+    /// A byte that `detect_disconnect` has read from the socket. The next read of the HTTP library returns it.
+    read_ahead: Option<u8>,
+    memory: HeldMemory,
+    /// Bytes that were received since the last HTTP/1.1 request.
+    unparsed_bytes: usize,
+    /// Size of the longest head of an HTTP/1.1 request. The HTTP library keeps a buffer of this size as long as the
+    /// connection is open.
+    longest_head: usize,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
+    pub fn new(socket: S, pings: PingLimiter, connection: Connection) -> Self {
+        let memory = connection.client().hold(0);
+        Self {
+            socket,
+            authority_filter: AuthorityFilter::default(),
+            pings,
+            is_closed: false,
+            connection,
+            read_ahead: None,
+            memory,
+            unparsed_bytes: 0,
+            longest_head: 0,
+        }
+    }
+
+    /// Whether the client has begun the connection with the preface of HTTP/2.
+    pub fn is_http2(&self) -> bool {
+        self.pings.is_http2()
+    }
+
+    /// Reads from the socket, and replaces invalid authorities.
+    fn poll_receive(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.authority_filter.poll_read(&mut self.socket, cx, buf)
+    }
+
+    /// Counts the memory that the HTTP library uses for this connection. Called after `received` bytes were read, and
+    /// after each write.
+    fn count_memory(&mut self, received: usize) {
+        let client = self.connection.client();
+        if received > 0 {
+            client.on_received();
+        }
+        if self.pings.is_http2() {
+            client.set_calls(self.pings.open_calls());
+        }
+        let calls = client.calls();
+        let mut bytes = calls * CALL_BYTES;
+        if !self.pings.is_http2() {
+            self.unparsed_bytes = if calls > 0 || received == 0 { 0 } else { self.unparsed_bytes + received };
+            self.longest_head = self.longest_head.max(self.unparsed_bytes).min(HEAD_BYTES_MAX);
+            bytes += self.longest_head + self.connection.partial_message_bytes(received);
+        } else if self.pings.has_partial_headers {
+            bytes += PARTIAL_HEADERS_BYTES;
+        }
+        if bytes.abs_diff(self.memory.bytes()) >= MEMORY_STEP {
+            self.memory.resize(bytes);
+        }
+    }
+
+    /// Tries to read one byte to find out whether the client has disconnected. Used while the HTTP library waits for a
+    /// response from its handler, because the library reads nothing in that time.
+    fn detect_disconnect(&mut self, cx: &mut Context<'_>) {
+        let mut byte = [0];
+        let mut buf = ReadBuf::new(&mut byte);
+        let Poll::Ready(read) = self.poll_receive(cx, &mut buf) else { return };
+        match buf.filled() {
+            [byte] if read.is_ok() => {
+                self.read_ahead = Some(*byte);
+                // Wake the HTTP library, because it may already wait for the byte that was read here.
+                cx.waker().wake_by_ref();
+            }
+            _ => self.connection.notify_disconnected(),
+        }
+    }
+
+    /// Stops reading, and sends a GOAWAY frame if the socket accepts it at once.
+    fn close(&mut self, cx: &mut Context<'_>) {
+        self.is_closed = true;
+        if let Some(frame) = self.pings.goaway_frame() {
+            let _ = Pin::new(&mut self.socket).poll_write(cx, &frame);
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.is_closed {
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(byte) = self.read_ahead.take() {
+            buf.put_slice(&[byte]);
+            // Read more if data is available. Errors can be ignored here: the next read returns them again.
+            let _ = self.poll_receive(cx, buf);
+            return Poll::Ready(Ok(()));
+        }
+        let filled_before = buf.filled().len();
+        ready!(self.poll_receive(cx, buf))?;
+        let received = buf.filled().len() - filled_before;
+        if !self.pings.inspect_received(&buf.filled()[filled_before..], Instant::now) {
+            buf.set_filled(filled_before);
+            self.close(cx);
+        }
+        self.count_memory(received);
+        spend_coop_budget(cx, received);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HttpSocket<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if self.is_closed {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
+        self.pings.inspect_sent(&buf[..written]);
+        self.count_memory(0);
+        spend_coop_budget(cx, written);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.connection.must_detect_disconnect() && self.read_ahead.is_none() {
+            self.detect_disconnect(cx);
+        }
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,72 @@
+//! The client port: listeners, connections and the RPC runtimes. Passes each request to the module that serves it.
+
+pub mod allow_lists;
+mod authority;
+pub mod connection;
+mod http_socket;
+pub mod listener;
+mod pings;
+pub mod request_body;
+pub mod runtime;
+mod write_buffer;
+
+use actd_kit::web;
+use allow_lists::AllowLists;
+use http::{Method, Request, StatusCode};
+use hyper::body::Incoming;
+use request_body::RequestBody;
+use runtime::ServedEndpoints;
+use tonic::body::Body;
+
+use crate::{
+    admin::{self, actors, leave},
+    api::Routes,
+    gateway, v2_api,
+};
+
+/// etcd's error text for a gateway request whose client has a certificate.
+const CERTIFICATE_NAME_IGNORED: &str =
+    "CommonName of client sending a request against gateway will be ignored and not used as expected";
+
+/// Handles an HTTP request that is not a gRPC call.
+pub async fn respond(
+    routes: &Routes,
+    allow_lists: &AllowLists,
+    endpoints: ServedEndpoints,
+    request: Request<Incoming>,
+) -> http::Response<Body> {
+    let (head, body) = request.into_parts();
+    let body = RequestBody::new(body, head.version);
+    let mut request = Request::from_parts(head, ());
+    let handler = routes.handler();
+    let is_about_actors = actors::handles_path(request.uri().path());
+    if endpoints == ServedEndpoints::Metrics {
+        return match is_about_actors {
+            true => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
+            false => admin::respond(handler, endpoints, &request, body).await.map(Body::new),
+        };
+    }
+    if let Some(rejection) = allow_lists.reject_host(&request) {
+        return rejection.map(Body::new);
+    }
+    let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.replica.settings().gateway);
+    let mut response = match gateway_path {
+        _ if request.method() == Method::OPTIONS => http::Response::default(),
+        // The gateway ignores the user name in a client certificate. Reject the request, because the client may expect
+        // to be authenticated by its certificate.
+        Some(_)
+            if handler.caller.certificate_name.is_some() && handler.node.replica.view().load().auth.is_enabled() =>
+        {
+            web::text_error(StatusCode::BAD_REQUEST, CERTIFICATE_NAME_IGNORED).map(Body::new)
+        }
+        Some(path) => gateway::respond(routes, &path, &mut request, body).await,
+        None if handler.node.replica.settings().v2_api && v2_api::handles_path(request.uri().path()) => {
+            v2_api::respond(handler, &request, body).await
+        }
+        None if request.uri().path() == leave::PATH => leave::respond(handler, &request).await.map(Body::new),
+        None if is_about_actors => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
+        None => admin::respond(handler, endpoints, &request, body).await.map(Body::new),
+    };
+    allow_lists.add_cors_headers(request.headers(), response.headers_mut());
+    response
+}

@@ -1,0 +1,23 @@
+//! Puts the actors together as a member, and serves clients.
+//!
+//! - [`lifecycle`] starts and stops a member, and connects its actors. Begin here.
+//! - [`config`] has the flags. [`telemetry`] has the metrics of requests, and distributed tracing.
+//! - [`node`] has every operation of a member. All protocols call these operations, and keep no state of their own.
+//! - [`http`] accepts the connections of clients, and passes their requests to [`api`] (gRPC), [`gateway`] (JSON), [`v2_api`]
+//!   or [`admin`] (health, metrics, actors and the dashboard).
+//! - [`peer_api`] answers the calls of other members, except for raft's messages.
+//! - [`proxy`] has the TCP gateway and the gRPC proxy, which run without a member.
+
+pub mod admin;
+pub mod api;
+pub mod config;
+pub mod gateway;
+pub mod http;
+pub mod lifecycle;
+pub mod node;
+pub mod peer_api;
+pub mod proxy;
+pub mod telemetry;
+pub mod v2_api;
+
+actd_kit::use_small_limits_in_tests!();

@@ -1,0 +1,359 @@
+//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: asks the other members and the backup,
+//! and then joins the cluster or creates it. `cluster::first_start` makes the decisions.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use actd_control::membership::json_file;
+use actd_kit::sim::{self, Bug};
+use actd_replica::{
+    discovery::kubernetes::{self, Pod},
+    peer::{
+        BoundSockets,
+        client::{Client, Error, JoinRequest, ask_member},
+        identity,
+        without_data::WithoutData,
+    },
+};
+use actd_store::{
+    cluster::{
+        Member, Refusal,
+        bootstrap::InitialCluster,
+        first_start::{self, Answer, FirstStart, RunningCluster, Step, Survey, Wait},
+        repair::{self, Replacement},
+    },
+    request,
+};
+use anyhow::{Context, bail};
+use futures_util::future::{join, join_all};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    earlier_backup::EarlierBackup,
+    join::{self, InitialLog},
+    standby::StandbyFile,
+};
+use crate::config::Config;
+
+/// Time limit per URL for asking another member whether the cluster runs.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which a member must reach a quorum of its cluster.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit per URL for asking whether a member runs actd.
+const FIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for joining, which changes the member list up to two times.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const KUBERNETES_RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The reason for waiting is logged at this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Limit on the URLs in [`FirstStartFile`]. Anybody who reaches the peer port can add one.
+const KNOWN_URLS_MAX: usize = 64;
+
+/// What a member without data must not forget. The file is beside the directory `member`, so that it stays when the data of a
+/// removed member is moved aside.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FirstStartFile {
+    /// Proves that this data directory has taken part in the creation of a cluster.
+    token: u64,
+    /// The peer URLs of members that had data, each with the id of its cluster.
+    known: BTreeMap<String, u64>,
+}
+
+impl FirstStartFile {
+    fn path(config: &Config) -> PathBuf {
+        Path::new(&config.data_dir).join("first-start.json")
+    }
+
+    /// Reads the file, or creates it with a new token.
+    pub fn open(config: &Config) -> anyhow::Result<Self> {
+        let path = Self::path(config);
+        let file =
+            json_file::read(&path)?.unwrap_or_else(|| Self { token: identity::random(), known: BTreeMap::new() });
+        // An earlier process may have been killed before it had synced the file.
+        json_file::write(&path, &file).map(|()| file)
+    }
+
+    /// Adds the URLs of other members. Returns whether one of them was new.
+    pub fn remember<'a>(
+        &mut self,
+        config: &Config,
+        urls: impl Iterator<Item = (&'a String, u64)>,
+    ) -> anyhow::Result<bool> {
+        let (own_urls, count_before) = (join::advertised_peer_urls(config), self.known.len());
+        let before = self.known.clone();
+        for (url, cluster_id) in urls.filter(|(url, _)| !own_urls.contains(url)) {
+            if self.known.len() < KNOWN_URLS_MAX {
+                self.known.insert(url.clone(), cluster_id);
+            }
+        }
+        if self.known != before {
+            json_file::write(&Self::path(config), self)?;
+        }
+        Ok(self.known.len() > count_before)
+    }
+
+    /// Must be called when the log exists, and before the member votes. The token would otherwise outlive a lost log.
+    pub fn delete(config: &Config) -> anyhow::Result<()> {
+        json_file::delete(&Self::path(config))
+    }
+}
+
+/// Joins the cluster of the members in `--initial-cluster`, or creates it with them. A standby never creates a cluster.
+pub async fn join_or_create(
+    config: &Config,
+    client: &Client,
+    peer_port: &BoundSockets,
+    given: &InitialCluster,
+) -> anyhow::Result<InitialLog> {
+    let (mut file, mut backup) = (FirstStartFile::open(config)?, EarlierBackup::read(config)?);
+    let (mut first_start, port) = (FirstStart::new(file.token), peer_port.answer_without_data()?);
+    // Members with data call all the time, but one attempt to connect can take a second and an election timeout.
+    let listen_time = Duration::from_secs(1) + 2 * Duration::from_millis(config.election_timeout_ms);
+    let (began, mut logged_at, mut has_consented) = (Instant::now(), Instant::now(), false);
+    loop {
+        let initial = current_members(config, given).await?;
+        let new_cluster = initial.new_cluster(&config.initial_cluster_token);
+        let standby_file = StandbyFile::read(config)?;
+        if let Some(standby) = &standby_file {
+            file.remember(config, standby.peer_urls.iter().map(|url| (url, standby.cluster_id)))?;
+        }
+        let is_standby = config.standby || standby_file.is_some();
+        let mut survey = Survey {
+            cluster_id: standby_file.as_ref().map_or(new_cluster.cluster_id, |file| file.cluster_id),
+            member_id: new_cluster.member_id(&config.name).filter(|_| !is_standby),
+            initial: Vec::new(),
+            known: Vec::new(),
+            has_listened: began.elapsed() >= listen_time,
+            backup: backup.state(),
+        };
+        if !ask_all(config, client, &initial, &port, &mut file, &mut survey).await? {
+            port.set_consent(None);
+            continue;
+        }
+        if is_standby && survey.initial.is_empty() && survey.known.is_empty() {
+            bail!(
+                "--standby needs a running cluster; name one of its members, as in --initial-cluster=m1=http://10.0.0.1:2380"
+            );
+        }
+        let consent = first_start.consent(&survey);
+        if consent.is_some() && !std::mem::replace(&mut has_consented, true) {
+            join::check_advertised_urls(config, &initial).await?;
+        }
+        port.set_consent(consent);
+        let reason = match first_start.next_step(&survey) {
+            Step::Create(identity) => {
+                let own_id = survey.member_id.context("--initial-cluster does not contain this member")?;
+                return Ok(InitialLog::of_initial_member(own_id, new_cluster, identity));
+            }
+            Step::Join => match join_running(config, client, &survey, standby_file.as_ref()).await? {
+                Attempt::Joined(log) => return Ok(*log),
+                Attempt::Failed(reason) => reason,
+            },
+            Step::Wait(Wait::NoCluster) if standby_file.is_some() => NO_CLUSTER_OF_STANDBY.to_owned(),
+            Step::Wait(wait) => wait.to_string(),
+        };
+        if logged_at.elapsed() >= LOG_INTERVAL {
+            logged_at = Instant::now();
+            tracing::warn!("cannot join or create the cluster yet: {reason}");
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
+
+/// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further
+/// members have called or were listed meanwhile.
+async fn ask_all(
+    config: &Config,
+    client: &Client,
+    initial: &InitialCluster,
+    port: &WithoutData,
+    file: &mut FirstStartFile,
+    survey: &mut Survey,
+) -> anyhow::Result<bool> {
+    let names = initial.names().filter(|name| *name != config.name);
+    let of_initial = names.map(async |name| (name.to_owned(), ask(client, initial.urls_of(name)).await));
+    let others = file.known.iter().filter(|(url, _)| !initial.urls().any(|listed| listed == *url));
+    let of_known = others.map(async |(url, cluster_id)| match ask(client, std::slice::from_ref(url)).await {
+        // An unrelated cluster has this address now.
+        Answer::Running(cluster) if cluster.cluster_id != *cluster_id => (url.clone(), Answer::NoData(None)),
+        answer => (url.clone(), answer),
+    });
+    (survey.initial, survey.known) = join(join_all(of_initial), join_all(of_known)).await;
+
+    // A call of a cluster with another id counts only if it was meant for this address, and not for an outdated name.
+    let is_own = |authority: &str| config.initial_advertise_peer_urls.iter().any(|url| url.authority() == authority);
+    let calls = port.take_calls().filter(|call| call.cluster_id == survey.cluster_id || is_own(&call.authority));
+    let calls: Vec<_> = calls.filter(|_| !sim::has(Bug::CallersIgnored)).collect();
+    let callers = calls.iter().map(|call| (&call.peer_urls, call.cluster_id));
+    let listed = survey.running().flat_map(|view| view.members.iter().map(|m| (&m.peer_urls, view.cluster_id)));
+    let urls = callers.chain(listed).flat_map(|(urls, cluster_id)| urls.iter().map(move |url| (url, cluster_id)));
+    Ok(!file.remember(config, urls)?)
+}
+
+/// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members that
+/// `kubectl scale` has added, and a member without data could create a second cluster beside them.
+async fn current_members(config: &Config, given: &InitialCluster) -> anyhow::Result<InitialCluster> {
+    if !config.discovery_kubernetes {
+        return Ok(given.clone());
+    }
+    loop {
+        match Pod::read(&config.name).await {
+            Err(e @ kubernetes::Error::NoResponse(_)) => tracing::warn!("{e}; trying again"),
+            pod => return Ok(pod?.members(&join::advertised_peer_urls(config))?),
+        }
+        tokio::time::sleep(KUBERNETES_RETRY_PAUSE).await;
+    }
+}
+
+enum Attempt {
+    Joined(Box<InitialLog>),
+    /// A later attempt may succeed.
+    Failed(String),
+}
+
+/// Asks the member with these URLs whether the cluster runs.
+async fn ask(client: &Client, urls: &[String]) -> Answer {
+    match ask_member(urls, |url| client.members(url, ASK_TIMEOUT)).await {
+        Ok(cluster) => Answer::Running(cluster),
+        Err(Error::NoData { consent, .. }) => Answer::NoData(consent),
+        Err(e) => {
+            tracing::debug!("cannot ask another member: {e}");
+            Answer::None
+        }
+    }
+}
+
+/// Returns the view of the member at `url` after it has reached a quorum.
+async fn confirmed_view(client: &Client, url: &str) -> Option<RunningCluster> {
+    // This is the only linearizable read on etcd's peer port. etcd 3.4 lacks it.
+    match client.downgrade_enabled(url, QUORUM_TIMEOUT).await {
+        Ok(_) | Err(Error::Unsupported { .. }) => client.members(url, ASK_TIMEOUT).await.ok(),
+        Err(_) => None,
+    }
+}
+
+/// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` knows already that the
+/// cluster has replaced it. Such a member waits for errors to end, because no operator watches its start.
+async fn join_running(
+    config: &Config,
+    client: &Client,
+    survey: &Survey,
+    standby_file: Option<&StandbyFile>,
+) -> anyhow::Result<Attempt> {
+    let candidates = survey.running().filter(|view| standby_file.is_none_or(|file| file.cluster_id == view.cluster_id));
+    let views = join_all(candidates.map(|view| confirmed_view(client, &view.url))).await;
+    if views.is_empty() {
+        return Ok(Attempt::Failed(NO_CLUSTER_OF_STANDBY.to_owned()));
+    }
+    let confirmed: Vec<RunningCluster> = views.into_iter().flatten().collect();
+    let cluster = match first_start::choose_cluster(survey, &confirmed) {
+        Ok(cluster) => cluster,
+        Err(wait) => return Ok(Attempt::Failed(wait.to_string())),
+    };
+    let peer_urls = join::advertised_peer_urls(config);
+    let is_own = |member: &&Member| member.peer_urls.iter().any(|url| peer_urls.contains(url));
+    let (own, others): (Vec<&Member>, Vec<&Member>) = cluster.members.iter().partition(is_own);
+    let actd = find_actd(client, &cluster.url, &confirmed).await;
+    let mut was_replaced = standby_file.is_some();
+    if !was_replaced && actd.as_ref().is_ok_and(|(_, replacements)| repair::was_replaced(replacements, &peer_urls)) {
+        let other_urls = others.iter().flat_map(|member| member.peer_urls.clone()).collect();
+        StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls, has_old_data: false }.write(config)?;
+        was_replaced = true;
+    }
+    let as_standby = config.standby || was_replaced;
+    // The cluster's limit decides. But if the addition has no mark, the applier of this member must allow one learner.
+    let has_room = config.learners_max() > 0;
+    let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None, as_standby };
+    let joined = match actd {
+        _ if !has_room => Err(Error::Refused(Refusal::TooManyLearners.into())),
+        Ok((url, _)) => client.join(&url, &request, JOIN_TIMEOUT).await,
+        Err(e) => Err(e),
+    };
+    let is_added = own.first().is_some_and(|own| first_start::is_unused_learner(own.id, cluster, &confirmed));
+    let joined = match joined {
+        Ok(joined) => joined,
+        // An operator has added this learner, because the cluster cannot do it.
+        Err(_) if is_added => cluster.clone(),
+        Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
+            let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
+            // A member with this URL has just been removed. A standby takes its place, which makes room.
+            if config.standby && !was_replaced && own.is_empty() {
+                bail!(reason);
+            }
+            return Ok(Attempt::Failed(reason.to_owned()));
+        }
+        Err(Error::Unsupported { url }) => {
+            let remedy = match as_standby {
+                true => "run `actdctl member add --learner` for this member first",
+                false => {
+                    "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
+                     member that has never run needs --initial-cluster-state=new instead, or after a restore the same restore"
+                }
+            };
+            let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
+            if !was_replaced {
+                bail!(reason);
+            }
+            return Ok(Attempt::Failed(reason));
+        }
+        Err(e) => return Ok(Attempt::Failed(e.to_string())),
+    };
+    let Some(own_id) = joined.members.iter().find(is_own).map(|own| own.id) else {
+        return Ok(Attempt::Failed("the new member list does not contain this member".to_owned()));
+    };
+    if let Err(e) = join::check_versions(client, own_id, &joined.members).await {
+        return Ok(Attempt::Failed(e.to_string()));
+    }
+    tracing::info!("joining the running cluster as {}", if as_standby { "a standby" } else { "a new member" });
+    Ok(Attempt::Joined(Box::new(InitialLog::of_new_member(own_id, joined))))
+}
+
+/// Returns the first URL at which actd responds, and its records of replaced members. Otherwise returns the error of
+/// `first_url`.
+async fn find_actd(
+    client: &Client,
+    first_url: &str,
+    others: &[RunningCluster],
+) -> Result<(String, Vec<Replacement>), Error> {
+    let error = match client.replacements(first_url, FIND_TIMEOUT).await {
+        Ok(replacements) => return Ok((first_url.to_owned(), replacements)),
+        Err(e) => e,
+    };
+    for RunningCluster { url, .. } in others {
+        if let Ok(replacements) = client.replacements(url, FIND_TIMEOUT).await {
+            return Ok((url.clone(), replacements));
+        }
+    }
+    Err(error)
+}
+
+/// Moves the data of a removed member aside, so that it can join again as a new one. Nothing is deleted.
+pub fn set_data_aside(config: &Config) -> anyhow::Result<()> {
+    let move_away = |from: &Path, to: &str| {
+        // An earlier call may have been interrupted.
+        if !from.exists() {
+            return Ok(());
+        }
+        let free_name = (1..).map(|n| PathBuf::from(format!("{to}-{n}"))).find(|path| !path.exists());
+        let to = free_name.context("all names are in use")?;
+        fs::rename(from, &to).with_context(|| {
+            format!("cannot move the data of the removed member from {} to {}", from.display(), to.display())
+        })?;
+        tracing::warn!(
+            "this member was removed from its cluster; moved its data to {}, which it no longer uses",
+            to.display()
+        );
+        anyhow::Ok(())
+    };
+    if !config.wal_dir.is_empty() {
+        move_away(&config.wal_path(), &format!("{}.removed", config.wal_dir.trim_end_matches('/')))?;
+    }
+    move_away(&config.member_path(), &format!("{}/removed", config.data_dir))
+}

@@ -1,0 +1,267 @@
+//! Starts the actors `timeline` and `backup`, and carries out their effects. The design is in [`actd_replica::backup`].
+
+use std::{
+    cell::Cell,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_control::backup::{
+    Host, Peer, core,
+    core::{Core, REPORT_TIMEOUT},
+    messages::{Effect, Message, Tick},
+    recorder,
+    recorder::BackupSender,
+    rounds,
+    rounds::{ROUND_TIMEOUT, ReadRound, Rounds},
+    shipper::Rank,
+    spill::SpillFile,
+    timeline::ClockState,
+    uploader,
+    uploader::Uploader,
+};
+use actd_kit::actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time};
+use actd_replica::{
+    backup::{
+        Error,
+        object::Key,
+        settings::{BackupSettings, KeepRule},
+        target::Target,
+    },
+    peer::dial::run_on,
+};
+use actd_store::{apply::View, cluster::Member, storage::layout::RESTORE_DIR};
+use anyhow::{Context, anyhow, bail};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    config::Config,
+    node::{Caller, Replica},
+};
+
+/// Time limit for uploading the last changes when the member stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A backup whose settings are checked.
+pub struct PreparedBackup {
+    pub target: Target,
+    rule: KeepRule,
+    pub settings: BackupSettings,
+    pub sender: BackupSender,
+    inbox: Inbox<Message, Tick>,
+}
+
+/// Fails if a restore into the data directory has begun and not ended. The member would start with an empty store.
+pub fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
+    let temp_dir = Path::new(&config.data_dir).join(RESTORE_DIR);
+    if temp_dir.exists() && !config.member_path().exists() {
+        bail!(
+            "cannot use the data directory {}: a restore into it was interrupted or is still running; run the restore \
+             again, or delete {} to start without data",
+            config.data_dir,
+            temp_dir.display()
+        );
+    }
+    Ok(())
+}
+
+impl PreparedBackup {
+    /// Returns `None` without `--backup-url`. Does not access the target: a member must start while it is away.
+    pub fn new(config: &Config) -> anyhow::Result<Option<Self>> {
+        let Some((url, rule)) = config.backup().map_err(|e| anyhow!(e))? else { return Ok(None) };
+        let key = Key::read(&config.backup_key_file)?;
+        let url_hash = xxh3_64(config.backup_url.trim_start_matches("file://").trim_end_matches('/').as_bytes()) as u32;
+        let settings = BackupSettings { url_hash: Some(url_hash), key_hash: key.as_ref().map(Key::hash) };
+        let target = Target::new(&url, key).context("cannot use --backup-url")?;
+        let (sender, inbox) = recorder::inbox();
+        Ok(Some(Self { target, rule, settings, sender, inbox }))
+    }
+
+    fn start(self, actor_threads: &mut ActorThreads, config: &Config, replica: &Arc<Replica>) -> anyhow::Result<()> {
+        let wiring = core::Wiring {
+            host: Box::new(ReplicaHost(replica.clone())),
+            view: replica.view().clone(),
+            state: replica.backup().clone(),
+            own: self.sender,
+            base_interval: self.rule.base_interval(),
+        };
+        let member = Arc::new(uploader_wiring(self.target, self.rule, replica));
+        let effects = Effects {
+            replica: replica.clone(),
+            uploader: Cell::new(Some(Uploader::new(member.clone()))),
+            member,
+            upload_worker: Worker::with_thread("backup-changes").context("cannot start a thread for the backup")?,
+            spill_file: Cell::new(SpillFile::new(config.member_path().join("backup-queue"))),
+        };
+        let core = Core::new(wiring, Instant::now());
+        actor_threads.start(self.inbox, effects, move || core);
+        Ok(())
+    }
+}
+
+/// Must be called when the member has joined its cluster. Returns `None` if there is no continuous backup.
+pub fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    replica: &Arc<Replica>,
+    backup: Option<PreparedBackup>,
+) -> anyhow::Result<Option<BackupSender>> {
+    let (sender, host) = (backup.as_ref().map(|backup| backup.sender.clone()), Box::new(ReplicaHost(replica.clone())));
+    let wiring =
+        rounds::Wiring { host, view: replica.view().clone(), state: replica.backup().clone(), backup: sender.clone() };
+    let rounds = Rounds::new(wiring, Instant::now(), unix_time());
+    backup.map(|backup| backup.start(actor_threads, config, replica)).transpose()?;
+    actor_threads.start(Inbox::new("timeline", 1, usize::MAX).1, ReplicaHost(replica.clone()), move || rounds);
+    Ok(sender)
+}
+
+/// Uploads what the backup lacks. Must be called after the applier has stopped.
+pub async fn finish(backup: BackupSender) {
+    let (signal, finished) = flume::bounded(0);
+    let _ = backup.sender.send_unlimited(Message::Finish(signal));
+    if tokio::time::timeout(STOP_TIMEOUT, finished.recv_async()).await.is_err() {
+        tracing::warn!("cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start does it");
+    }
+}
+
+fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> uploader::Wiring {
+    let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
+    let (budgets, identified, clock) =
+        (replica.accounts().budgets.clone(), replica.clone(), ReplicaHost(replica.clone()));
+    uploader::Wiring {
+        target,
+        rule,
+        cluster_id: replica.settings().cluster_id,
+        member_id: replica.settings().member_id,
+        identity: Box::new(move || identified.peer_client().identity().random),
+        storage: replica.storage().clone(),
+        view: replica.view().clone(),
+        timeline: replica.backup().timeline.clone(),
+        wait_until_current: Box::new(move || {
+            let reader = reader.clone();
+            let read = async move { reader.linearizable_view(&Caller::MEMBER).await.map_err(|e| e.to_string()) };
+            let view = jobs::block_on(run_on(&runtime, read)).unwrap_or_else(|e| Err(e.to_string()));
+            view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
+        }),
+        budgets_unless: Box::new(move |version| {
+            let current = budgets.current();
+            let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
+            (current.version != version).then(|| (current.version, to_json()))
+        }),
+        is_clock_agreed: Box::new(move || clock.clock_state() == ClockState::Agreed),
+        metrics: replica.metrics().control.clone(),
+    }
+}
+
+/// The uploader and the file move to a thread for each job, and come back. The actor starts only one such job at a time.
+struct Effects {
+    replica: Arc<Replica>,
+    member: Arc<uploader::Wiring>,
+    uploader: Cell<Option<Uploader>>,
+    upload_worker: Worker,
+    spill_file: Cell<SpillFile>,
+}
+
+impl Environment<Core> for Effects {
+    async fn run(&self, effect: Effect) -> Message {
+        match effect {
+            Effect::AskForStates(ids) => {
+                let members = self.replica.view().load().members.clone();
+                let asked: Vec<_> = ids.into_iter().filter_map(|id| members.get(id)).collect();
+                let reports = self.replica.peer_client().reports(&asked, REPORT_TIMEOUT).await;
+                Message::States(reports.into_iter().map(|(id, report)| (id, report.backup)).collect())
+            }
+            Effect::Spill(blocks) => {
+                let mut file = self.spill_file.take();
+                let (spilled, file) = Worker::default().run(move || (file.write(blocks).ok(), file)).await;
+                self.spill_file.set(file);
+                Message::Spilled(spilled)
+            }
+            Effect::Upload(changes) => {
+                let mut uploader = self.uploader.take().expect("one upload runs at a time");
+                let (result, uploader) = self.upload_worker.run(move || (uploader.upload(changes), uploader)).await;
+                self.uploader.set(Some(uploader));
+                Message::Uploaded(result)
+            }
+            Effect::Base(job) => {
+                let member = self.member.clone();
+                let run = move || {
+                    threads::lower_priority();
+                    member.run(job)
+                };
+                let result = jobs::run_on_thread("backup-base", run).await;
+                Message::BaseStep(result.unwrap_or_else(|e| Err(Error::Failed(format!("cannot start a thread: {e}")))))
+            }
+        }
+    }
+}
+
+struct ReplicaHost(Arc<Replica>);
+
+impl Environment<Rounds> for ReplicaHost {
+    async fn run(&self, ReadRound: ReadRound) -> rounds::Message {
+        rounds::Message::RoundEnded(self.0.catches_up_within(ROUND_TIMEOUT).await)
+    }
+}
+
+impl Host for ReplicaHost {
+    fn rank(&self) -> Rank {
+        rank(&self.0, self.0.settings().member_id)
+    }
+
+    fn peers(&self) -> Vec<Peer> {
+        let peer = |member: &Member| {
+            let (connected_since, report) =
+                (self.0.connected_since(member.id)?, self.0.member_connections().report(member.id));
+            Some(Peer {
+                rank: rank(&self.0, member.id),
+                connected_since,
+                runs_actd: report.release.is_some(),
+                state: report.backup,
+            })
+        };
+        self.0
+            .view()
+            .load()
+            .members
+            .iter()
+            .filter(|member| member.id != self.0.settings().member_id)
+            .filter_map(peer)
+            .collect()
+    }
+
+    fn clock_state(&self) -> ClockState {
+        let difference = |id| match id == self.0.settings().member_id {
+            true => Some(Duration::ZERO),
+            false => self.0.connected_since(id).and(self.0.member_connections().latency(id).clock_difference),
+        };
+        let view = self.0.view().load();
+        let voters = view.members.iter().filter(|member| !member.is_learner);
+        ClockState::of(&voters.map(|member| difference(member.id)).collect::<Vec<_>>())
+    }
+
+    fn is_alone(&self, view: &View) -> bool {
+        self.0.raft_status().can_skip_read_round(view.applied_term, view.applied_index)
+    }
+
+    fn is_healthy(&self) -> bool {
+        let is_corrupt = uploader::corrupt_members(&self.0.view().load()).contains(&self.0.settings().member_id);
+        !self.0.is_disk_full() && !self.is_store_damaged() && !is_corrupt
+    }
+
+    fn is_store_damaged(&self) -> bool {
+        self.0.storage().damage().is_some()
+    }
+
+    fn lacks_key(&self) -> bool {
+        let settings_of = |member: &Member| self.0.member_connections().report(member.id).backup_settings;
+        self.0.backup().settings.key_hash.is_none()
+            && self.0.view().load().members.iter().filter_map(settings_of).any(|settings| settings.key_hash.is_some())
+    }
+}
+
+fn rank(replica: &Replica, member_id: u64) -> Rank {
+    let is_voter = replica.view().load().members.get(member_id).is_some_and(|member| !member.is_learner);
+    Rank { is_leader: member_id == replica.raft_status().read().leader, is_voter, member_id }
+}

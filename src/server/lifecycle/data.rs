@@ -1,0 +1,329 @@
+//! Opens the data directory: checks that the log and the store match, and recovers the state that raft starts with.
+
+use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
+
+use actd_client::pb::{
+    etcdserverpb::Metadata,
+    raftpb::{ConfChange, Entry, EntryType},
+};
+use actd_control::membership::{identity_file, recovery_file};
+use actd_kit::actor::jobs;
+use actd_replica::{
+    peer::{BoundSockets, client::Client, identity::random},
+    raft::Recovered,
+    snapshot::import,
+    wal::{self, ReadLog, Wal},
+};
+use actd_store::{
+    apply,
+    cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex, version::ETCD_VERSION},
+    lease,
+    mvcc::saved_index::{self, SavedIndex},
+    storage::{
+        CurrentStore, FjallStorage, WriteBatch,
+        fjall::Options,
+        layout::{Progress, StoreDir},
+    },
+};
+use anyhow::{Context, bail};
+use prost::Message;
+
+use super::{auto_join::FirstStartFile, etcd_files, join, standby};
+use crate::config::Config;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Ids {
+    pub member: u64,
+    pub cluster: u64,
+}
+
+pub struct OpenedData {
+    pub ids: Ids,
+    pub identity: Identity,
+    pub wal: Wal,
+    pub recovered: Recovered,
+    pub storage: Arc<CurrentStore>,
+    pub apply_core: apply::Core,
+    pub apply_settings: apply::Settings,
+    /// The directory of the stores. It is locked, so that no other process can open them.
+    pub stores: StoreDir,
+    /// The members of the cluster at the first start of this member. They are used until the member list from the log is
+    /// applied. Empty if this member restarts.
+    pub initial_members: Vec<Member>,
+}
+
+pub async fn open(
+    config: &Config,
+    store_options: &Options,
+    client: &Client,
+    peer_port: &BoundSockets,
+) -> anyhow::Result<OpenedData> {
+    let member_dir = config.member_path();
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&member_dir)
+        .with_context(|| format!("cannot create the data directory {}", member_dir.display()))?;
+    let data_dir = std::path::Path::new(&config.data_dir);
+    if data_dir.join("proxy").exists() {
+        bail!("the data directory {} has the data of an etcd proxy; choose another --data-dir", config.data_dir);
+    }
+    let stores = StoreDir::open(data_dir)?;
+
+    let mut options = wal::Options::new(config.wal_path());
+    options.unsafe_no_fsync = config.unsafe_no_fsync;
+    let disk = options.disk.clone();
+    let log_exists = Wal::exists(&*disk, &options.dir)?;
+    etcd_files::import(data_dir, log_exists, &stores)?;
+    let had_store = stores.current_name()?.is_some();
+    let mut initial_members = Vec::new();
+    if !log_exists && had_store {
+        // A member without its log must not start (D-24).
+        bail!(
+            "{} has a store, but there is no log in {}: the log was lost or replaced; put it back, or start with an empty \
+             data directory as a new member",
+            member_dir.display(),
+            config.wal_path().display()
+        );
+    }
+    if !log_exists {
+        let initial = join::bootstrap_member(config, client, peer_port).await?;
+        identity_file::write(&config.member_path(), &initial.identity)?;
+        let metadata = Metadata { node_id: Some(initial.ids.member), cluster_id: Some(initial.ids.cluster) };
+        Wal::create(options.clone(), &metadata, &initial.entries, initial.hard_state.as_ref())?.close()?;
+        initial_members = initial.initial_members;
+    } else if !config.force_new_cluster {
+        tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
+    }
+    FirstStartFile::delete(config)?;
+    // The log is changed only after all checks have passed.
+    let (log, store, saved_index) = read_in_parallel(options, &stores, store_options)?;
+    let recovered_log = log.recovered();
+    let ids = Ids {
+        member: recovered_log.metadata.node_id.unwrap_or(0),
+        cluster: recovered_log.metadata.cluster_id.unwrap_or(0),
+    };
+    let last_compacted = (recovered_log.snapshot.index.unwrap_or(0), recovered_log.snapshot.term.unwrap_or(0));
+    if last_compacted.0 > 0 && !had_store {
+        // A member without its store must not start (D-24).
+        bail!(
+            "the log in {} begins after entry {}, so there was a store, but {} has none; restore the store or start \
+             with an empty data directory as a new member",
+            config.wal_path().display(),
+            last_compacted.0,
+            member_dir.display()
+        );
+    }
+    let store = match store {
+        Some(store) => store,
+        None => {
+            import::finish_install(&stores, last_compacted.0)?;
+            stores.open_current(store_options)?
+        }
+    };
+    let storage = Arc::new(CurrentStore::new(store));
+    let learners_max = config.learners_max();
+    let apply_settings = apply::Settings {
+        member_id: ids.member,
+        release: ETCD_VERSION.parse().context("invalid ETCD_VERSION")?,
+        min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
+        max_learners: learners_max,
+        persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
+        quota_bytes: config.quota(),
+    };
+    let apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
+        .context("cannot read the store")?;
+    let applied = apply_core.applied_index();
+    stores.check_progress(progress(&apply_core.view()))?;
+    log.check_contains(applied)?;
+    check_log_matches_store(recovered_log, applied).with_context(|| {
+        let hint = match data_dir.join("member/snap/db").exists() {
+            true => {
+                "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
+            }
+            false => "",
+        };
+        format!("{} does not match the store{hint}", config.wal_path().display())
+    })?;
+    let members = apply_core.members();
+    if members.is_removed(ids.member) {
+        // A removed member must not start again with this data (C-17).
+        bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
+    }
+    members.check_release(apply_settings.release)?;
+    let stored_identity = identity_file::read(&config.member_path())?;
+    // If no leader has written to this log yet, the store has the data with which the cluster begins.
+    let is_initial_log = last_entry(recovered_log).1 == bootstrap::FIRST_TERM;
+    if is_initial_log && stored_identity.is_none() && !config.force_new_cluster {
+        join::wait_for_earlier_members(client, ids, members).await;
+    }
+    let (mut log, mut recovered_log) = Wal::open_read(log)?;
+    let mut identity = stored_identity.unwrap_or_default();
+    if is_initial_log && identity.first_revision == 0 {
+        identity.first_revision = apply_core.view().kv.revision;
+        identity_file::write(&config.member_path(), &identity)?;
+    }
+    // IMPORTANT: the identity is saved before the log is changed. Otherwise a crash could leave two clusters with the same.
+    let renew_identity = |index, term| {
+        identity = identity.recovered(random(), index, term);
+        identity_file::write(&config.member_path(), &identity)
+    };
+    if let Some(request) = recovery_file::accepted(&config.member_path(), ids.member, log.last_index())? {
+        // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
+        recovered_log.hard_state.commit = Some(log.last_index());
+        let changes = |members: &Members| match members.get(ids.member) {
+            Some(_) => Ok(request.changes(members)),
+            None => {
+                recovery_file::delete_accepted(&config.member_path())?;
+                bail!(
+                    "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
+                 --force-new-cluster, which drops uncommitted entries"
+                )
+            }
+        };
+        force_new_cluster(
+            &mut log,
+            &mut recovered_log,
+            members.clone(),
+            changes,
+            renew_identity,
+            applied,
+            learners_max,
+        )?;
+        tracing::warn!("recovered the cluster with this member only");
+    } else if config.force_new_cluster && log_exists {
+        let own_member = Member {
+            id: ids.member,
+            peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
+            ..Member::default()
+        };
+        let changes = |members: &Members| Ok(bootstrap::force_new_cluster_changes(members, own_member));
+        let (dropped_count, members_before) = force_new_cluster(
+            &mut log,
+            &mut recovered_log,
+            members.clone(),
+            changes,
+            renew_identity,
+            applied,
+            learners_max,
+        )?;
+        tracing::warn!(
+            uncommitted_entries_dropped = dropped_count,
+            members_before = members_before.join(","),
+            "created a new cluster with this member only (--force-new-cluster); remove the flag before the next start"
+        );
+    }
+    // Only now, so that the next start completes a recovery that was interrupted. The others obey its identity already.
+    recovery_file::delete_accepted(&config.member_path())?;
+    let recovered = Recovered {
+        last_compacted,
+        entries: recovered_log.entries,
+        hard_state: recovered_log.hard_state,
+        conf_state: apply_core.members().conf_state(),
+        applied,
+    };
+    Ok(OpenedData { ids, identity, wal: log, recovered, storage, apply_core, apply_settings, stores, initial_members })
+}
+
+/// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
+/// Reads only the log if there is no store yet, or if the log decides which of two stores is used. Opening a store may repair
+/// or trim its journals, even if the log is refused afterwards. This removes no data.
+fn read_in_parallel(
+    options: wal::Options,
+    stores: &StoreDir,
+    store_options: &Options,
+) -> anyhow::Result<(ReadLog, Option<FjallStorage>, Option<SavedIndex>)> {
+    if !stores.has_only_current()? {
+        return Ok((ReadLog::new(options)?, None, None));
+    }
+    let read_index = || saved_index::load(&mut stores.open_saved_index()?).ok();
+    let (log, (index, store)) =
+        jobs::join(|| ReadLog::new(options), || jobs::join(read_index, || stores.open_current(store_options)));
+    Ok((log?, Some(store?), index))
+}
+
+/// Returns the index and the term of the last entry.
+fn last_entry(log: &wal::Recovered) -> (u64, u64) {
+    log.entries.last().map_or((log.snapshot.index(), log.snapshot.term()), |entry| (entry.index(), entry.term()))
+}
+
+/// Returns how far the store has applied the log.
+pub fn progress(view: &apply::View) -> Progress {
+    Progress { applied_index: view.applied_index, revision: view.kv.revision }
+}
+
+/// Why a log and a store do not match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreMismatch {
+    #[error(
+        "the store has applied entry {applied}, but the log ends at {last}: the log was lost or replaced; put it back, or \
+         start with an empty data directory as a new member"
+    )]
+    LogLost { applied: u64, last: u64 },
+    #[error(
+        "the store has applied only entry {applied}, but the log begins after {begin}: the store is older than its log; put \
+         the newer store back, or start with an empty data directory as a new member"
+    )]
+    StoreOlder { applied: u64, begin: u64 },
+}
+
+/// Checks that raft can continue with this log and a store whose last applied entry is `applied`.
+pub fn check_log_matches_store(log: &wal::Recovered, applied: u64) -> Result<(), StoreMismatch> {
+    let (begin, (last, _)) = (log.snapshot.index(), last_entry(log));
+    if applied > last {
+        return Err(StoreMismatch::LogLost { applied, last });
+    }
+    if applied < begin {
+        return Err(StoreMismatch::StoreOlder { applied, begin });
+    }
+    Ok(())
+}
+
+/// Turns this member's data into a cluster of one: drops uncommitted entries, then appends `changes`, which remove all
+/// other members, and marks them as committed. They are durable when this function returns. Returns the number of dropped
+/// entries, and the ids of the members before the changes.
+fn force_new_cluster(
+    log: &mut Wal,
+    recovered_log: &mut wal::Recovered,
+    mut members: Members,
+    changes: impl FnOnce(&Members) -> anyhow::Result<Vec<Change>>,
+    renew_identity: impl FnOnce(u64, u64) -> anyhow::Result<()>,
+    applied: u64,
+    learners_max: usize,
+) -> anyhow::Result<(usize, Vec<String>)> {
+    let commit = recovered_log.hard_state.commit.unwrap_or(0).max(applied);
+    let count_before = recovered_log.entries.len();
+    recovered_log.entries.retain(|entry| entry.index.unwrap_or(0) <= commit);
+    let dropped_count = count_before - recovered_log.entries.len();
+    // Committed entries that are not applied yet may change the members, too.
+    for entry in &recovered_log.entries {
+        if entry.index.unwrap_or(0) > applied && entry.r#type() == EntryType::EntryConfChange {
+            let change = Change::decode(&ConfChange::decode(entry.data.clone().unwrap_or_default())?)?;
+            // Ignore errors, because a rejected change has no effect. The batch is not written, because the applier
+            // will handle this entry and update the store.
+            let _ = members.apply(change, learners_max, &mut WriteBatch::default());
+        }
+    }
+    let changes = changes(&members)?;
+    // Some installations always start their only member with `--force-new-cluster`. It stays the same cluster.
+    if !changes.is_empty() {
+        let (index, term) = last_entry(recovered_log);
+        renew_identity(index, term)?;
+    }
+    let members_before: Vec<String> = members.iter().map(|member| hex(member.id)).collect();
+    let term = recovered_log.hard_state.term.unwrap_or(0).max(1);
+    let entries: Vec<Entry> = (commit + 1..)
+        .zip(&changes)
+        .map(|(index, change)| Entry {
+            r#type: Some(EntryType::EntryConfChange.into()),
+            term: Some(term),
+            index: Some(index),
+            data: Some(change.encode(0).encode_to_vec().into()),
+        })
+        .collect();
+    recovered_log.hard_state.term = Some(term);
+    recovered_log.hard_state.commit = Some(commit + entries.len() as u64);
+    log.append(&entries, Some(&recovered_log.hard_state), true)?;
+    recovered_log.entries.extend(entries);
+    Ok((dropped_count, members_before))
+}

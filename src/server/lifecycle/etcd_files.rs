@@ -1,0 +1,85 @@
+//! Imports the data directory of an etcd member: copies its database into a new store. The write-ahead log has the same
+//! format, so this member continues to use it.
+//!
+//! The copy is complete and synced before anything else is written. If the import is interrupted, the next start begins
+//! it again. etcd's database is never changed.
+
+use std::{
+    fs::File,
+    io,
+    path::Path,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_replica::snapshot::{self, bbolt::Source, import};
+use actd_store::storage::StoreDir;
+use anyhow::{Context, bail};
+use rustix::fs::{FlockOperation, flock};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Imports the database `member/snap/db` if this file exists and the member has no store yet.
+pub fn import(data_dir: &Path, has_log: bool, stores: &StoreDir) -> anyhow::Result<()> {
+    let path = data_dir.join("member/snap/db");
+    if stores.current_name()?.is_some() || !path.try_exists()? {
+        return Ok(());
+    }
+    let shown_path = path.display();
+    if !has_log {
+        bail!(
+            "{shown_path} is the database of an etcd member, but its log is missing; put the log back, or make a new \
+             data directory from the database with actdctl snapshot restore --skip-hash-check"
+        );
+    }
+    let file = File::open(&path).with_context(|| format!("cannot open {shown_path}"))?;
+    if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+        bail!("{shown_path} is used by another process; stop etcd first");
+    }
+    let (began, bytes) = (Instant::now(), file.metadata()?.len());
+    tracing::info!(database = %shown_path, bytes, "importing the data of etcd");
+    let source =
+        DatabaseFile { file: file.try_clone()?, bytes, bytes_read: AtomicU64::new(0), last_report: Mutex::new(began) };
+    let imported = match import::prepare_store(Box::new(source), stores, None) {
+        Err(snapshot::Error::NoIndex) => {
+            // The database belongs to an etcd 3.4 member that was stopped before it had applied its first request.
+            tracing::info!("the database has no data yet; applying the whole log instead");
+            return Ok(());
+        }
+        imported => imported.with_context(|| format!("cannot import {shown_path}"))?,
+    };
+    import::make_current(stores, imported.index)?;
+    tracing::info!(
+        index = imported.index,
+        took = ?began.elapsed(),
+        "imported the data of etcd; its database is no longer used; keep it only if you may want to return to etcd"
+    );
+    Ok(())
+}
+
+/// The database file of etcd. Regularly logs how much of it has been read.
+struct DatabaseFile {
+    file: File,
+    bytes: u64,
+    bytes_read: AtomicU64,
+    last_report: Mutex<Instant>,
+}
+
+impl Source for DatabaseFile {
+    fn size(&self) -> io::Result<u64> {
+        Source::size(&self.file)
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let bytes_read = self.bytes_read.fetch_add(buffer.len() as u64, Relaxed);
+        let mut last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_report.elapsed() >= REPORT_INTERVAL {
+            *last_report = Instant::now();
+            tracing::info!(percent = (100 * bytes_read / self.bytes.max(1)).min(99), "importing the data of etcd");
+        }
+        Source::read_exact_at(&self.file, buffer, offset)
+    }
+}

@@ -1,0 +1,90 @@
+//! Carries out the effects of the actor `membership` on a server.
+
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::membershippb::DowngradeInfoSetRequest;
+use actd_control::membership::{Core, Effect, Failure, Message, identity_file::OwnIdentity, recovery_file};
+use actd_kit::actor::{Environment, Worker};
+use futures_util::future::join_all;
+
+use crate::node::{Caller, Error, Node};
+
+/// Time limit for a call to a former member. It ends before the next call is due.
+const CALL_TIMEOUT: Duration = Duration::from_millis(900);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Effects {
+    pub node: Arc<Node>,
+    pub identity: OwnIdentity,
+    /// The directory `member`.
+    pub member_dir: PathBuf,
+}
+
+impl Environment<Core> for Effects {
+    async fn run(&self, effect: Effect) -> Message {
+        let Node { replica, members, v2, .. } = &*self.node;
+        // No effect waits for the blocking work of another job, because its evidence would grow old meanwhile. Each job
+        // waits for its own, so the number of threads is limited.
+        let worker = Worker::default();
+        match effect {
+            Effect::StopRaft => Message::RaftStopped(replica.stop_raft(Instant::now() + STOP_TIMEOUT).await),
+            Effect::CallFormerMembers { urls, caller } => {
+                let cluster_id = replica.settings().cluster_id;
+                let calls =
+                    urls.iter().map(|url| replica.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT));
+                let answers = join_all(calls).await;
+                Message::FormerMembersCalled(urls.into_iter().zip(answers).collect())
+            }
+            Effect::AskForReports => Message::Reports(members.current_reports().await),
+            Effect::ReadMembers => {
+                let view = replica.linearizable_view(&Caller::MEMBER).await;
+                Message::MembersRead(view.ok().map(|view| view.members.clone()))
+            }
+            Effect::SaveIdentity { old, new } => {
+                let identity = self.identity.clone();
+                worker.run(move || identity.learn(|now| (*now == old).then_some(new))).await;
+                Message::IdentitySaved
+            }
+            Effect::AcceptRecoveryRequest { last_index } => {
+                let (dir, member_id) = (self.member_dir.clone(), replica.settings().member_id);
+                let is_accepted = worker.run(move || recovery_file::accept(&dir, member_id, last_index)).await;
+                Message::RecoveryRequestChecked(is_accepted.map_err(|e| e.to_string()))
+            }
+            Effect::AskForV2Support(waiting) => {
+                let asked = waiting.iter().map(async |member| Some((member.id, v2.is_supported_by(member).await?)));
+                Message::V2Support(join_all(asked).await.into_iter().flatten().collect())
+            }
+            Effect::InspectLeader => {
+                Message::LeaderInspected(replica.inspect_raft().await.map(|raft| raft.idle_leader()).map_err(failure))
+            }
+            Effect::ChangeMembers { term, change } => {
+                Message::MembersChanged(members.change_as_leader(term, change).await.map_err(failure))
+            }
+            Effect::AskForPromotion { url, request } => {
+                let answer = replica.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
+                Message::PromotionAnswered(answer.map(drop).map_err(|e| e.to_string()))
+            }
+            Effect::AskForReleases(check) => Message::Releases(check, members.reported_releases().await),
+            Effect::SetVersion { term, version, oldest_release } => Message::VersionSet(
+                term,
+                members.propose_cluster_version(version, oldest_release, Some(term)).await.map_err(failure),
+            ),
+            Effect::EndDowngrade { term } => {
+                let request = DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+                Message::DowngradeEnded(replica.propose_as_leader(term, request).await.map(drop).map_err(failure))
+            }
+        }
+    }
+}
+
+fn failure(error: Error) -> Failure {
+    match error {
+        Error::Request(error) => Failure::Request(error),
+        other => Failure::Other(other.to_string()),
+    }
+}

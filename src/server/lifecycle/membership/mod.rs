@@ -1,0 +1,79 @@
+//! Starts the actor `membership`, and learns from it when the member must end.
+
+pub mod effects;
+
+use std::{sync::Arc, time::Instant};
+
+use actd_control::membership::{
+    Control, Core, MembershipInbox, MembershipSender, Settings, State, V2Admission, Wiring, identity_file::OwnIdentity,
+};
+use actd_kit::actor::placement::ActorThreads;
+use actd_replica::peer::identity::random;
+use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
+use tokio::sync::SetOnce;
+
+use super::{End, join};
+use crate::{
+    config::Config,
+    lifecycle::membership::effects::Effects,
+    node::{Handles, Node},
+};
+
+pub struct RunningMembership {
+    sender: MembershipSender,
+    final_state: Arc<SetOnce<State>>,
+}
+
+impl RunningMembership {
+    pub fn start(
+        actor_threads: &mut ActorThreads,
+        (sender, inbox): (MembershipSender, MembershipInbox),
+        config: &Config,
+        (handles, node): (&Handles, &Arc<Node>),
+        identity: OwnIdentity,
+        v2_admission: Arc<V2Admission>,
+    ) -> Self {
+        let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
+        let has_joined = config.standby || config.initial_cluster_state != "new";
+        let initial = join::initial_cluster(config).ok().filter(|_| has_joined);
+        let settings = Settings {
+            cluster_id: replica.settings().cluster_id,
+            member_id: replica.settings().member_id,
+            is_standby: replica.settings().is_standby,
+            joins_by_itself: config.joins_by_itself(),
+            initial_urls: initial.iter().flat_map(InitialCluster::urls).map(str::to_owned).collect(),
+            spare_identity: random(),
+            downgrade_check_interval: config.downgrade_check_time.to_std(),
+        };
+        let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
+        let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
+        let wiring = Wiring {
+            view: replica.view().clone(),
+            raft_status: replica.raft_status().clone(),
+            connections: replica.member_connections().clone(),
+            identity: identity.current.clone(),
+            v2_admission,
+            is_leaving: handles.is_stopping.clone(),
+            removed: node.removed.clone(),
+            final_state: final_state.clone(),
+            report_split: Box::new(move |split| monitor.set_split(split)),
+        };
+        let effects = Effects { node: node.clone(), identity, member_dir: config.member_path() };
+        actor_threads.start(inbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
+        Self { sender, final_state }
+    }
+
+    pub fn on_joined(&self) {
+        self.sender.control(Control::Joined);
+    }
+
+    /// Waits until the member must end. After [`End::Removed`], `standby::after_removal` may still find that it was replaced.
+    pub async fn end(&self) -> End {
+        if *self.final_state.wait().await == State::Removed { End::Removed } else { End::Restart }
+    }
+
+    /// A member that stops must no longer accept or follow a recovery.
+    pub fn stop(&self) {
+        self.sender.control(Control::Stop);
+    }
+}

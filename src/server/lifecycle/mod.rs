@@ -1,0 +1,392 @@
+//! Runs one member: opens its data, starts its actors in the order of the data flow, serves requests, and stops in
+//! phases.
+//!
+//! - **Crash or power loss.** What was acknowledged is in the synced log. The store may lag behind; the log is applied
+//!   again.
+//! - **A data directory of etcd.** At the first start its database is copied into a new store, and its log is
+//!   continued. Until the copy is complete and synced nothing else is written, so an interrupted import begins again.
+//! - **Torn end of a file.** Truncated with a warning, and with a copy if there is enough space. The log is changed
+//!   only after it was compared with the store, because lost data can look like a torn end.
+//! - **Panic in an actor.** Ends the process, so that no member goes on without a part of its work. Only the compactor
+//!   is restarted.
+//! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer
+//!   and the applier end, one after the other.
+//! - **Clients of a member that stops** get an HTTP/2 GOAWAY, and their writes in progress are answered
+//!   (`web::clients`). So they change to another member without an error. Watches and long reads are cut off when no
+//!   write is in progress. Clients can repeat them safely.
+
+pub mod accounts;
+mod auto_join;
+mod backup;
+mod compactor;
+mod data;
+mod default_host;
+mod descriptors;
+mod discovery;
+mod earlier_backup;
+mod etcd_files;
+mod join;
+mod lease_expiry;
+mod membership;
+mod monitor;
+mod peers;
+mod pipeline;
+mod ports;
+pub mod ready;
+mod root_user;
+mod security;
+mod srv;
+mod standby;
+mod startup;
+mod v2;
+pub mod verifier;
+mod wiring;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_control::{
+    backup::recorder::BackupSender, membership::identity_file::OwnIdentity, monitor::files::HistoryFile,
+};
+use actd_kit::{
+    actor::{
+        self, Worker,
+        placement::{ActorThreads, Thread, stop_actor},
+    },
+    sim,
+    web::{clients::Clients, memory::client_memory_max},
+};
+use actd_replica::{
+    peer::{self, ListenerGuard, Transport, client::Client},
+    snapshot::{self, Snapshotter, saved_index},
+    wal::{self, writer::WalSender},
+};
+use actd_store::{
+    apply::{self, AnswerQueues},
+    lease,
+    storage::{Storage, fjall},
+};
+use anyhow::bail;
+pub use auto_join::set_data_aside;
+use backup::PreparedBackup;
+pub use data::{StoreMismatch, check_log_matches_store, progress};
+pub use default_host::default_host;
+use descriptors::Descriptors;
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use membership::RunningMembership;
+use pipeline::{Pipeline, StartedPipeline};
+use rustix::fs::Mode;
+use security::Security;
+
+use crate::{
+    config::{self, Config},
+    http::{
+        allow_lists::AllowLists,
+        runtime::{Runtimes, ServedEndpoints},
+    },
+    node::{Node, limits::whole_answers_bytes},
+};
+
+/// Number of threads that serve clients: one per core. The clients of the simulation call the node directly.
+fn rpc_runtime_count() -> usize {
+    if sim::machine().is_some() {
+        return 0;
+    }
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// A reason why a member ends by itself, although nothing has failed. [`start`] returns it as an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum End {
+    /// An operator has removed this member: it stops and refuses to start again (C-17). The process exits with success.
+    #[error("the member has been permanently removed from the cluster")]
+    Removed,
+    /// The program must start again with the same settings: as a standby, or for `actdctl recover`.
+    #[error("the member must start again")]
+    Restart,
+}
+
+/// Limit for the memory that is held for clients of the metrics ports. It has room for a few responses at once.
+const METRICS_MEMORY_MAX: usize = 16 << 20;
+
+pub struct RunningMember {
+    node: Arc<Node>,
+    runtimes: Arc<Runtimes>,
+    actor_threads: ActorThreads,
+    wal: WalSender,
+    history: Arc<HistoryFile>,
+    listeners: Vec<tokio::task::JoinHandle<()>>,
+    clients: Clients,
+    transport: Arc<Transport>,
+    peer_port: ListenerGuard,
+    backup: Option<BackupSender>,
+    membership: RunningMembership,
+}
+
+/// Opens the data directory and starts everything. Returns when this member serves clients.
+///
+/// The future is boxed, so that its code is compiled with the library and not with `main.rs`, which the fast build
+/// optimises without profile data.
+pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<RunningMember>> {
+    start_member(config).boxed_local()
+}
+
+async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
+    let began = Instant::now();
+    let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
+    let logins = Arc::new(wiring::logins(config)?);
+    backup::check_restore_is_complete(config)?;
+    let backup = PreparedBackup::new(config)?;
+    // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
+    let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;
+    let client_ports = ports::bind(config).await?;
+    let config = &join::with_members_from_dns(config).await?;
+    let security = Security::new(config)?;
+    let peer_client = Client::new(security.peer_connector.clone());
+    // From here on, the server creates files only in the data directory, where other users have no access. The storage
+    // engine cannot set the mode of its files. Sockets are not affected, because they exist already.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let store_options = fjall::Options { open_tables: descriptors.tables, ..fjall::Options::default() };
+    let peer_port = peer_port.with_tls(security.peer_acceptor.clone());
+    let opened = open_data(config, &store_options, &peer_client, &peer_port).await?;
+    let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
+
+    let (membership, membership_inbox) = actd_control::membership::inbox();
+    let (raft, raft_inbox) = wiring::raft_inbox();
+    let (leases, lease_inbox) = lease::actor::inbox();
+    let (snapshotter, snapshotter_inbox) = Snapshotter::new();
+    let handles = wiring::handles(config, &opened, (raft, leases, snapshotter), logins, backup.as_ref());
+    actor::threads::measure_thread(&handles.registry, "main");
+    let mut actor_threads = ActorThreads::new(handles.registry.clone());
+    // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
+    // which this function runs. The others are for the runtimes that serve clients.
+    let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
+    actor::spawn_task(answer_receivers.remove(0).deliver());
+    let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
+    let pipeline = Pipeline {
+        answer_queues,
+        identity: OwnIdentity::new(&config.member_path(), opened.identity.clone()),
+        budgets: Arc::default(),
+        backup: backup.as_ref().map(|backup| backup.sender.clone()),
+        applied: Arc::new(opened.apply_core.applied_index().into()),
+        store_options,
+        tls: security.peer_connector.clone(),
+        membership: membership.clone(),
+    };
+    let StartedPipeline { wal, apply, transport, admission, checkpoints } =
+        pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
+    let Pipeline { identity, budgets, tls, .. } = pipeline;
+    let [peer_client, accounts_client] =
+        [peer_client, Client::new(tls)].map(|client| client.with_identity(identity.current.clone()));
+
+    let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
+    let accounts = accounts::start(&mut actor_threads, config, accounts)?;
+
+    // Start the node, and everything that sends requests through it.
+    let node = wiring::node(
+        config,
+        &mut actor_threads,
+        &handles,
+        (apply, hub_clients),
+        transport.clone(),
+        peer_client,
+        accounts,
+    )?;
+    // IMPORTANT: the disk guard must be in effect before other members can send log entries.
+    let history = monitor::start(&mut actor_threads, config, &handles, &node);
+    let (snapshotter, store) =
+        ((handles.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
+    snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store);
+    v2::start(&mut actor_threads, &node);
+    let raft_thread = actor_threads.thread_handle(Thread::Raft);
+    let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
+    for url in &config.listen_peer_urls {
+        tracing::info!(address = %url, "serving peers");
+    }
+    lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
+    compactor::start(&mut actor_threads, config, &node)?;
+    actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
+    startup::defragment_at_start(&node, config);
+
+    // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
+    // (G-14), so that operators can observe a member that cannot join.
+    let limits = wiring::http_limits(config);
+    let runtimes = Arc::new(Runtimes::start(&node, runtime_parts, &limits, AllowLists::new(config)));
+    let (client_connections_max, metrics_connections_max) =
+        descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
+    let metrics_clients = Clients::new(metrics_connections_max, METRICS_MEMORY_MAX);
+    let memory_max = client_memory_max(config.max_client_memory_bytes);
+    let clients = Clients::new(client_connections_max, memory_max - whole_answers_bytes(memory_max));
+    let (metrics_ports, client_ports): (Vec<_>, Vec<_>) =
+        client_ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
+    let [metrics_urls, client_urls] =
+        [&metrics_ports, &client_ports].map(|ports| ports.iter().map(|port| port.url.clone()).collect::<Vec<_>>());
+    let mut listeners = ports::serve(metrics_ports, &runtimes, &security, &metrics_clients);
+    ports::log_addresses(&metrics_urls);
+    listeners.extend(ports::serve(client_ports, &runtimes, &security, &clients));
+    let membership = (membership, membership_inbox);
+    let membership =
+        RunningMembership::start(&mut actor_threads, membership, config, (&handles, &node), identity, admission);
+    tokio::select! {
+        joined = async {
+            startup::publish_name_and_urls(&node, config).await?;
+            root_user::enable_authentication(&node, config).await
+        } => joined?,
+        // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
+        // never finish.
+        end = membership.end() => match end {
+            End::Removed => bail!(after_removal(config, &node, &transport).await?),
+            End::Restart => bail!(end),
+        },
+    }
+    if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
+        verifier::check_at_start(&node).await?;
+    }
+    membership.on_joined();
+    verifier::start(&mut actor_threads, config, &node);
+    let backup = backup::start(&mut actor_threads, config, &node.replica, backup)?;
+    tracing::info!(
+        member_id = format!("{:x}", ids.member),
+        cluster_id = format!("{:x}", ids.cluster),
+        took = ?began.elapsed(),
+        "ready to serve client requests"
+    );
+    handles.registry.apply_tuning(&config.tuning);
+    // Nothing else sets this value.
+    let _ = node.has_joined.set(());
+    ports::log_addresses(&client_urls);
+    Ok(RunningMember {
+        node,
+        runtimes,
+        actor_threads,
+        wal,
+        history,
+        listeners,
+        clients,
+        transport,
+        peer_port,
+        backup,
+        membership,
+    })
+}
+
+/// Opens the data directory. If it belongs to a removed member that may join again, moves the data aside first.
+async fn open_data(
+    config: &Config,
+    store_options: &fjall::Options,
+    client: &Client,
+    peer_port: &peer::BoundSockets,
+) -> anyhow::Result<data::OpenedData> {
+    standby::set_old_data_aside(config)?;
+    if config.joins_by_itself() && join::has_log(config)? {
+        match data::open(config, store_options, client, peer_port).await {
+            Err(e) if e.downcast_ref() == Some(&End::Removed) => auto_join::set_data_aside(config)?,
+            opened => return opened,
+        }
+    }
+    data::open(config, store_options, client, peer_port).await
+}
+
+/// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
+async fn after_removal(config: &Config, node: &Node, transport: &Transport) -> anyhow::Result<End> {
+    let (replica, members) = (&node.replica, node.replica.view().load().members.clone());
+    let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
+    standby::after_removal(config, replica.peer_client(), ids, &members, transport.known_urls()).await
+}
+
+/// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl RunningMember {
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Applies the limits and budgets of the configuration file again. Other settings need a restart.
+    pub fn reload_limits(&self, config_file: &str) {
+        let text = std::fs::read_to_string(config_file).map_err(|e| e.to_string());
+        match text.and_then(|text| config::parse_tuning(&text).map_err(|e| e.to_string())) {
+            Ok(tuning) => {
+                self.node.registry.apply_tuning(&tuning);
+                self.node.replica.accounts().configure_budgets(tuning);
+            }
+            Err(e) => tracing::warn!(file = config_file, "cannot read the limits again, so they stay as they are: {e}"),
+        }
+    }
+
+    /// Waits until this member must end, because it was removed from its cluster or must recover it.
+    pub async fn end(&self, config: &Config) -> anyhow::Result<End> {
+        if self.membership.end().await == End::Restart {
+            return Ok(End::Restart);
+        }
+        // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
+        let (end, ()) = tokio::join!(
+            after_removal(config, &self.node, &self.transport),
+            tokio::time::sleep(Duration::from_secs(1))
+        );
+        end
+    }
+
+    /// Stops in phases: closes the listeners, transfers leadership, sends the clients to other members, and syncs the
+    /// log and the store.
+    pub async fn stop(self) {
+        self.membership.stop();
+        for listener in &self.listeners {
+            listener.abort();
+        }
+        tracing::info!(connections = self.runtimes.connection_count(), "stopping");
+        self.node.members.hand_over_leadership().await;
+        self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
+        let RunningMember { node, actor_threads, wal, history, transport, peer_port, backup, .. } = self;
+        let finish = async move {
+            let deadline = Instant::now() + 2 * STOP_TIMEOUT;
+            // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
+            // writer or the applier stops first. If one does not stop in time, the next ones keep running until the
+            // process exits.
+            let stopped = node.replica.stop_raft(deadline).await
+                && stop_actor(&wal, wal::Control::Stop, deadline).await
+                && stop_actor(&node.maintenance.apply, apply::Control::Stop, deadline).await;
+            if !stopped {
+                return;
+            }
+            let (worker, storage) = (Worker::default(), node.replica.storage().clone());
+            let synced = worker.run(move || storage.sync()).await;
+            transport.stop();
+            drop(peer_port);
+            if let Some(backup) = backup {
+                backup::finish(backup).await;
+            }
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            stop_actor(&node.replica.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
+            let close = move || {
+                actor_threads.stop();
+                // All calls have ended now, so their spans are complete.
+                if let Some(tracing) = &node.tracing {
+                    tracing.stop();
+                }
+                match synced {
+                    Ok(()) => prepare_next_start(&node),
+                    Err(e) => {
+                        tracing::warn!(
+                            "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"
+                        );
+                    }
+                }
+                history.save(&node.health().history);
+            };
+            worker.run(close).await;
+        };
+        let _ = tokio::time::timeout(3 * STOP_TIMEOUT, finish).await;
+        tracing::info!("stopped");
+    }
+}
+
+/// Saves what the next start would otherwise have to read from the journal and the tables, which is slow.
+fn prepare_next_start(node: &Node) {
+    if let Err(e) = node.replica.storage().load().flush_at_stop() {
+        tracing::info!("cannot write the newest rows to tables: {e}; the next start takes longer");
+    }
+    saved_index::save(&**node.replica.storage(), &node.replica.view().load_full());
+}

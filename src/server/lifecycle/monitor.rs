@@ -1,0 +1,234 @@
+//! Starts the actor `monitor`, and carries out its effects. The design is in [`actd_control::monitor`].
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use actd_control::{
+    accounts::owners,
+    monitor::{
+        Effect, Message, Monitor, Period, Wiring,
+        counters::{EarlierCounters, Work},
+        files::{HistoryFile, WatchedFiles},
+        load::Sample,
+        problems::{MemberObservation, Observation},
+    },
+};
+use actd_kit::{
+    actor::{Environment, Inbox, Worker, placement::ActorThreads, threads::ThreadStats, timers::unix_time, watchdog},
+    web::refusals,
+};
+use actd_replica::peer::MemberReport;
+use actd_store::mvcc::growth;
+
+use super::security::self_signed_dir;
+use crate::{
+    config::Config,
+    node::{Caller, Handles, Node},
+};
+
+/// Starts the monitor. When this returns, the disk guard is in effect. The caller must save the history once more at the stop.
+pub fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    handles: &Handles,
+    node: &Arc<Node>,
+) -> Arc<HistoryFile> {
+    let replica = &node.replica;
+    let wiring = Wiring {
+        member_id: replica.settings().member_id,
+        quota_bytes: replica.settings().quota_bytes,
+        view: replica.view().clone(),
+        raft: handles.raft.clone(),
+        raft_status: replica.raft_status().clone(),
+        handle: handles.monitor.clone(),
+    };
+    let (history_file, history) =
+        HistoryFile::open(&config.member_path().join("history"), unix_time().as_secs() as i64);
+    let (files, history_file) = (Arc::new(watched_files(config)), Arc::new(history_file));
+    let monitor = Monitor::new(wiring, history, files.read_disks(), Instant::now());
+    let effects =
+        Effects { node: node.clone(), files, history_file: history_file.clone(), workers: Workers::default() };
+    let (_, inbox) = Inbox::new("monitor", 1, usize::MAX);
+    actor_threads.start(inbox, effects, move || monitor);
+    history_file
+}
+
+fn watched_files(config: &Config) -> WatchedFiles {
+    let tls = [(&config.client_tls, "client"), (&config.peer_tls, "peer")];
+    let is_set = |file: &String| !file.is_empty();
+    let certificate_files = tls.iter().flat_map(|(tls, dir)| match tls.has_certificate() || !tls.auto_tls {
+        true => vec![tls.cert_file.clone(), tls.client_cert_file.clone()],
+        false => vec![self_signed_dir(config, dir).join("cert.pem").display().to_string()],
+    });
+    WatchedFiles {
+        dirs: [config.data_dir.clone(), config.wal_dir.clone()].into_iter().filter(is_set).collect(),
+        reserve_bytes: config.disk_reserve(),
+        certificate_files: certificate_files.filter(is_set).collect(),
+        ca_files: tls.iter().map(|(tls, _)| tls.trusted_ca_file.clone()).filter(is_set).collect(),
+    }
+}
+
+struct Effects {
+    node: Arc<Node>,
+    files: Arc<WatchedFiles>,
+    history_file: Arc<HistoryFile>,
+    workers: Workers,
+}
+
+/// One for each thing that can hang, so that it holds up no other.
+#[derive(Default)]
+struct Workers {
+    disks: Worker,
+    certificates: Worker,
+    history: Worker,
+    /// For computations that can take milliseconds.
+    computing: Worker,
+}
+
+impl Environment<Monitor> for Effects {
+    async fn run(&self, effect: Effect) -> Message {
+        let Self { node, files, history_file, workers } = self;
+        let replica = &node.replica;
+        match effect {
+            Effect::InspectRaft => {
+                // This comes first, because the question to raft wakes its thread.
+                node.registry
+                    .threads()
+                    .iter()
+                    .filter(|thread| !watchdog::measures(thread))
+                    .for_each(ThreadStats::measure_delay);
+                Message::RaftInspected(replica.inspect_raft().await.ok())
+            }
+            Effect::SampleLoad => Message::LoadSampled(Some(sample_load(node))),
+            Effect::Observe => Message::Observed(Box::new(observe(node))),
+            Effect::ReadDisks => {
+                let files = files.clone();
+                Message::DisksRead(Some(workers.disks.run(move || files.read_disks()).await))
+            }
+            Effect::ReadCertificates => {
+                let files = files.clone();
+                Message::CertificatesRead(workers.certificates.run(move || files.read_certificates()).await)
+            }
+            Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
+            Effect::TidyMetrics => {
+                let metrics = replica.metrics().clone();
+                workers.computing.run(move || metrics.run_upkeep()).await;
+                Message::NoResult
+            }
+            Effect::MeasurePeriod(last) => Message::PeriodMeasured(measure_period(node, &last)),
+            Effect::SaveHistory(history) => {
+                let file = history_file.clone();
+                Message::HistorySaved(workers.history.run(move || file.save(&history)).await)
+            }
+            Effect::MeasurePrefixes => {
+                let view = replica.view().clone();
+                Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
+            }
+            Effect::RaiseSpaceAlarm => {
+                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
+                let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
+                Message::AlarmRaised(replica.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
+            }
+        }
+    }
+}
+
+fn sample_load(node: &Node) -> Sample {
+    let (limits, hubs) = (node.replica.limits(), &node.watches.hubs);
+    limits.proposal_window.adapt();
+    let unread = limits.answer_pieces.slot_usage().0 + limits.whole_answers.slot_usage().0;
+    let blocked_watchers: usize = hubs.iter().map(|hub| hub.blocked_watchers()).sum();
+    let actors = node.registry.actors();
+    Sample {
+        actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64, actor.controls.state())).collect(),
+        unread: (blocked_watchers + unread) as u64,
+        watch_lag: hubs.iter().map(|hub| hub.lag()).max().unwrap_or(0),
+        calls: node.traffic.calls(),
+    }
+}
+
+fn copy_counters(node: &Node) -> EarlierCounters {
+    let (now, replica, registry) = (Instant::now(), &node.replica, &node.registry);
+    EarlierCounters {
+        copied_at: now,
+        actors: registry.actors().iter().map(|actor| (actor.name, Work::of(&actor.snapshot(now), registry))).collect(),
+        threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
+        stages: replica.metrics().stages.write_totals(),
+        calls: node.traffic.calls(),
+        log_syncs: replica.metrics().wal_sync_times.with(&[]).counts(),
+        applied_index: replica.view().load().applied_index,
+    }
+}
+
+fn measure_period(node: &Node, last: &Period) -> Period {
+    let metrics = node.replica.metrics();
+    let (reads, writes) = (metrics.read_times.counts(), metrics.write_times.counts());
+    Period {
+        calls: node.traffic.calls(),
+        read_p99_seconds: metrics.read_times.quantile(0.99, &reads.since(&last.reads)),
+        write_p99_seconds: metrics.write_times.quantile(0.99, &writes.since(&last.writes)),
+        reads,
+        writes,
+        memory_bytes: crate::admin::resident_bytes(),
+    }
+}
+
+/// The core adds the fields that are left out here.
+fn observe(node: &Node) -> Observation {
+    let (now, replica) = (Instant::now(), &node.replica);
+    let view = replica.view().load();
+    let members = view.members.iter().map(|member| {
+        let is_self = member.id == replica.settings().member_id;
+        let report = match is_self {
+            true => MemberReport::new(false, Vec::new(), 0),
+            false => replica.member_connections().report(member.id),
+        };
+        MemberObservation {
+            id: member.id,
+            name: match member.name.is_empty() {
+                true => format!("the new member at {}, which has not started yet,", member.peer_urls.join(" and ")),
+                false => member.name.clone(),
+            },
+            is_learner: member.is_learner,
+            is_standby: replica.is_standby(member),
+            is_connected: is_self || replica.connected_since(member.id).is_some(),
+            matched: None,
+            wrong_urls: replica
+                .member_connections()
+                .has_wrong_address(member.id)
+                .then(|| member.peer_urls.join(" and ")),
+            revision_difference: replica.view().revisions.difference(&report.revisions),
+            release: report.release,
+            is_disk_full: report.is_disk_full,
+            problems: report.problems,
+            backup_difference: report
+                .backup_settings
+                .filter(|_| !replica.backup().url.is_empty())
+                .and_then(|other| replica.backup().settings.difference(other)),
+        }
+    });
+    let actors = node.registry.actors();
+    let log_turn = actors.iter().find(|actor| actor.name == "wal").and_then(|actor| actor.current_turn(now));
+    let syncs = &replica.metrics().wal_sync_times.with(&[]);
+    let owners = replica.accounts().owners.reports(now);
+    let shows_keys = !view.auth.is_enabled();
+    Observation {
+        members: members.collect(),
+        successor: replica.successor(|_| ()),
+        store_damage: replica.storage().damage().as_deref().cloned(),
+        main_writer: owners::main_writer(&owners),
+        heavy_writes: owners::heavy_writes(&owners),
+        heavy_reads: owners::heavy_reads(&owners, shows_keys),
+        full_prefixes: node.full_prefixes(shows_keys),
+        log_syncs: (syncs.counts().total(), syncs.sum()),
+        log_write_time: log_turn.map_or(Duration::ZERO, |(_, time)| time),
+        store_sync_time: node.snapshotter.checkpoint_time(now),
+        refusals: refusals::counts(),
+        backup_rival: replica.backup().status.load().rival.map(|series| series.to_string()),
+        backup_problem: replica.backup().status.load().problem.clone(),
+        ..Observation::default()
+    }
+}

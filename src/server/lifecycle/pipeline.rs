@@ -1,0 +1,109 @@
+//! Starts the actors that process a write: raft, the log writer, the applier, and the connections to other members.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use actd_client::{pb::raftpb::MessageType, tls::Connector};
+use actd_control::{
+    accounts::budgets::PublishedBudgets,
+    backup::recorder::BackupSender,
+    membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
+};
+use actd_kit::actor::placement::ActorThreads;
+use actd_replica::{
+    peer::{MemberConnections, Transport},
+    raft::{self, RaftInbox},
+    snapshot::{checkpoints, transfer},
+    wal::{self, writer::WalSender},
+};
+use actd_store::{
+    apply::{self, AnswerQueues, ApplySender},
+    storage::fjall,
+    watch,
+};
+
+use super::{data::OpenedData, wiring};
+use crate::{config::Config, node::Handles};
+
+/// What the actors need in addition to the configuration, the handles and the opened data.
+pub struct Pipeline {
+    pub answer_queues: AnswerQueues,
+    pub identity: OwnIdentity,
+    pub budgets: Arc<PublishedBudgets>,
+    /// `None` if there is no continuous backup.
+    pub backup: Option<BackupSender>,
+    /// Index of the newest entry whose effects are visible.
+    pub applied: Arc<AtomicU64>,
+    /// Options for opening the store that the leader sends if this member is far behind.
+    pub store_options: fjall::Options,
+    /// TLS for connections to other members.
+    pub tls: Option<Connector>,
+    /// Receives the contacts with other clusters.
+    pub membership: MembershipSender,
+}
+
+pub struct StartedPipeline {
+    pub wal: WalSender,
+    pub apply: ApplySender,
+    pub transport: Arc<Transport>,
+    pub admission: Arc<V2Admission>,
+    /// For the snapshotter, which starts later.
+    pub checkpoints: checkpoints::Wiring,
+}
+
+impl Pipeline {
+    /// The applier reports changes to the watch `hubs`.
+    pub fn start(
+        &self,
+        config: &Config,
+        actor_threads: &mut ActorThreads,
+        handles: &Handles,
+        opened: OpenedData,
+        raft_inbox: RaftInbox,
+        hubs: Vec<watch::PublishedViewSender>,
+    ) -> anyhow::Result<StartedPipeline> {
+        let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, initial_members, .. } = opened;
+        let (stores, members) = (Arc::new(stores), apply_core.members().clone());
+        let transport = wiring::transport(config, actor_threads, handles, &stores, self);
+        let peers = transport.clone();
+        let admission =
+            Arc::new(V2Admission::new(handles.view.clone(), ids.member, move |members| peers.set_members(members)));
+        let log_bytes = Arc::<AtomicU64>::default();
+        let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
+        let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, raft::notifier(&handles.raft));
+        let install =
+            transfer::installer(handles.storage.clone(), stores.clone(), self.store_options.clone(), apply_settings);
+        let apply = apply::start(actor_threads, &handles.raft, apply_core, |apply| {
+            wiring::applier_wiring(config, handles, apply, admission.clone(), self, hubs, install)
+        });
+        admission.set_members(&members);
+        // At its first start, this member needs these addresses until it has applied the member list from the log.
+        // Otherwise it would refuse members that are a moment faster.
+        for member in &initial_members {
+            transport.add_unlisted_peer(member.id, &member.peer_urls);
+        }
+        let (outgoing, status) = (transport.clone(), handles.raft_status.clone());
+        let (connections, view) = (transport.clone(), handles.view.clone());
+        let raft_wiring = raft::Wiring {
+            wal: wal.clone(),
+            apply: apply.clone(),
+            send_to_members: Box::new(move |messages| {
+                let appends = messages.iter().filter(|message| message.r#type() == MessageType::MsgApp).count();
+                status.appends_sent.fetch_add(appends as u64, Ordering::Relaxed);
+                outgoing.send(messages);
+            }),
+            answer_queues: self.answer_queues.clone(),
+            status: handles.raft_status.clone(),
+            applied: self.applied.clone(),
+            clock: wiring::raft_clock(config),
+            count_connected: Box::new(move || {
+                view.load().members.iter().filter(|member| connections.connected_since(member.id).is_some()).count()
+            }),
+        };
+        raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
+        let checkpoints = wiring::checkpoints(config, handles, stores, log_bytes);
+        Ok(StartedPipeline { wal, apply, transport, admission, checkpoints })
+    }
+}

@@ -1,0 +1,79 @@
+//! The ports for clients and for metrics. [`bind`] opens them before the member writes any data, so that the start
+//! fails early if a port is in use. [`serve`] accepts connections later, when the member is ready.
+
+use std::sync::Arc;
+
+use actd_kit::{
+    actor::spawn_task,
+    go::Url,
+    web::{
+        clients::Clients,
+        listen::{Listener, listen},
+    },
+};
+use tokio::task::JoinHandle;
+
+use super::security::Security;
+use crate::{
+    config::Config,
+    http::{
+        listener,
+        runtime::{Runtimes, ServedEndpoints},
+    },
+};
+
+/// A listening socket. Until the port is served, new connections wait in the queue of the socket.
+pub struct Port {
+    listener: Listener,
+    pub endpoints: ServedEndpoints,
+    pub url: Url,
+    uses_tls: bool,
+    accepts_plain: bool,
+}
+
+pub async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
+    let client_port_endpoints =
+        if config.listen_client_http_urls.is_empty() { ServedEndpoints::GrpcAndHttp } else { ServedEndpoints::Grpc };
+    let groups = [
+        (&config.listen_client_urls, client_port_endpoints),
+        (&config.listen_client_http_urls, ServedEndpoints::Http),
+        (&config.listen_metrics_urls, ServedEndpoints::Metrics),
+    ];
+    let mut ports = Vec::new();
+    for (urls, endpoints) in groups {
+        for (index, url) in urls.iter().enumerate() {
+            // If an address is listed both with and without TLS, one socket serves both.
+            let has_same_address = |other: &&Url| other.without_scheme() == url.without_scheme();
+            if urls[..index].iter().any(|other| has_same_address(&other)) {
+                continue;
+            }
+            let uses_tls = urls.iter().filter(has_same_address).any(Url::is_secure);
+            let accepts_plain = urls.iter().filter(has_same_address).any(|url| !url.is_secure());
+            let listener = listen(url, config.socket_reuse_port).await?;
+            ports.push(Port { listener, endpoints, url: url.clone(), uses_tls, accepts_plain });
+        }
+    }
+    Ok(ports)
+}
+
+/// Logs that clients are served at these addresses.
+pub fn log_addresses(urls: &[Url]) {
+    for url in urls {
+        tracing::info!(address = %url, "serving client traffic");
+    }
+}
+
+/// Serves `ports`. `clients` has the limits for all these ports together.
+pub fn serve(
+    ports: Vec<Port>,
+    runtimes: &Arc<Runtimes>,
+    security: &Security,
+    clients: &Clients,
+) -> Vec<JoinHandle<()>> {
+    let serve = |Port { listener, endpoints, uses_tls, accepts_plain, .. }| {
+        let tls = uses_tls
+            .then(|| security.tls_for_port(endpoints, accepts_plain).expect("a URL with TLS has a certificate"));
+        spawn_task(listener::accept(listener, runtimes.clone(), endpoints, tls, clients.clone()))
+    };
+    ports.into_iter().map(serve).collect()
+}

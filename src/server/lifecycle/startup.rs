@@ -1,0 +1,72 @@
+//! Steps that run once at the start of a member, after its actors have started.
+
+use std::{sync::Arc, time::Duration};
+
+use actd_client::admin::problems::{Problem, Severity};
+use actd_store::{cluster::bootstrap, request};
+use anyhow::anyhow;
+
+use crate::{
+    config::Config,
+    node::{Error, Node},
+};
+
+/// Time limit for one attempt to publish this member's name and URLs.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Defragments the store if deleted rows occupy at least `--bootstrap-defrag-threshold-megabytes` on disk.
+pub fn defragment_at_start(node: &Node, config: &Config) {
+    if config.bootstrap_defrag_threshold_megabytes == 0 {
+        return;
+    }
+    let threshold_bytes = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
+    let freeable_bytes =
+        node.replica.storage().load().table_bytes().saturating_sub(node.replica.view().load().kv.sizes.in_use);
+    if freeable_bytes >= threshold_bytes {
+        tracing::info!(freeable_bytes, threshold_bytes, "defragmenting the store in the background");
+        node.maintenance.defragmenter.request();
+    } else {
+        tracing::info!(freeable_bytes, threshold_bytes, "Skipping defragmentation");
+    }
+}
+
+/// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
+/// start, these are the first entries that this member adds to the log.
+pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
+    let member = node.replica.settings().member_id;
+    let urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
+    let attempt = || async {
+        // Wait for a leader, and until all committed entries are applied, because they contain the member list.
+        let raft = node.replica.raft_status().until(|now| now.leader != 0).await;
+        node.replica.view().until(|view| view.applied_index >= raft.commit && view.members.get(member).is_some()).await;
+        let oldest_release = node.members.oldest_release().await;
+        node.replica
+            .propose_readable_by(oldest_release, None, bootstrap::publish_request(member, &config.name, &urls))
+            .await
+    };
+    loop {
+        // Retry after a timeout, because a forwarded proposal may be lost while members connect to each other.
+        // Publishing twice does no harm.
+        match tokio::time::timeout(PUBLISH_TIMEOUT, attempt()).await {
+            Ok(Ok(_)) => break,
+            Ok(Err(Error::Request(request::Error::Stopped))) => {
+                return Err(anyhow!("stopped before the member could join its cluster"));
+            }
+            Ok(Err(e)) => tracing::warn!(
+                "cannot register this member's name and client URLs in the cluster yet: {e}; trying again"
+            ),
+            Err(_) => match node.health().problems.first().filter(|worst| worst.severity == Severity::Critical) {
+                Some(Problem { text, advice, .. }) => tracing::info!(advice, "not serving clients yet: {text}"),
+                None => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
+            },
+        }
+    }
+    if let Some(term) = node.replica.raft_status().term_if_only_member() {
+        // A single member does not need the versions of others. It sets the cluster version before it serves clients,
+        // so that every client sees this version.
+        if let Err(e) = node.members.update_cluster_version(term).await {
+            tracing::warn!("cannot set the cluster version yet: {e}; trying again");
+        }
+    }
+    Ok(())
+}

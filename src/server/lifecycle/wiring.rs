@@ -1,0 +1,445 @@
+//! Creates the inputs of each actor from the configuration and the [`Handles`].
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use actd_control::{
+    accounts::{Accounts, budgets::PublishedBudgets},
+    backup::{BackupState, recorder::Recorder},
+    membership::V2Admission,
+};
+use actd_kit::{
+    actor::{
+        Inbox, Registry,
+        placement::{ActorThreads, Thread},
+    },
+    web::memory::client_memory_max,
+};
+use actd_replica::{
+    backup::Position,
+    peer::{self, MemberReport, Transport, client::Client},
+    raft::{self, RaftInbox, RaftSender, Recovered},
+    snapshot::{Snapshotter, StoreTransfers, actor::StoreForIndex, checkpoints},
+    wal::{self, Wal},
+};
+use actd_store::{
+    apply::{self, ApplySender, ViewCell},
+    auth::{Logins, TokenProvider},
+    cluster::ids::RequestIds,
+    lease::{self, Expirer, actor::LeaseSender},
+    request::AnswerReceiver,
+    storage::{Defragmenter, Storage, StoreDir},
+    watch,
+};
+use anyhow::{Context, anyhow};
+use aws_lc_rs::rand;
+
+use super::{
+    backup::PreparedBackup,
+    data::{self, Ids, OpenedData},
+    peers,
+    pipeline::Pipeline,
+    standby,
+};
+use crate::{
+    config::Config,
+    http::runtime,
+    node::{
+        self, Handles, Limits, Node,
+        limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},
+    },
+    peer_api::MemberEndpoints,
+    telemetry::{Metrics, Tracing, spans},
+};
+
+/// Limit on the total size of the entries that wait for the log writer or the applier. Above this limit, proposals
+/// wait, and entries from the leader are dropped.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of the log entries that are kept in memory for followers that are behind.
+const CATCH_UP_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of committed entries that wait to be applied. Above this limit, proposals are refused (G-12).
+const APPLY_LAG_MAX: u64 = 5_000;
+/// Like [`APPLY_LAG_MAX`], but for proposals that revoke leases, if the feature gate PriorityRequest is enabled. This
+/// limit is higher, so that revocations are still accepted when other proposals are refused.
+const REVOKE_LAG_MAX: u64 = 10_000;
+
+pub fn handles(
+    config: &Config,
+    opened: &OpenedData,
+    (raft, leases, snapshotter): (RaftSender, LeaseSender, Snapshotter),
+    logins: Arc<Logins>,
+    backup: Option<&PreparedBackup>,
+) -> Handles {
+    Handles {
+        settings: node_settings(config, opened.ids),
+        view: ViewCell::new(opened.apply_core.view()),
+        storage: opened.storage.clone(),
+        raft,
+        raft_status: Arc::new(raft::Status::new(Duration::from_millis(config.heartbeat_interval_ms))),
+        leases,
+        snapshotter,
+        monitor: Arc::default(),
+        backup: Arc::new(BackupState {
+            url: config.backup_url.clone(),
+            target: backup.map(|backup| backup.target.clone()),
+            settings: backup.map(|backup| backup.settings).unwrap_or_default(),
+            ..BackupState::default()
+        }),
+        logins,
+        is_stopping: Arc::default(),
+        removed: Arc::default(),
+        registry: Registry::default(),
+        metrics: Metrics::new(config.metrics == "extensive"),
+    }
+}
+
+fn node_settings(config: &Config, ids: Ids) -> node::Settings {
+    node::Settings {
+        cluster_id: ids.cluster,
+        member_id: ids.member,
+        max_request_bytes: config.max_request_bytes as usize,
+        max_txn_ops: config.max_txn_ops as usize,
+        max_txn_keys: config.max_txn_keys,
+        quota_bytes: config.quota(),
+        configured_quota_bytes: config.quota_backend_bytes,
+        request_timeout: request_timeout(config),
+        min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
+        persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
+        strict_reconfig_check: config.strict_reconfig_check,
+        max_learners: config.learners_max(),
+        is_standby: standby::is_standby(config),
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        slow_request_threshold: config.slow_request_threshold(),
+        gateway: config.enable_grpc_gateway,
+        v2_api: config.enable_v2,
+        profiles: config.enable_pprof || config.log_level == "debug",
+        fast_lease_keep_alive: config.feature_gates.enabled("FastLeaseKeepAlive"),
+        features: config.feature_gates.states().map(|(gate, open)| (gate.name, gate.stage.name(), open)).collect(),
+    }
+}
+
+/// Current Unix time in milliseconds. Used as a seed for ids that must differ after a restart.
+#[allow(clippy::disallowed_methods)] // the applier does not use this time
+pub fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+}
+
+/// Creates raft's inbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
+/// messages from other members.
+pub fn raft_inbox() -> (RaftSender, RaftInbox) {
+    let slots = PROPOSALS_MAX + READS_MAX + peers::QUEUED_MESSAGES_MAX;
+    Inbox::new("raft", slots, PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
+}
+
+/// Creates the state for checking passwords and tokens. Fails if `--auth-token` is invalid.
+pub fn logins(config: &Config) -> anyhow::Result<Logins> {
+    let ttl = Duration::from_secs(if config.auth_token_ttl_secs == 0 { 300 } else { config.auth_token_ttl_secs });
+    let tokens = TokenProvider::new(&config.auth_token, ttl, Instant::now(), |path| std::fs::read(path));
+    let tokens = tokens.map_err(|e| anyhow!("--auth-token is invalid: {e}"))?;
+    let mut digest_key = [0; 32];
+    rand::fill(&mut digest_key).map_err(|_| anyhow!("cannot get random numbers from the system"))?;
+    Ok(Logins::new(tokens, config.bcrypt_cost(), &digest_key))
+}
+
+pub fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Result<raft::Core> {
+    let options = raft::Options {
+        id: ids.member,
+        election_ticks: config.election_ticks() as usize,
+        heartbeat_ticks: 1,
+        pre_vote: config.pre_vote,
+        apply_lag_max: APPLY_LAG_MAX,
+        revoke_lag_max: match config.feature_gates.enabled("PriorityRequest") {
+            true => REVOKE_LAG_MAX,
+            false => APPLY_LAG_MAX,
+        },
+        catch_up_entries: config.snapshot_catchup_entries,
+        catch_up_bytes: CATCH_UP_BYTES_MAX,
+        backlog_bytes_max: BACKLOG_BYTES_MAX,
+        seed: ids.member.rotate_left(48) ^ (unix_ms() << 8),
+    };
+    raft::Core::new(options, recovered).map_err(|e| anyhow!(e))
+}
+
+pub fn raft_clock(config: &Config) -> raft::ClockSettings {
+    raft::ClockSettings {
+        heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        first_election_advance: match config.initial_election_tick_advance {
+            true => config.election_ticks().saturating_sub(2),
+            false => 0,
+        },
+    }
+}
+
+pub fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
+    let sync_times = metrics.wal_sync_times.with(&[]);
+    let on_write: wal::writer::WriteCallback = Arc::new(move |appended| {
+        log_bytes.fetch_add(appended.bytes, Ordering::Relaxed);
+        metrics.wal_bytes.increment(appended.bytes as f64);
+        if let Some(duration) = appended.write_time {
+            metrics.wal_write_times.record(duration);
+        }
+        if let Some(duration) = appended.sync_time {
+            sync_times.record(duration);
+        }
+    });
+    wal::Writer::new(log, config.max_wals as usize, on_write)
+}
+
+/// Starts the transport to other members. The members are added to it later.
+pub fn transport(
+    config: &Config,
+    actor_threads: &mut ActorThreads,
+    handles: &Handles,
+    stores: &Arc<StoreDir>,
+    pipeline: &Pipeline,
+) -> Arc<Transport> {
+    let Handles { raft, raft_status, view, removed, registry, .. } = handles;
+    let raft_forwarder = peers::RaftForwarder::new(
+        raft.clone(),
+        raft_status.clone(),
+        view.clone(),
+        removed.clone(),
+        pipeline.membership.clone(),
+        registry,
+    );
+    let imported_bytes = Arc::new(AtomicU64::new(0));
+    let monitor = handles.monitor.clone();
+    let databases = StoreTransfers {
+        imported_bytes: imported_bytes.clone(),
+        snapshotter: handles.snapshotter.clone(),
+        raft: raft.clone(),
+        view: view.clone(),
+        metrics: handles.metrics.replica.clone(),
+        is_disk_full: Arc::new(move || monitor.health().is_disk_full),
+        dir: stores.clone(),
+        incoming_file: config.member_path().join("incoming.db"),
+    };
+    let monitor = handles.monitor.clone();
+    let (budgets, backup, view) = (pipeline.budgets.clone(), handles.backup.clone(), view.clone());
+    let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
+    let learners_max = Some(config.learners_max());
+    Transport::start(peer::Wiring {
+        own_report: Box::new(move || {
+            let health = monitor.health();
+            let report = MemberReport::new(health.is_disk_full, health.reported_problems(), budgets.current().version);
+            let report =
+                MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
+            let is_stopping = is_stopping.load(Ordering::Relaxed);
+            let revisions = view.revisions.newest(view.load().applied_index);
+            let (backup, backup_settings) = (backup.status.load().state, Some(backup.settings));
+            MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, ..report }
+        }),
+        cluster_id: handles.settings.cluster_id,
+        member_id: handles.settings.member_id,
+        identity: pipeline.identity.current.clone(),
+        own_peer_urls: config.initial_advertise_peer_urls.clone(),
+        local_address: config.local_address(),
+        tls: pipeline.tls.clone(),
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        // As in etcd, each member uses its own values for entries without a mark. See `apply::Settings`.
+        common_settings: format!(
+            "--max-learners={}, minimum TTL of leases {} s (from --election-timeout and --heartbeat-interval)",
+            config.max_learners,
+            lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms)
+        ),
+        events: Arc::new(raft_forwarder),
+        databases: Arc::new(databases),
+        arbiter: actor_threads.thread_handle(Thread::Raft),
+        background_runtime: tokio::runtime::Handle::current(),
+        registry: registry.clone(),
+        metrics: handles.metrics.replica.clone(),
+    })
+}
+
+/// Creates the inputs of the applier. `install` switches to a store that the leader has sent.
+pub fn applier_wiring(
+    config: &Config,
+    handles: &Handles,
+    apply: &ApplySender,
+    admission: Arc<V2Admission>,
+    pipeline: &Pipeline,
+    hubs: Vec<watch::PublishedViewSender>,
+    install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
+) -> apply::Wiring {
+    let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
+    let (logins, identity) = (handles.logins.clone(), pipeline.identity.clone());
+    let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
+    apply::Wiring {
+        notify_raft: raft::notifier(&handles.raft),
+        answer_queues: pipeline.answer_queues.clone(),
+        view: handles.view.clone(),
+        applied: pipeline.applied.clone(),
+        hubs: hubs.into_iter().map(|hub| Box::new(hub) as Box<dyn apply::Hub>).collect(),
+        recorder: Box::new(Recorder::new(
+            handles.backup.timeline.clone(),
+            pipeline.backup.clone(),
+            Position::of(&handles.view.load()),
+        )),
+        send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
+        request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
+        change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
+        metrics: handles.metrics.store.clone(),
+        install,
+        start_hash_job: apply::hash_job_starter(apply, pipeline.applied.clone()),
+        slow_apply_threshold: config.warning_apply_duration.to_std(),
+        clean_up: apply::CleanUpSettings { keys: config.compaction_batch(), pause: config.compaction_pause() },
+        on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
+        on_members_changed: Box::new(move |members| {
+            admission.set_members(members);
+            if members.is_removed(member_id) {
+                let _ = removed.set(());
+            }
+        }),
+    }
+}
+
+pub fn checkpoints(
+    config: &Config,
+    handles: &Handles,
+    stores: Arc<StoreDir>,
+    log_bytes: Arc<AtomicU64>,
+) -> checkpoints::Wiring {
+    let view = handles.view.clone();
+    checkpoints::Wiring {
+        storage: handles.storage.clone(),
+        raft: handles.raft.clone(),
+        progress: Box::new(move || data::progress(&view.load())),
+        record_progress: Box::new(move |progress| {
+            if let Err(e) = stores.record_progress(progress) {
+                tracing::warn!("cannot record how far the store is synced: {e}");
+            }
+        }),
+        entries_per_checkpoint: config.snapshot_count,
+        log_bytes,
+        metrics: handles.metrics.replica.clone(),
+    }
+}
+
+/// The key index is saved only after the member has joined its cluster, and only while there is enough space.
+pub fn store_for_index(node: Arc<Node>) -> StoreForIndex {
+    Box::new(move || {
+        let may_save = node.has_joined.initialized() && !node.health().is_space_short();
+        may_save.then(|| node.replica.storage().load() as Arc<dyn Storage>)
+    })
+}
+
+pub fn expirer(config: &Config) -> Expirer {
+    let checkpoint_interval_ms =
+        config.feature_gates.enabled("LeaseCheckpoint").then_some(lease::CHECKPOINT_INTERVAL_MS);
+    Expirer::new(config.election_timeout_ms, request_timeout(config).as_millis() as u64, checkpoint_interval_ms)
+}
+
+/// Time limit for a proposal, and for a read round, in which the leader asks a quorum whether it still leads.
+fn request_timeout(config: &Config) -> Duration {
+    Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout_ms)
+}
+
+pub fn node(
+    config: &Config,
+    actor_threads: &mut ActorThreads,
+    handles: &Handles,
+    (apply, hubs): (ApplySender, Vec<watch::HubClient>),
+    member_connections: Arc<Transport>,
+    peer_client: Client,
+    accounts: Arc<Accounts>,
+) -> anyhow::Result<Arc<Node>> {
+    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone());
+    let wiring = node::Wiring {
+        apply,
+        hubs,
+        accounts,
+        member_connections,
+        peer_client,
+        defragmenter: defragmenter.context("cannot start a thread for defragmentation")?,
+        limits: Limits::new(&handles.registry, client_memory_max(config.max_client_memory_bytes)),
+        request_ids: RequestIds::new(handles.settings.member_id, unix_ms()),
+        tracing: tracing(config)?,
+    };
+    Ok(Arc::new(Node::new(handles.clone(), wiring)))
+}
+
+fn tracing(config: &Config) -> anyhow::Result<Option<Tracing>> {
+    let settings = &config.tracing;
+    if !settings.enabled {
+        return Ok(None);
+    }
+    let tracing = Tracing::start(&spans::Settings {
+        address: &settings.address,
+        service_name: &settings.service_name,
+        instance_id: &settings.instance_id,
+        samples_per_million: settings.sampling_rate as u32,
+    })
+    .context("cannot start distributed tracing; check --distributed-tracing-address")?;
+    tracing::info!("distributed tracing setup enabled");
+    Ok(Some(tracing))
+}
+
+/// Creates the queues of the watch hubs, one hub for each runtime that serves clients. Returns the senders for the
+/// applier, the senders for the node, and the parts with which the runtimes start.
+pub fn hubs(
+    config: &Config,
+    ids: Ids,
+    answer_receivers: Vec<AnswerReceiver>,
+) -> (Vec<watch::PublishedViewSender>, Vec<watch::HubClient>, Vec<runtime::RuntimeParts>) {
+    let hub_config = hub_config(config, ids);
+    let (mut senders, mut clients, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+    for (index, answer_receiver) in answer_receivers.into_iter().enumerate() {
+        // Names of actors must be `'static`. Leaking them is acceptable, because there is only one hub per runtime.
+        let name = Box::leak(format!("watch_hub-{index}").into_boxed_str());
+        let (sender, client, hub) =
+            watch::create_hub_queues(name, hub_config.stream_budget_bytes, watch::QUEUED_VIEWS_MAX);
+        senders.push(sender);
+        clients.push(client);
+        parts.push(runtime::RuntimeParts { answer_receiver, hub, hub_config: hub_config.clone() });
+    }
+    (senders, clients, parts)
+}
+
+fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
+    watch::HubConfig {
+        cluster_id: ids.cluster,
+        member_id: ids.member,
+        fragment_bytes: config.max_request_bytes as usize + (512 << 10),
+        progress_interval_ms: config.watch_progress_interval().as_millis() as u64,
+        ..watch::HubConfig::default()
+    }
+}
+
+pub fn accounts(
+    handles: &Handles,
+    budgets: Arc<PublishedBudgets>,
+    transport: Arc<Transport>,
+    peer_client: Client,
+) -> super::accounts::Wiring {
+    super::accounts::Wiring {
+        budgets,
+        view: handles.view.clone(),
+        member_connections: transport,
+        peer_client,
+        logins: handles.logins.clone(),
+        audit_dropped: handles.metrics.control.audit_dropped.clone(),
+    }
+}
+
+/// Returns the handler for requests that other members send to this one.
+pub fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
+    let endpoints = MemberEndpoints { node: node.clone() };
+    Arc::new(move |request| {
+        let endpoints = endpoints.clone();
+        Box::pin(async move { endpoints.handle(request).await })
+    })
+}
+
+pub fn http_limits(config: &Config) -> runtime::Http2Limits {
+    runtime::Http2Limits {
+        max_concurrent_streams: config.max_concurrent_streams,
+        pings: config.server_pings(),
+        min_ping_interval: config.min_ping_interval(),
+    }
+}

@@ -1,0 +1,156 @@
+//! Answers who has created, changed or deleted a key, and when. The changes are in this member's store, their authors in
+//! the notes of the members that have received them ([`actd_control::accounts::authors`]).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    time::Duration,
+};
+
+use actd_control::accounts::authors::Author;
+use actd_replica::peer::client;
+use actd_store::{
+    auth::Access,
+    cluster::Member,
+    mvcc::{KeyRange, index::Index},
+};
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::{Caller, Error, Replica};
+
+/// Timeout for asking another member about authors.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The search for changes begins with this number of revisions.
+const FIRST_SEARCH: i64 = 10_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    Created,
+    Changed,
+    Deleted,
+}
+
+/// A change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub revision: i64,
+    pub key: Bytes,
+    pub kind: ChangeKind,
+    /// `None` if no member knows who has made this change.
+    pub author: Option<Author>,
+}
+
+pub struct Blame {
+    /// The newest changes first.
+    pub changes: Vec<Change>,
+    /// Members that did not answer, each with the reason.
+    pub missing_members: Vec<(String, String)>,
+}
+
+impl Replica {
+    /// Returns the newest changes in a range that are not compacted, and who has made them. The caller needs permission to
+    /// read the range.
+    pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
+        let may_read = |access: Access| access.check_read(key, range_end);
+        let view = self.checked_view(caller, false, may_read).await?;
+        let (kv, key, range_end) = (view.kv.clone(), key.to_vec(), range_end.to_vec());
+        // With many keys, the search would delay other requests on this thread.
+        let search = move || newest_changes(&kv.index, KeyRange::new(&key, &range_end), kv.revision, limit);
+        let found = self.limits.authors.run_blocking_from(caller.source(), search).await;
+        let mut changes = found.map_err(|e| Error::Storage(e.to_string()))?;
+        let revisions: BTreeSet<i64> = changes.iter().map(|change| change.revision).collect();
+        let members = view.members.iter().map(|member| self.ask_for_authors(caller, member, &revisions));
+        let (mut authors, mut missing_members) = (BTreeMap::new(), Vec::new());
+        for (member, answer) in view.members.iter().zip(join_all(members).await) {
+            match answer {
+                Ok(known) => authors.extend(known.into_iter().map(|author| (author.revision, author))),
+                Err(reason) => missing_members.push((member.name.clone(), reason)),
+            }
+        }
+        for change in &mut changes {
+            change.author = authors.get(&change.revision).cloned();
+        }
+        Ok(Blame { changes, missing_members })
+    }
+
+    /// Returns the authors of these changes, as far as this member knows them.
+    pub async fn authors_of(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
+        let permit = self.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
+        self.accounts.find_authors(revisions, permit).await
+    }
+
+    async fn ask_for_authors(
+        &self,
+        caller: &Caller,
+        member: &Member,
+        revisions: &BTreeSet<i64>,
+    ) -> Result<Vec<Author>, String> {
+        if member.id == self.settings.member_id {
+            return self.authors_of(caller, revisions.clone()).await.map_err(|e| e.to_string());
+        }
+        let ask = |url| self.peer_client.authors(url, self.member_connections.own_secret(), revisions, MEMBER_TIMEOUT);
+        client::ask_member(&member.peer_urls, ask).await.map_err(|e| match e {
+            client::Error::Unsupported { .. } => "it runs etcd, which does not record this".to_owned(),
+            e => e.to_string(),
+        })
+    }
+}
+
+/// Returns up to `limit` changes, the newest first.
+fn newest_changes(index: &Index, range: KeyRange<'_>, newest: i64, limit: usize) -> Vec<Change> {
+    let mut revisions = FIRST_SEARCH;
+    let found = loop {
+        let first = newest.saturating_sub(revisions).max(0);
+        let found = index.changes(range, first, newest);
+        if found.len() >= limit || first == 0 {
+            break found;
+        }
+        revisions = revisions.saturating_mul(10);
+    };
+    let change = |(revision, is_deleted, key): (actd_store::mvcc::Revision, bool, Bytes)| {
+        let is_new = || index.get(&key, revision.main).is_some_and(|meta| meta.created == revision.main);
+        let kind = match is_deleted {
+            true => ChangeKind::Deleted,
+            false if is_new() => ChangeKind::Created,
+            false => ChangeKind::Changed,
+        };
+        Change { revision: revision.main, key, kind, author: None }
+    };
+    let mut changes: Vec<Change> = found.into_iter().rev().take(limit).map(change).collect();
+    // A compaction keeps only the last change of a key, but the index still knows when it was created.
+    if range.is_single()
+        && let Some(oldest) = changes.last().filter(|oldest| oldest.kind == ChangeKind::Changed).cloned()
+        && let Some(meta) = index.get(&oldest.key, oldest.revision)
+        && changes.len() < limit
+    {
+        changes.push(Change { revision: meta.created, kind: ChangeKind::Created, ..oldest });
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_store::mvcc::test_support::TestStore;
+
+    use super::*;
+
+    #[test]
+    fn changes_of_a_key_are_found_newest_first() {
+        let mut db = TestStore::new();
+        for (key, value) in [("a", "1"), ("b", "1"), ("a", "2"), ("a", "3")] {
+            db.put(key, value);
+        }
+        let changes = |key: &str, end: &str, limit| {
+            let view = db.store.view();
+            let found =
+                newest_changes(&view.index, KeyRange::new(key.as_bytes(), end.as_bytes()), view.revision, limit);
+            found.into_iter().map(|change| (change.revision, change.kind)).collect::<Vec<_>>()
+        };
+        use ChangeKind::{Changed, Created};
+        assert_eq!(changes("a", "", 9), [(5, Changed), (4, Changed), (2, Created)]);
+        assert_eq!(changes("a", "z", 9), [(5, Changed), (4, Changed), (3, Created), (2, Created)]);
+        assert_eq!(changes("a", "", 1), [(5, Changed)]);
+        assert_eq!(changes("c", "", 9), []);
+    }
+}

@@ -1,0 +1,171 @@
+//! The caller of an operation.
+
+use std::{
+    borrow::Cow,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_kit::actor::{Owner, Permit, Source};
+use actd_store::request::{Error, ReplySender, Request};
+use opentelemetry::KeyValue;
+use tokio::{sync::oneshot, time::Sleep};
+
+use super::span_attributes;
+use crate::telemetry::Span;
+
+/// The origin of a call: the client, its credentials, and the runtime that waits for the response.
+///
+/// `Replica::user` determines the user from the credentials.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The number of the runtime in which the call waits. Responses are delivered to each runtime in batches.
+    runtime_number: usize,
+    /// True if a member of the cluster makes the call. Such a call needs no permission.
+    pub(super) is_member: bool,
+    /// Whose call it is. When calls wait at a full gate, the owners take turns, and so do the connections of an owner.
+    /// `None` if the call comes from this member itself.
+    pub owner: Option<Owner>,
+    /// Whether the call must not wait behind those of greedy clients.
+    is_ahead: bool,
+    /// Id of the client's connection, or 0 if there is no connection.
+    pub connection: u64,
+    /// The client's address. `None` for a Unix socket.
+    pub address: Option<SocketAddr>,
+    /// The time at which the client stops waiting.
+    pub deadline: Option<Instant>,
+    /// The token of the client's login. Forwarded calls contain it, so that the leader can check it.
+    pub token: Option<String>,
+    /// The user name in the client's certificate. It is used if the call has no token.
+    pub certificate_name: Option<Arc<str>>,
+    /// The tracing span of the call, or of its current step. Empty if the call is not traced.
+    pub span: Span,
+}
+
+impl Caller {
+    /// This member itself. Used for its actors, and for forwarded calls that another member has already
+    /// checked. Responses are delivered to the main runtime.
+    pub const MEMBER: Caller = Caller {
+        runtime_number: 0,
+        is_member: true,
+        owner: None,
+        is_ahead: false,
+        connection: 0,
+        address: None,
+        deadline: None,
+        token: None,
+        certificate_name: None,
+        span: Span::NONE,
+    };
+
+    /// Creates the caller for a client. `runtime_number` is the number of the RPC runtime that serves its connection,
+    /// beginning with 1.
+    pub fn client(runtime_number: usize) -> Self {
+        assert!(runtime_number > 0, "runtime 0 is the member's own");
+        Self { runtime_number, is_member: false, ..Self::MEMBER }
+    }
+
+    /// Creates the caller for a call that another member has forwarded with the token of its client.
+    pub fn forwarded(token: Option<String>) -> Self {
+        Self { is_member: false, token, ..Self::MEMBER }
+    }
+
+    /// Returns a caller with the permissions of a member, for requests that need no permission check. The
+    /// result keeps the runtime, owner, connection, address and tracing span of `self`, but has no deadline.
+    pub fn as_member(&self) -> Self {
+        Self {
+            runtime_number: self.runtime_number,
+            owner: self.owner.clone(),
+            connection: self.connection,
+            address: self.address,
+            span: self.span.clone(),
+            ..Self::MEMBER
+        }
+    }
+
+    /// Returns the same caller for a call that must not wait behind those of greedy clients, such as the renewal of a lease
+    /// or a health check.
+    pub fn ahead_of_clients(&self) -> Self {
+        Self { is_ahead: true, ..self.clone() }
+    }
+
+    /// Returns the same caller without its deadline, for work that continues after the call.
+    pub(super) fn without_deadline(&self) -> Self {
+        Self { deadline: None, ..self.clone() }
+    }
+
+    /// Returns the same caller with a new tracing span for one step of the call.
+    pub fn with_span(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Cow<'_, Self> {
+        if self.span.is_empty() {
+            return Cow::Borrowed(self);
+        }
+        Cow::Owned(Self { span: self.span.step(name, attributes), ..self.clone() })
+    }
+
+    /// Returns the same caller with a new tracing span for a request that goes into the log.
+    pub(super) fn with_request_span(&self, request: &Request) -> Cow<'_, Self> {
+        if self.span.is_empty() {
+            return Cow::Borrowed(self);
+        }
+        match span_attributes::logged(request) {
+            Some((name, attributes)) => self.with_span(name, || attributes),
+            None => Cow::Borrowed(self),
+        }
+    }
+
+    /// Returns the deadline for a step that begins now: after `limit`, or earlier if the client stops waiting before
+    /// that.
+    pub(super) fn deadline_within(&self, limit: Duration) -> Instant {
+        let latest = Instant::now() + limit;
+        self.deadline.map_or(latest, |deadline| deadline.min(latest))
+    }
+
+    pub(super) fn runtime_number(&self) -> usize {
+        self.runtime_number
+    }
+
+    /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.
+    pub(super) fn limited_owner(&self) -> Option<&Owner> {
+        self.owner.as_ref().filter(|_| !self.is_ahead)
+    }
+
+    /// Counts a request of `bytes` bytes towards the budget of its owner. If the owner exceeds its budget, returns a timer
+    /// for which the request must wait, or an error if this would take too long.
+    pub fn take_budget(&self, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
+        let Some(owner) = self.limited_owner().filter(|owner| owner.has_budget()) else { return Ok(None) };
+        let wait = owner.take(bytes, Instant::now())?;
+        Ok((!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait))))
+    }
+
+    /// Counts rows that were visited for this caller.
+    pub fn count_rows(&self, rows: usize) {
+        if let Some(owner) = &self.owner {
+            owner.usage.rows_read.fetch_add(rows as u64, Relaxed);
+        }
+    }
+
+    /// Notes that this caller reads many rows of this range, so that operators learn which keys it lists.
+    pub fn note_list(&self, key: &[u8], range_end: &[u8]) {
+        if let Some(owner) = &self.owner {
+            owner.usage.listed_prefix.add(key, range_end);
+        }
+    }
+
+    /// Returns the caller's place in the queue of a full gate.
+    pub fn source(&self) -> Source {
+        match &self.owner {
+            None => Source::MEMBER,
+            Some(owner) if self.is_ahead => owner.source(self.connection).ahead_of_clients(),
+            Some(owner) => owner.source(self.connection),
+        }
+    }
+
+    /// Creates a channel for one response. `permit` is released when the response arrives.
+    pub(super) fn reply_channel<T>(&self, permit: Permit) -> (ReplySender<T>, oneshot::Receiver<Result<T, Error>>) {
+        let (mut reply, answer) = ReplySender::new(self.runtime_number, permit);
+        reply.owner.clone_from(&self.owner);
+        (reply, answer)
+    }
+}

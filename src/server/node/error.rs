@@ -1,0 +1,131 @@
+//! The errors of calls. `api::status` maps them to the same gRPC codes as etcd.
+
+use actd_store::{auth, cluster::Refusal, mvcc, request, storage};
+
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Error {
+    /// An error that can also come from raft or the applier, for example a timeout or a missing permission.
+    #[error("{0}")]
+    Request(request::Error),
+    #[error("{0}")]
+    Invalid(#[from] Invalid),
+    /// The store of this member cannot be read, or the thread that did the work has failed.
+    #[error("{0}")]
+    Storage(String),
+    #[error("request is too large")]
+    RequestTooLarge,
+    #[error(
+        "the comparisons and operations of the transaction visit more than {limit} keys; use smaller ranges, or raise --max-txn-keys"
+    )]
+    TooManyKeys { limit: u64 },
+    /// This prefix has reached its budget. Clients get etcd's error for a full store.
+    #[error("{}", request::Error::NoSpace)]
+    PrefixFull { prefix: String },
+    #[error("request timed out, waiting for the applied index took too long")]
+    TimeoutAppliedIndex,
+    #[error("request timed out, possibly due to previous leader failure")]
+    TimeoutLeaderFailed,
+    #[error("request timed out, possibly due to connection lost")]
+    TimeoutConnectionLost,
+    #[error("no leader")]
+    NoLeader,
+    /// This member does not lead or cannot confirm that it leads. Only the leader has the deadlines of leases.
+    #[error("not a primary lessor")]
+    NotPrimaryLessor,
+    #[error("rpc not supported for learner")]
+    Learner,
+    #[error("re-configuration failed due to not enough started members")]
+    NotEnoughStarted,
+    #[error("unhealthy cluster")]
+    Unhealthy,
+    #[error("bad leader transferee")]
+    BadTransferee,
+    #[error("cluster version not found during downgrade")]
+    NoClusterVersion,
+    #[error("cluster has a downgrade job in progress")]
+    DowngradeInProgress,
+}
+
+/// Errors in a request itself, which do not depend on the stored data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Invalid {
+    #[error("key is not provided")]
+    EmptyKey,
+    /// An operation of a transaction contains no request. The text is the same as in etcd, although it describes
+    /// another error.
+    #[error("key not found")]
+    EmptyOperation,
+    #[error("value is provided")]
+    ValueProvided,
+    #[error("lease is provided")]
+    LeaseProvided,
+    #[error("too many operations in txn request")]
+    TooManyOperations,
+    #[error("duplicate key given in txn request")]
+    DuplicateKey,
+    #[error("invalid sort option")]
+    SortOption,
+    #[error("RangeStream does not support custom sort orders")]
+    StreamOrder,
+    #[error("RangeStream does not support revision filters")]
+    StreamFilter,
+    #[error("given member URLs are invalid")]
+    MemberUrls,
+    #[error("a member with this peer URL is running")]
+    MemberRuns,
+    #[error(
+        "the cluster cannot reach this member at its peer URL, so it is not certain that its data is lost; check the network, or run `actdctl member remove`"
+    )]
+    MemberUnreachable,
+    #[error("this member still leads, and no other one has taken over")]
+    MemberLeads,
+    #[error(
+        "only one learner can be added while a member runs etcd or is down, because its --max-learners is unknown; start \
+         that member, or if it runs etcd, add the learner with `actdctl member add --learner`"
+    )]
+    LearnerLimitUnknown,
+    #[error("the member with this peer URL was replaced, so it can only join as a standby")]
+    MemberWasReplaced,
+    #[error(
+        "authentication is enabled, but the new member has shown no certificate; use peer URLs with https and \
+         --peer-client-cert-auth, or add the member with `actdctl member add --learner` and promote it; if it has lost \
+         its data, remove its old ID first"
+    )]
+    MemberWithoutCertificate,
+    #[error("wrong downgrade target version format")]
+    DowngradeFormat,
+    #[error("invalid downgrade target version")]
+    DowngradeTarget,
+    #[error("unknown method")]
+    DowngradeAction,
+}
+
+impl From<request::Error> for Error {
+    fn from(e: request::Error) -> Self {
+        Error::Request(e)
+    }
+}
+
+impl From<auth::Error> for Error {
+    fn from(e: auth::Error) -> Self {
+        Error::Request(e.into())
+    }
+}
+
+impl From<mvcc::Error> for Error {
+    fn from(e: mvcc::Error) -> Self {
+        request::Error::try_from(e).map_or_else(Error::from, Error::Request)
+    }
+}
+
+impl From<storage::Error> for Error {
+    fn from(e: storage::Error) -> Self {
+        Error::Storage(e.to_string())
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        Error::Request(refusal.into())
+    }
+}

@@ -1,0 +1,87 @@
+//! Counts calls and connections for the monitor, and combines its [`Health`] with the current counters.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use actd_client::admin::problems::{STORE_FILLS, STORE_FULL};
+use actd_control::{accounts::owners, monitor::Health};
+use actd_store::mvcc::prefix_sizes;
+use arc_swap::Guard;
+
+use super::Node;
+
+/// The calls and connections of clients.
+pub struct Traffic {
+    calls: AtomicU64,
+    /// The number of client connections of each RPC runtime, which the runtime keeps up to date.
+    pub connection_counts: Vec<Arc<AtomicUsize>>,
+}
+
+impl Traffic {
+    pub(super) fn new(runtimes: usize) -> Self {
+        Self { calls: AtomicU64::new(0), connection_counts: (0..runtimes).map(|_| Arc::default()).collect() }
+    }
+
+    pub fn count_call(&self) {
+        self.calls.fetch_add(1, Relaxed);
+    }
+
+    /// Returns the number of gRPC calls since the process started.
+    pub fn calls(&self) -> u64 {
+        self.calls.load(Relaxed)
+    }
+
+    /// Returns the number of open client connections.
+    pub fn connections(&self) -> usize {
+        self.connection_counts.iter().map(|count| count.load(Relaxed)).sum()
+    }
+}
+
+impl Node {
+    /// Returns what the monitor has published last.
+    pub fn health(&self) -> Arc<Health> {
+        Guard::into_inner(self.replica.monitor.health())
+    }
+
+    /// Returns the average number of gRPC calls per second, in the last seconds.
+    pub fn calls_per_second(&self) -> Option<f64> {
+        let health = self.health();
+        let earlier = health.load.earlier_counters()?;
+        let calls = self.traffic.calls().saturating_sub(earlier.calls);
+        Some(calls as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
+    }
+
+    /// Returns the 99th percentile of the log's sync times in the last seconds. `None` if there were no syncs.
+    pub fn log_sync_p99(&self) -> Option<f64> {
+        let (health, sync_times) = (self.health(), self.replica.metrics.wal_sync_times.with(&[]));
+        sync_times.quantile(0.99, &sync_times.counts().since(&health.load.earlier_counters()?.log_syncs))
+    }
+
+    /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
+    pub fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
+        let describe = |(prefix, owner): (String, String)| match shows_keys {
+            true => format!("writes of {owner} below {prefix} are refused"),
+            false => format!("writes of {owner} are refused"),
+        };
+        self.replica.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
+    }
+
+    /// Names the keys behind the current problems. While authentication is enabled, the texts of problems do not contain
+    /// them, because everyone can read these texts.
+    pub fn keys_behind_problems(&self) -> Vec<String> {
+        let now = Instant::now();
+        let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
+        found.extend(self.full_prefixes(true));
+        if self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
+            && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
+        {
+            found.push(format!("most of the data is below {}", String::from_utf8_lossy(&prefix)));
+        }
+        found
+    }
+}

@@ -1,0 +1,149 @@
+//! Reads and writes of keys. Range requests of gRPC clients are handled in `api::kv`, which can send a long response in
+//! pieces.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use actd_client::pb::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
+use actd_control::accounts::budgets::Growth;
+use actd_store::{
+    auth::Access,
+    mvcc::{self, range, txn},
+};
+
+use super::{Caller, Error, Replica, span_attributes, validate};
+
+/// If a physical compaction takes long, its client gets the response this long before it would stop waiting.
+const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
+
+/// Reads and writes keys.
+#[derive(Clone)]
+pub struct Keys {
+    pub(super) replica: Arc<Replica>,
+}
+
+impl Keys {
+    pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
+        self.check_budgets(caller, |view, prefix| Growth::of_put(view, prefix, &request))?;
+        self.replica.check_quota(txn::put_cost(&request))?;
+        validate::put(&request)?;
+        self.replica.propose(caller, request).await
+    }
+
+    pub async fn delete_range(
+        &self,
+        caller: &Caller,
+        request: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Error> {
+        validate::delete_range(&request)?;
+        self.replica.propose(caller, request).await
+    }
+
+    /// Checks a transaction, which may be read-only.
+    pub fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
+        self.check_budgets(caller, |view, prefix| Growth::of_txn(view, prefix, request))?;
+        self.replica.check_quota(txn::txn_cost(request))?;
+        validate::txn(request, self.replica.settings.max_txn_ops)?;
+        Ok(())
+    }
+
+    /// Refuses a request that would exceed the budget of a prefix.
+    fn check_budgets(&self, caller: &Caller, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Result<(), Error> {
+        let budgets = self.replica.accounts.budgets.current();
+        if !budgets.prefixes.is_empty()
+            && let Some(prefix) = budgets.exceeded_prefix(&self.replica.view.load().kv, growth)
+        {
+            self.replica.accounts.add_refusal(prefix, caller.owner.as_ref());
+            return Err(Error::PrefixFull { prefix: prefix.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Executes a transaction that writes. The caller must have checked it with [`Self::check_txn`].
+    pub async fn write_txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
+        // Limit the number of keys, because a small request can visit all keys many times. While it is applied, all
+        // other writes wait.
+        let limit = self.replica.settings.max_txn_keys;
+        if txn::count_visited_keys(&self.replica.view.load().kv, &request, limit) > limit {
+            // Callers must not learn how many keys there are in ranges that they may not read.
+            self.replica.check_permission(caller, |access| access.check_txn(&request)).await?;
+            return Err(Error::TooManyKeys { limit });
+        }
+        self.replica.propose(caller, request).await
+    }
+
+    /// Checks and executes a transaction that writes.
+    pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
+        self.check_txn(caller, &request)?;
+        self.write_txn(caller, request).await
+    }
+
+    pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse, Error> {
+        self.replica.require_root(caller).await?;
+        let CompactionRequest { revision, physical } = request;
+        let is_new = revision > self.replica.view.load().kv.compact_revision;
+        let mut compaction = pin!(self.replica.propose(caller, request));
+        let answer_time = caller.deadline.and_then(|deadline| deadline.checked_sub(COMPACTION_ANSWER_RESERVE));
+        if let Some(answer_time) = answer_time.filter(|_| physical && is_new) {
+            if let Ok(answer) = tokio::time::timeout_at(answer_time.into(), &mut compaction).await {
+                return answer;
+            }
+            let view = self.replica.view.load_full();
+            if view.kv.compact_revision >= revision {
+                // The compaction is applied, so the old revisions are unreadable. Their rows are deleted in the
+                // background. After a restart, the deletion continues. A defragmentation waits until it is complete.
+                return Ok(CompactionResponse { header: Some(self.replica.header_of(&view)) });
+            }
+        }
+        compaction.await
+    }
+
+    /// Reads a whole range. Use it only for short responses: `api::kv` sends long responses to clients in pieces.
+    pub async fn range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
+        self.replica.metrics.store.ranges.increment(1);
+        let caller = &caller.with_span("range", || span_attributes::range(&request));
+        let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
+        let view = self.replica.checked_view(caller, request.serializable, may_read).await?;
+        let (view, answer) =
+            self.replica.read(view, |view| range::range(&view.kv, &*self.replica.storage, &request))?;
+        Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use actd_client::pb::etcdserverpb::compare::TargetUnion::ModRevision;
+    use actd_replica::raft::Input;
+    use actd_store::{
+        apply::View,
+        mvcc::test_support::{TestStore, compare, op, put, txn},
+    };
+
+    use super::*;
+    use crate::node::test_support::test_node;
+
+    #[tokio::test]
+    async fn a_transaction_that_visits_too_many_keys_is_not_proposed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, inbox) = test_node(dir.path());
+        let mut db = TestStore::new();
+        for key in ["a", "b", "c", "d", "e"] {
+            db.put(key, "");
+        }
+        let view = View { kv: Arc::new(db.store.view()), ..View::clone(&node.replica.view.load()) };
+        node.replica.view.publish(Arc::new(view));
+        let request = |compares| {
+            let compares = vec![compare("a", "z", 1, ModRevision(0)); compares];
+            node.keys.write_txn(&Caller::MEMBER, txn(compares, vec![op(put("a", ""))], vec![]))
+        };
+        // The limit of the test node is 10 keys.
+        assert_eq!(request(2).await, Err(Error::TooManyKeys { limit: 10 }));
+        assert!(inbox.try_recv().is_none());
+        assert!(tokio::time::timeout(Duration::from_millis(10), request(1)).await.is_err(), "raft gives no answer");
+        assert!(matches!(inbox.try_recv(), Some(Input::Propose(_))));
+    }
+}

@@ -1,0 +1,61 @@
+//! Calls that only the leader can answer: promotions of learners, renewals of leases, and their remaining time.
+
+use std::time::Duration;
+
+use actd_replica::peer::client;
+use actd_store::request;
+use tokio::time::Instant;
+
+use super::{Error, Replica};
+
+/// Pause between two attempts to reach the leader (L-10).
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Replica {
+    /// Repeats a call until the leader answers or the request timeout expires. Each attempt first runs `try_here`,
+    /// which fails with [`request::Error::NotLeader`] if another member leads, or if this member cannot answer yet.
+    /// Then `forward` sends the call to each URL of the leader. Both functions receive the time that is left.
+    pub(super) async fn call_leader<T, H, F>(
+        &self,
+        try_here: impl Fn(Duration) -> H,
+        forward: impl Fn(String, Duration) -> F,
+    ) -> Result<T, Error>
+    where
+        H: Future<Output = Result<T, Error>>,
+        F: Future<Output = Result<T, client::Error>>,
+    {
+        let deadline = Instant::now() + self.settings.request_timeout;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        loop {
+            match try_here(time_left()).await {
+                Err(Error::Request(request::Error::NotLeader)) => {}
+                answer => return answer,
+            }
+            for url in self.leader_urls() {
+                // Boxed, so that calls on the leader need not allocate and copy this large future.
+                match Box::pin(forward(url, time_left())).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(client::Error::Refused(e)) => return Err(e.into()),
+                    Err(e) => tracing::debug!("cannot forward a request to the leader: {e}"),
+                }
+            }
+            if time_left() <= RETRY_INTERVAL {
+                return Err(self.leader_timeout_error());
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the error for a call to the leader that has timed out.
+    pub(super) fn leader_timeout_error(&self) -> Error {
+        if self.raft_status.read().leader == 0 { Error::NoLeader } else { request::Error::Timeout.into() }
+    }
+
+    /// Returns the peer URLs of the leader. The list is empty if there is no leader, or if this member leads.
+    fn leader_urls(&self) -> Vec<String> {
+        let raft = self.raft_status.read();
+        let view = self.view.load();
+        let leader = view.members.get(raft.leader).filter(|_| !raft.is_leader);
+        leader.map(|member| member.peer_urls.clone()).unwrap_or_default()
+    }
+}

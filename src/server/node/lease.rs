@@ -1,0 +1,341 @@
+//! Lease operations. Only the leader has the deadlines of leases. So if a client renews a lease on a follower, or asks
+//! how much time a lease has left, the follower forwards the request to the leader.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::{
+    LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use actd_store::{
+    lease::{
+        APPLY_TIMEOUT, Backlog,
+        actor::{LeaseMessage, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
+    },
+    mvcc::txn::LEASE_GRANT_COST,
+    request,
+};
+use bytes::Bytes;
+use opentelemetry::KeyValue;
+use tokio::sync::oneshot;
+
+use super::{Caller, Error, Replica};
+
+/// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
+const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// After such a timeout, these renewals do not wait at all for this time.
+const NO_WAIT_MS: u64 = 2_000;
+/// Pause before the lease actor is asked again, if it has no deadline for a new lease yet.
+const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The result of one attempt to renew a lease on this member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RenewalOutcome {
+    /// The lease was renewed. Its time to live is this number of seconds.
+    Ttl(i64),
+    /// The lease actor has not received the lease or the change of leadership yet (H-38), or this member no longer
+    /// leads. Retry.
+    Retry,
+    /// The lease has expired, but is not revoked yet. Retry.
+    Expired,
+}
+
+pub struct Leases {
+    replica: Arc<Replica>,
+    /// The lease expirer.
+    pub actor: LeaseSender,
+    /// Deadlines are in milliseconds since this instant.
+    pub clock_start: Instant,
+    /// The value of [`actd_replica::raft::Status::pause_count`] when a quorum last confirmed that this member leads. If the
+    /// process was paused since then, for example together with its machine, another member may lead now.
+    pause_count_at_confirmation: AtomicU64,
+    /// Until this time since `clock_start`, the applier counts as late. See [`NO_WAIT_MS`].
+    late_until_ms: AtomicU64,
+    /// A renewal holds a clone while it waits for a read round or a proposal, which both need the applier.
+    blocked_renewals: Arc<()>,
+}
+
+impl Leases {
+    pub(super) fn new(replica: Arc<Replica>, actor: LeaseSender) -> Self {
+        Self {
+            replica,
+            actor,
+            clock_start: Instant::now(),
+            pause_count_at_confirmation: AtomicU64::new(0),
+            late_until_ms: AtomicU64::new(0),
+            blocked_renewals: Arc::default(),
+        }
+    }
+
+    /// Returns the committed entries that are not applied yet, if renewals cannot be answered without them.
+    pub fn backlog_of_renewals(&self) -> Option<Backlog> {
+        let (applied, commit) = (self.replica.view.load().applied_index, self.replica.raft_status.read().commit);
+        let needs_applier =
+            !self.replica.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
+        (needs_applier && applied < commit).then_some(Backlog { applied, commit })
+    }
+
+    pub async fn lease_grant(
+        &self,
+        caller: &Caller,
+        mut request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, Error> {
+        self.replica.check_quota(LEASE_GRANT_COST)?;
+        while request.id == 0 {
+            // Choose an unused positive id. If another request uses the same id first, the applier rejects this one.
+            let id = self.replica.request_ids.next_lease_id();
+            if !self.replica.view.load().leases.contains(id) {
+                request.id = id;
+            }
+        }
+        self.replica.require_user(caller).await?;
+        request.ttl = request.ttl.max(self.replica.settings.min_lease_ttl);
+        self.replica.propose(caller, request).await
+    }
+
+    pub async fn lease_revoke(
+        &self,
+        caller: &Caller,
+        request: LeaseRevokeRequest,
+    ) -> Result<LeaseRevokeResponse, Error> {
+        self.replica.require_user(caller).await?;
+        self.replica.propose(caller, request).await
+    }
+
+    /// Lists all leases. On the leader, the lease that expires next is the first. The caller needs permission to read
+    /// the keys of all leases.
+    pub async fn lease_leases(&self, caller: &Caller, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
+        let user = self.replica.user(caller).await?;
+        let (answer, ids_by_expiry) = oneshot::channel();
+        let ids_by_expiry = match self.actor.try_send(LeaseMessage::List { answer }) {
+            Ok(()) => ids_by_expiry.await.unwrap_or_default(),
+            Err(_) => Vec::new(),
+        };
+        let view = self.replica.view.load_full();
+        view.auth.access(&user, &view.leases).check_lease_list()?;
+        let ids = if ids_by_expiry.is_empty() { view.leases.ids().collect() } else { ids_by_expiry };
+        let leases = ids.into_iter().filter(|id| view.leases.contains(*id)).map(|id| LeaseStatus { id }).collect();
+        Ok(LeaseLeasesResponse { header: Some(self.replica.header_of(&view)), leases })
+    }
+
+    /// Renews a lease on the leader. Returns the new time to live in seconds, or 0 if the lease does not exist.
+    pub async fn renew_lease(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
+        let caller = &caller.with_span("lease_renew", || vec![KeyValue::new("id", id)]);
+        let try_here = |time_left| async move {
+            let renewal = tokio::time::timeout(time_left, self.renew_lease_here(caller, id, Duration::MAX)).await;
+            match renewal.map_err(|_| self.replica.leader_timeout_error())?? {
+                RenewalOutcome::Ttl(ttl) => Ok(ttl),
+                RenewalOutcome::Retry | RenewalOutcome::Expired => Err(request::Error::NotLeader.into()),
+            }
+        };
+        let forward =
+            |url: String, time_left| async move { self.replica.peer_client.renew_lease(&url, id, time_left).await };
+        match self.replica.call_leader(try_here, forward).await {
+            Err(Error::Request(request::Error::LeaseNotFound)) => Ok(0),
+            renewed => renewed,
+        }
+    }
+
+    /// Renews a lease if this member leads. If the lease has expired, waits up to `revocation_wait` until it is
+    /// revoked. Fails with [`request::Error::LeaseNotFound`] if the lease does not exist or was revoked.
+    pub async fn renew_lease_here(
+        &self,
+        caller: &Caller,
+        id: i64,
+        revocation_wait: Duration,
+    ) -> Result<RenewalOutcome, Error> {
+        if !self.replica.raft_status.read().is_leader {
+            // Check the permission here, because the leader does not check it for forwarded renewals.
+            self.replica.check_renewal(caller, id).await?;
+            return Err(request::Error::NotLeader.into());
+        }
+        // First wait until this member has applied all committed entries, because another member may already have told
+        // its client that a lease was granted or revoked (H-38, H-41). If this wait times out, the renewal fails. With
+        // `fast_lease_keep_alive`, it fails only if the lease is unknown.
+        let is_fast = self.replica.settings.fast_lease_keep_alive;
+        let applied = match is_fast && self.replica.view.load().leases.contains(id) {
+            true => {
+                self.wait_briefly_until_applied().await;
+                Ok(())
+            }
+            false => self.wait_until_applied().await,
+        };
+        if !is_fast {
+            applied.clone()?;
+        }
+        self.replica.check_renewal(caller, id).await?;
+        let term = self.replica.raft_status.read().term;
+        let renewed_ttl =
+            self.replica.view.load().leases.renew(id, elapsed_ms_rounded_up(self.clock_start, Instant::now()));
+        let renewed = match renewed_ttl {
+            Some(ttl) => Some(RenewalAnswer::Ttl { ttl, clear_checkpoint: false }),
+            None => {
+                let (answer, renewed) = oneshot::channel();
+                match self.actor.try_send(LeaseMessage::Renew { id, answer }) {
+                    Ok(()) => match tokio::time::timeout(revocation_wait, renewed).await {
+                        Ok(renewed) => renewed.ok(),
+                        Err(_) => return Ok(RenewalOutcome::Expired),
+                    },
+                    Err(_) => None,
+                }
+            }
+        };
+        // Confirm the leadership only now, so that a pause of the process during the renewal is noticed. If the lease
+        // is unknown, always ask a quorum. Otherwise a client could stop renewing a lease that a newer leader knows.
+        let is_unknown =
+            matches!(renewed, Some(RenewalAnswer::Unknown)) && !self.replica.view.load().leases.contains(id);
+        if !matches!(renewed, Some(RenewalAnswer::NotLeader) | None)
+            && !self.confirm_leadership(caller, is_unknown).await?
+        {
+            return Ok(RenewalOutcome::Retry);
+        }
+        let not_found = Err(request::Error::LeaseNotFound.into());
+        match renewed {
+            Some(RenewalAnswer::Ttl { ttl, clear_checkpoint }) => {
+                if clear_checkpoint {
+                    let _blocked = self.blocked_renewals.clone();
+                    let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
+                    // If another member leads by now, it may have loaded the old checkpoint, so the lease must be
+                    // renewed there.
+                    match Box::pin(self.replica.propose_as_leader(term, LeaseCheckpointRequest { checkpoints })).await {
+                        Err(Error::Request(request::Error::NotLeader)) => return Ok(RenewalOutcome::Retry),
+                        cleared => cleared?,
+                    };
+                }
+                self.replica.metrics.leases_renewed.increment(1);
+                // The lease may have been revoked during the renewal, so check now whether it still exists (H-41).
+                if self.replica.view.load().leases.contains(id) { Ok(RenewalOutcome::Ttl(ttl)) } else { not_found }
+            }
+            Some(RenewalAnswer::Revoked) => not_found,
+            Some(RenewalAnswer::Unknown) if !self.replica.view.load().leases.contains(id) => applied.and(not_found),
+            Some(RenewalAnswer::Unknown | RenewalAnswer::NotLeader) | None => Ok(RenewalOutcome::Retry),
+        }
+    }
+
+    /// Returns whether this member leads. If the process was paused for a while, another member may have become leader.
+    /// So the first call after each pause asks a quorum (L-11). If `must_ask_quorum` is true, the call asks a quorum
+    /// even if there was no pause.
+    async fn confirm_leadership(&self, caller: &Caller, must_ask_quorum: bool) -> Result<bool, Error> {
+        let (raft, pauses) = (self.replica.raft_status.read(), self.replica.raft_status.pause_count(Instant::now()));
+        let is_confirmed = !must_ask_quorum && pauses == Some(self.pause_count_at_confirmation.load(Ordering::Relaxed));
+        if !raft.is_leader || raft.is_only_member || is_confirmed {
+            return Ok(raft.is_leader);
+        }
+        let _blocked = self.blocked_renewals.clone();
+        self.replica.linearizable_view(&caller.ahead_of_clients()).await.map_err(|_| Error::NotPrimaryLessor)?;
+        // The read also succeeds if another member has become leader, so check again whether this member leads.
+        let now = self.replica.raft_status.read();
+        let leads = now.is_leader && now.term == raft.term;
+        if leads && let Some(pauses) = pauses {
+            self.pause_count_at_confirmation.store(pauses, Ordering::Relaxed);
+        }
+        Ok(leads)
+    }
+
+    /// Waits until this member has applied every entry that it knows to be committed.
+    async fn wait_until_applied(&self) -> Result<(), Error> {
+        self.wait_for_applier(APPLY_TIMEOUT).await
+    }
+
+    /// Like [`Self::wait_until_applied`], but returns at once while the applier is known to be late. A stream handles one
+    /// renewal at a time, so its leases would expire if each of them waited for a slow disk.
+    async fn wait_briefly_until_applied(&self) {
+        let now_ms = || elapsed_ms_rounded_up(self.clock_start, Instant::now());
+        let is_late = now_ms() < self.late_until_ms.load(Ordering::Relaxed);
+        if !is_late && self.wait_for_applier(FAST_APPLY_TIMEOUT).await.is_err() {
+            self.late_until_ms.store(now_ms() + NO_WAIT_MS, Ordering::Relaxed);
+        }
+    }
+
+    async fn wait_for_applier(&self, timeout: Duration) -> Result<(), Error> {
+        let commit = self.replica.raft_status.read().commit;
+        if self.replica.view.load().applied_index >= commit {
+            return Ok(());
+        }
+        let applied = self.replica.view.until(|view| view.applied_index >= commit);
+        tokio::time::timeout(timeout, applied).await.map(drop).map_err(|_| Error::TimeoutAppliedIndex)
+    }
+
+    /// Returns the remaining and the granted time of a lease in seconds. If the request asks for them, also returns its
+    /// keys.
+    pub async fn lease_time_to_live(
+        &self,
+        caller: &Caller,
+        LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, Error> {
+        self.replica.require_user(caller).await?;
+        let response = self.time_to_live_unchecked(id, keys).await?;
+        if !response.keys.is_empty() {
+            // Check the permission for the keys in the response, not for those in this member's view: the leader may
+            // have applied newer entries.
+            self.replica
+                .check_permission(caller, |access| access.check_key_names(response.keys.iter().map(|key| &key[..])))
+                .await?;
+        }
+        Ok(response)
+    }
+
+    /// Like [`Self::lease_time_to_live`], but checks no permissions.
+    async fn time_to_live_unchecked(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
+        let try_here = |_| async move {
+            match self.replica.raft_status.read().is_leader {
+                true => self.time_to_live_here(id, with_keys).await,
+                false => Err(request::Error::NotLeader.into()),
+            }
+        };
+        let forward = |url: String, time_left| async move {
+            let response = self.replica.peer_client.lease_time_to_live(&url, id, with_keys, time_left).await?;
+            Ok(LeaseTimeToLiveResponse { header: Some(self.replica.header_of(&self.replica.view.load())), ..response })
+        };
+        match self.replica.call_leader(try_here, forward).await {
+            Err(Error::Request(request::Error::LeaseNotFound)) => {
+                let header = Some(self.replica.header_of(&self.replica.view.load()));
+                Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() })
+            }
+            response => response,
+        }
+    }
+
+    /// Like [`Self::lease_time_to_live`], but only for the leader, and checks no permissions. Fails with
+    /// [`request::Error::LeaseNotFound`] if the lease does not exist, and with [`request::Error::LeaderChanged`] if
+    /// this member does not lead (L-23).
+    pub async fn time_to_live_here(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
+        self.wait_until_applied().await?;
+        let deadline = Instant::now() + APPLY_TIMEOUT;
+        loop {
+            let raft = self.replica.raft_status.read();
+            if !raft.is_leader {
+                return Err(request::Error::LeaderChanged.into());
+            }
+            let (answer, remaining) = oneshot::channel();
+            let remaining = match self.actor.try_send(LeaseMessage::Remaining { id, answer }) {
+                Ok(()) => remaining.await.ok().flatten(),
+                Err(_) => None,
+            };
+            let view = self.replica.view.load_full();
+            match (view.leases.ttl(id), remaining) {
+                (Some(granted_ttl), Some(ms)) => {
+                    let keys =
+                        if with_keys { view.leases.keys(id).map(Bytes::copy_from_slice).collect() } else { vec![] };
+                    let (header, ttl) = (Some(self.replica.header_of(&view)), ms.div_euclid(1000));
+                    return Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
+                }
+                // A new leader might not know all leases until it has applied an entry of its own term.
+                (None, _) if view.applied_term >= raft.term => return Err(request::Error::LeaseNotFound.into()),
+                _ => {}
+            }
+            // The lease has no deadline yet, because it was just granted or this member has just become leader.
+            if Instant::now() >= deadline {
+                return Err(Error::TimeoutAppliedIndex);
+            }
+            tokio::time::sleep(REMAINING_TIME_RETRY_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! How a member stops or leaves its cluster without errors for clients.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_kit::{
+    logs::LogRateLimiter,
+    sim::{self, Bug},
+};
+use actd_replica::{peer::MemberReport, raft};
+use actd_store::{
+    cluster::{Refusal, ids},
+    request,
+};
+
+use super::{Caller, Error, Invalid, Membership};
+
+/// How long a member tries to leave its cluster.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Whether another member goes on running. The first variant is the best for a new leader.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Plan {
+    Stays,
+    Unknown,
+    Stops,
+}
+
+impl Plan {
+    fn of(id: u64, reports: &BTreeMap<u64, MemberReport>) -> Self {
+        reports.get(&id).map_or(Self::Unknown, |report| if report.is_stopping { Self::Stops } else { Self::Stays })
+    }
+}
+
+/// Clears a flag when it is dropped.
+struct ClearOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for ClearOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Relaxed);
+    }
+}
+
+impl Membership {
+    /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).
+    pub async fn hand_over_leadership(&self) {
+        self.replica.is_stopping.store(true, Relaxed);
+        self.hand_over_within(self.replica.settings.request_timeout).await;
+    }
+
+    async fn hand_over_within(&self, timeout: Duration) {
+        let status = &self.replica.raft_status;
+        let now = status.read();
+        if !now.is_leader || now.is_only_member {
+            return;
+        }
+        // The last reports are too old, because members often stop at the same time.
+        let reports = self.current_reports().await;
+        let Some((to, _)) = self.replica.successor(|id| Plan::of(id, &reports)) else { return };
+        tracing::info!(to = ids::hex(to), "transferring leadership");
+        self.replica.raft.control(raft::Control::TransferLeadership { to });
+        let transferred = status.until(|now| !now.is_leader && now.leader != 0);
+        if tokio::time::timeout(timeout, transferred).await.is_err() {
+            tracing::warn!("leadership was not transferred in time");
+        }
+    }
+
+    /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they
+    /// get no errors. The process ends after the removal. Nothing more is proposed after this future was dropped.
+    pub async fn leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
+        self.replica.is_stopping.store(true, Relaxed);
+        let is_stopping = ClearOnDrop(&self.replica.is_stopping);
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        retry_until(deadline, || self.prepare_to_leave()).await?;
+        drain_clients().await;
+        retry_until(deadline, || self.remove_self()).await?;
+        std::mem::forget(is_stopping);
+        Ok(())
+    }
+
+    /// Checks that the others keep a quorum without this member, and makes one of them the leader.
+    async fn prepare_to_leave(&self) -> Result<(), Error> {
+        let settings = &self.replica.settings;
+        loop {
+            // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
+            self.replica.linearizable_view(&self.short_call()).await?;
+            if !sim::has(Bug::LeaveWithoutQuorum) {
+                self.check_removal(settings.member_id, &self.current_reports().await)?;
+            }
+            if !self.replica.raft_status.read().is_leader {
+                return Ok(());
+            }
+            // A transfer fails after one election timeout. Writes go on during the second one.
+            self.hand_over_within(2 * settings.election_timeout).await;
+            // Writes of other members may still be on their way to this one. It can pass them on only while it is a member.
+            tokio::time::sleep(settings.election_timeout / 2).await;
+            if self.replica.raft_status.read().is_leader {
+                return Err(Invalid::MemberLeads.into());
+            }
+        }
+    }
+
+    async fn remove_self(&self) -> Result<(), Error> {
+        // The members and the leader may have changed since the last check.
+        self.prepare_to_leave().await?;
+        match self.replica.remove_self_as_follower(&self.short_call()).await {
+            Ok(_) | Err(Error::Request(request::Error::Member(Refusal::NotFound | Refusal::Removed))) => Ok(()),
+            Err(Error::Request(request::Error::NotLeader)) => Err(Invalid::MemberLeads.into()),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Returns a caller that does not wait long, because the leader drops a removal without a response while another one is
+    /// in progress. Raft drops a request at its deadline, so it cannot be proposed much later.
+    fn short_call(&self) -> Caller {
+        let mut caller = Caller::MEMBER;
+        caller.deadline = Some(Instant::now() + 2 * self.replica.settings.election_timeout);
+        caller
+    }
+}
+
+/// Repeats a step of leaving. The cluster can be unhealthy for a moment, for example because another member has just left.
+async fn retry_until<F>(deadline: Instant, step: impl Fn() -> F) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>>,
+{
+    let mut log_limiter = LogRateLimiter::default();
+    loop {
+        match step().await {
+            Err(e) if Instant::now() < deadline => {
+                if let Some(suppressed) = log_limiter.admit() {
+                    tracing::info!(suppressed, "cannot leave the cluster yet: {e}");
+                }
+            }
+            result => return result,
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,90 @@
+//! Limits on the concurrent work of a member. Each limit applies to all callers together.
+
+use std::thread;
+
+use actd_kit::actor::{Gate, Registry};
+
+use super::proposal_window::ProposalWindow;
+
+/// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
+/// twice as high, so that new entries can still be written to the log in that case.
+pub const PROPOSALS_MAX: usize = 10_000;
+/// Limit on the total size of unfinished proposals. It allows about 40 requests of the maximum size, or 10,000 requests
+/// of 6 KiB.
+pub const PROPOSAL_BYTES_MAX: usize = 64 << 20;
+/// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
+/// The limit is high, because each read needs little memory.
+pub const READS_MAX: usize = 20_000;
+/// Limit on the memory for responses that are sent in pieces. Each piece has up to 1 MiB.
+const ANSWER_PIECES_BYTES_MAX: usize = 64 << 20;
+/// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
+/// when no other long response is in memory.
+const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
+/// Number of long lists that are read and sent at the same time, for each core. The others wait for their turn.
+const LISTS_PER_CORE: usize = 2;
+/// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
+/// other members, so that neither must wait for the other.
+const HASH_THREADS_MAX: usize = 2;
+
+/// Returns the number of threads that hash passwords: half of the cores, so that passwords cannot occupy all cores.
+fn password_threads() -> usize {
+    thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
+}
+
+pub struct Limits {
+    /// Limits unfinished proposals.
+    pub proposals: Gate,
+    pub proposal_window: ProposalWindow,
+    /// Limits reads that wait for a read round.
+    pub reads: Gate,
+    /// Limits the memory for responses that are sent in pieces.
+    pub answer_pieces: Gate,
+    /// Limits the memory for long responses that are sent as a whole.
+    pub whole_answers: Gate,
+    /// Limits the long lists that are read and sent at the same time.
+    pub lists: Gate,
+    /// Limits the threads that search for the authors of changes.
+    pub authors: Gate,
+    /// Limits the threads that compute hashes of all data for clients.
+    pub client_hashes: Gate,
+    /// Limits the threads that compute hashes to compare the data of members.
+    pub member_hashes: Gate,
+    /// Limits the threads that compute hashes for the regular comparison of all members. There is only one, because
+    /// this comparison must not slow down clients.
+    pub slow_hashes: Gate,
+    /// Limits the threads that hash passwords.
+    pub passwords: Gate,
+}
+
+/// Returns the part of the memory for clients that long responses can use while they are read as a whole.
+pub fn whole_answers_bytes(client_memory_max: usize) -> usize {
+    WHOLE_ANSWERS_BYTES_MAX.min(client_memory_max / 4)
+}
+
+impl Limits {
+    pub fn new(registry: &Registry, client_memory_max: usize) -> Self {
+        let whole_answers_bytes = whole_answers_bytes(client_memory_max);
+        let gate = |name, slots, bytes| {
+            let gate = Gate::new(name, slots, bytes);
+            registry.add_gate(&gate);
+            gate
+        };
+        let lists = LISTS_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
+        let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
+        Self {
+            proposal_window: ProposalWindow::new(proposals.clone()),
+            proposals,
+            reads: gate("reads", READS_MAX, READS_MAX),
+            // Only the memory is limited. The limit on the number of responses is too high to have an effect.
+            answer_pieces: gate("answer_pieces", ANSWER_PIECES_BYTES_MAX, ANSWER_PIECES_BYTES_MAX),
+            whole_answers: gate("answers_whole", whole_answers_bytes, whole_answers_bytes),
+            // Only the number is limited.
+            lists: gate("lists", lists, usize::MAX),
+            authors: gate("authors", 1, 1),
+            client_hashes: gate("client_hashes", HASH_THREADS_MAX, HASH_THREADS_MAX),
+            member_hashes: gate("member_hashes", HASH_THREADS_MAX, HASH_THREADS_MAX),
+            slow_hashes: gate("slow_hashes", 1, 1),
+            passwords: gate("passwords", password_threads(), password_threads()),
+        }
+    }
+}

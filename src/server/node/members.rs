@@ -1,0 +1,390 @@
+//! Membership changes.
+//!
+//! The member that receives a request checks its connections to the other members (`--strict-reconfig-check`). The
+//! applier checks the rules that depend only on the member list, because their result is the same on every member.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use actd_client::{
+    admin::problems::{DISK_HANGS, WRITES_PAUSED},
+    pb::etcdserverpb::{
+        MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+        MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+        ResponseHeader,
+    },
+};
+use actd_kit::go::Url;
+use actd_replica::peer::{MemberReport, client};
+use actd_store::{
+    cluster::{
+        Change, Member, Members, Refusal, ids,
+        learners::LearnerLimit,
+        reconfig::{UnsafeChange, Voters},
+        repair::{self, Admission},
+    },
+    request,
+};
+use futures_util::future::join_all;
+
+use super::{Caller, Error, Invalid, Replica};
+
+/// A member counts as healthy after it has been connected for this time.
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
+/// How many tenths of the leader's log a learner must have before it can be promoted.
+const IN_SYNC_TENTHS: u128 = 9;
+
+/// How long this member waits for the others to say how they are.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The members of the cluster, and their releases.
+pub struct Membership {
+    pub(super) replica: Arc<Replica>,
+    /// Lets one member join at a time. Otherwise two could both find the last place free, and appliers with different
+    /// settings would disagree about an addition without a mark.
+    pub(super) admissions: tokio::sync::Semaphore,
+}
+
+impl Membership {
+    pub async fn member_list(&self, caller: &Caller, request: MemberListRequest) -> Result<MemberListResponse, Error> {
+        self.replica.reject_invalid_token(caller)?;
+        let view = match request.linearizable {
+            true => self.replica.linearizable_view(caller).await?,
+            false => self.replica.view.load_full(),
+        };
+        self.replica.require_user(caller).await?;
+        Ok(MemberListResponse { header: self.member_header(), members: view.members.list() })
+    }
+
+    pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, Error> {
+        let peer_urls = parse_peer_urls(&request.peer_urls).ok_or(Invalid::MemberUrls)?;
+        self.replica.require_root(caller).await?;
+        self.check_reconfig(|voters| voters.may_add(request.is_learner))?;
+        let id = ids::member_id_for_add(&peer_urls, unix_secs());
+        let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
+        let added = (&member).into();
+        let change = match member.is_learner {
+            true => {
+                let members = &self.replica.linearizable_view(caller).await?.members;
+                // The applier would find this first, too.
+                if members.with_any_url(&member.peer_urls).is_some() {
+                    return Err(Refusal::PeerUrlExists.into());
+                }
+                let limit = self.learner_limit(members, &[], false);
+                limit.add(member, members).ok_or_else(|| no_place(limit))?
+            }
+            false => Change::Add(member),
+        };
+        let members = self.replica.change_members(caller, change).await?;
+        Ok(MemberAddResponse { header: self.member_header(), member: Some(added), members: members.list() })
+    }
+
+    /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before that, so
+    /// its settings do not count.
+    fn learner_limit(&self, members: &Members, replaced_urls: &[String], is_automatic: bool) -> LearnerLimit {
+        let replaced = members.with_any_url(replaced_urls).map(|member| member.id);
+        let appliers = self.replica.appliers(members.iter().filter(|member| Some(member.id) != replaced));
+        LearnerLimit::new(self.replica.settings.max_learners, &appliers, is_automatic)
+    }
+
+    pub async fn member_remove(
+        &self,
+        caller: &Caller,
+        MemberRemoveRequest { id }: MemberRemoveRequest,
+    ) -> Result<MemberRemoveResponse, Error> {
+        self.replica.require_root(caller).await?;
+        self.check_reconfig(|voters| voters.may_remove(id))?;
+        let members = self.replica.change_members(caller, Change::Remove(id)).await?;
+        Ok(MemberRemoveResponse { header: self.member_header(), members: members.list() })
+    }
+
+    pub async fn member_update(
+        &self,
+        caller: &Caller,
+        MemberUpdateRequest { id, peer_urls }: MemberUpdateRequest,
+    ) -> Result<MemberUpdateResponse, Error> {
+        self.replica.require_root(caller).await?;
+        let members = self.replica.change_members(caller, Change::Update { id, peer_urls }).await?;
+        Ok(MemberUpdateResponse { header: self.member_header(), members: members.list() })
+    }
+
+    pub async fn member_promote(
+        &self,
+        caller: &Caller,
+        MemberPromoteRequest { id }: MemberPromoteRequest,
+    ) -> Result<MemberPromoteResponse, Error> {
+        let members = self.promote(caller, id).await?;
+        let members = members.iter().map(Into::into).collect();
+        Ok(MemberPromoteResponse { header: self.member_header(), members })
+    }
+
+    /// Promotes a learner. If another member leads, the request is forwarded to it (C-22).
+    pub async fn promote(&self, caller: &Caller, id: u64) -> Result<Vec<Member>, Error> {
+        let was_learner = self.replica.view.load().members.get(id).is_some_and(|member| member.is_learner);
+        let has_unknown_result = &AtomicBool::new(false);
+        let forward = |url: String, time_left| async move {
+            let promoted = self.replica.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
+            if let Err(e @ client::Error::NoValidResponse { .. }) = &promoted {
+                tracing::warn!("cannot forward the promotion of a learner to the leader: {e}");
+                has_unknown_result.store(true, Relaxed);
+            }
+            promoted
+        };
+        let try_here = |_| async move { Ok(self.promote_and_count(caller, id).await?.iter().cloned().collect()) };
+        match self.replica.call_leader(try_here, forward).await {
+            // An earlier attempt has succeeded, but its response was lost.
+            Err(Error::Request(request::Error::Member(Refusal::NotLearner)))
+                if was_learner && has_unknown_result.load(Relaxed) =>
+            {
+                let view = self.replica.linearizable_view(caller).await?;
+                Ok(view.members.iter().cloned().collect())
+            }
+            promoted => promoted,
+        }
+    }
+
+    /// Promotes a learner if this member leads, and counts the result for metrics.
+    async fn promote_and_count(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
+        let promoted = self.promote_learner_here(caller, id).await;
+        let refused = |reason: &str| self.replica.metrics.promotions_refused.with(&[("Reason", reason)]).increment(1);
+        match &promoted {
+            Ok(_) => self.replica.metrics.promotions.increment(1),
+            Err(Error::Request(request::Error::NotLeader)) => {}
+            // The labels of this metric are the error texts of etcd, including their prefix.
+            Err(Error::Request(request::Error::Member(Refusal::NotFound))) => refused("membership: ID not found"),
+            Err(Error::Request(request::Error::Member(Refusal::NotLearner))) => {
+                refused("membership: can only promote a learner member");
+            }
+            Err(e) => refused(&format!("etcdserver: {e}")),
+        }
+        promoted
+    }
+
+    async fn promote_learner_here(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
+        self.replica.require_root(caller).await?;
+        let progress = self.replica.inspect_raft().await?.progress;
+        let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
+        let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
+        let learner_index = matched(id).ok_or(Refusal::NotFound)?;
+        // A voter must get the error `NotLearner` from the applier, even if it lags.
+        let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
+        if !is_voter && learner_index * 10 < own_index * IN_SYNC_TENTHS {
+            return Err(request::Error::LearnerNotReady.into());
+        }
+        self.check_reconfig(|voters| voters.may_promote())?;
+        self.replica.change_members(caller, Change::Promote(id)).await
+    }
+
+    /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was started
+    /// before, its data is lost. It is then removed first.
+    pub async fn admit(&self, peer_urls: Vec<String>, as_standby: bool) -> Result<Members, Error> {
+        let caller = &Caller::MEMBER;
+        let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
+        let _turn = self.admissions.acquire().await.map_err(|_| request::Error::Stopped)?;
+        let mut members = self.replica.linearizable_view(caller).await?.members.clone();
+        loop {
+            let limit = self.learner_limit(&members, &peer_urls, true);
+            match repair::admit(&members, &peer_urls, as_standby, limit.max, unix_secs()) {
+                Admission::Listed => return Ok(members),
+                Admission::Remove(change) => {
+                    let id = change.member_id();
+                    self.check_replacement(&members, id, limit).await?;
+                    tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it by a new one");
+                    members = self.replica.change_members(caller, change).await?;
+                }
+                Admission::OnlyAsStandby => return Err(Invalid::MemberWasReplaced.into()),
+                Admission::Refuse(Refusal::TooManyLearners) => return Err(no_place(limit)),
+                Admission::Refuse(refusal) => return Err(refusal.into()),
+                Admission::AddLearner => {
+                    // A standby is needed most while a voter is down. Its promotion has checks of its own.
+                    if !as_standby {
+                        self.check_reconfig(|voters| voters.may_add(true))?;
+                    }
+                    let id = ids::member_id_for_add(&peer_urls, unix_secs());
+                    let member =
+                        Member { id, peer_urls, is_learner: true, is_standby: as_standby, ..Member::default() };
+                    let change = limit.add(member, &members).ok_or_else(|| no_place(limit))?;
+                    return self.replica.change_members(caller, change).await;
+                }
+            }
+        }
+    }
+
+    /// Fails unless the member `id` has lost its data, the others work without it, and its successor can join.
+    async fn check_replacement(&self, members: &Members, id: u64, limit: LearnerLimit) -> Result<(), Error> {
+        // Anybody can name a URL, and the member may only be cut off. So the process at its URL must confirm the loss.
+        let urls = members.get(id).map_or(&[][..], |member| &member.peer_urls);
+        let answers = join_all(urls.iter().map(|url| self.replica.peer_client.members(url, REPORT_TIMEOUT))).await;
+        if self.replica.connected_since(id).is_some() || answers.iter().any(Result::is_ok) {
+            return Err(Invalid::MemberRuns.into());
+        }
+        if !answers.iter().any(|answer| matches!(answer, Err(client::Error::NoData { .. }))) {
+            return Err(Invalid::MemberUnreachable.into());
+        }
+        let reports = self.current_reports().await;
+        self.check_removal(id, &reports)?;
+        let raft = self.replica.raft_status.read();
+        let leader_runs_actd =
+            raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.release.is_some());
+        let will_promote = |id| {
+            let is_ready = match id == self.replica.settings.member_id {
+                true => self.replica.settings.is_standby && !self.replica.monitor.health().is_disk_full,
+                false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
+            };
+            is_ready && leader_runs_actd
+        };
+        if repair::has_place_for_successor(members, id, limit.max, will_promote) {
+            Ok(())
+        } else {
+            Err(no_place(limit))
+        }
+    }
+
+    /// Proposes a step of a replacement. Raft rejects the proposal if this member no longer leads in `term`.
+    pub async fn change_as_leader(&self, term: u64, change: Change) -> Result<(), Error> {
+        let is_promotion = matches!(change, Change::Promote(_));
+        self.replica.change_members_as_leader(term, change).await?;
+        self.replica.metrics.promotions.increment(u64::from(is_promotion));
+        Ok(())
+    }
+
+    /// Promotes the learner `id`, at its own request. Fails if this member does not lead.
+    pub async fn promote_caller(&self, id: u64) -> Result<Members, Error> {
+        self.promote_and_count(&Caller::MEMBER, id).await
+    }
+
+    /// Asks the other members how they are now. The result lacks those that do not respond. A connection proves less: it stays
+    /// open for seconds after a machine has failed.
+    pub async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
+        let members = self.replica.view.load().members.clone();
+        let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
+        let others: Vec<_> = others.collect();
+        self.replica.peer_client.reports(&others, REPORT_TIMEOUT).await
+    }
+
+    /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does nothing
+    /// without `--strict-reconfig-check`.
+    pub(super) fn check_removal(&self, id: u64, reports: &BTreeMap<u64, MemberReport>) -> Result<(), Error> {
+        let is_healthy = |id| reports.get(&id).is_some_and(can_store);
+        self.check_reconfig(|voters| Voters { is_healthy: &is_healthy, ..*voters }.have_quorum_without(id))
+    }
+
+    /// Fails if the cluster could lose its quorum after a membership change. Does nothing without
+    /// `--strict-reconfig-check`.
+    fn check_reconfig(&self, check: impl FnOnce(&Voters) -> Result<(), UnsafeChange>) -> Result<(), Error> {
+        if !self.replica.settings.strict_reconfig_check {
+            return Ok(());
+        }
+        let view = self.replica.view.load();
+        let is_connected = |id| self.replica.connected_since(id).is_some();
+        let is_healthy = |id| self.replica.connected_since(id).is_some_and(|since| since.elapsed() >= HEALTHY_AFTER);
+        let voters = Voters {
+            members: &view.members,
+            own_id: self.replica.settings.member_id,
+            is_healthy: &is_healthy,
+            is_connected: &is_connected,
+        };
+        check(&voters).map_err(|e| match e {
+            UnsafeChange::NotEnoughStarted => Error::NotEnoughStarted,
+            UnsafeChange::Unhealthy => Error::Unhealthy,
+        })
+    }
+
+    /// Creates the header for responses about members, which has no revision (C-4, G-6).
+    fn member_header(&self) -> Option<ResponseHeader> {
+        Some(self.replica.header(0, self.replica.raft_status.read().term))
+    }
+}
+
+/// Returns whether a member with this report can store log entries.
+fn can_store(report: &MemberReport) -> bool {
+    !report.is_disk_full && !report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()))
+}
+
+/// Returns the error for a learner that has no place.
+fn no_place(limit: LearnerLimit) -> Error {
+    if limit.is_provisional { Invalid::LearnerLimitUnknown.into() } else { Refusal::TooManyLearners.into() }
+}
+
+/// Returns the current Unix time in seconds. It is used for the ids of new members and for the expiry of JSON web
+/// tokens.
+#[allow(clippy::disallowed_methods)] // the applier does not use this time
+pub(super) fn unix_secs() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+}
+
+/// Parses and sorts the peer URLs of a new member (C-7). Returns `None` if a URL is invalid or the list is empty.
+fn parse_peer_urls(texts: &[String]) -> Option<Vec<String>> {
+    let parse = |text: &String| Url::parse(text).ok().map(|url| url.to_string());
+    let mut urls = texts.iter().map(parse).collect::<Option<Vec<_>>>()?;
+    urls.sort_unstable();
+    (!urls.is_empty()).then_some(urls)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use actd_replica::raft::{Control, Input, Inspection, RaftInbox};
+    use actd_store::{apply::View, storage::WriteBatch};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    use super::*;
+    use crate::node::test_support::test_node;
+
+    /// Answers the messages in raft's inbox as raft does on a follower.
+    async fn run_follower(inbox: &RaftInbox) {
+        loop {
+            if let Some(Control::Inspect(answer)) = inbox.try_recv_control() {
+                answer.send(Inspection { id: 1, term: 1, role: "StateFollower", ..Inspection::default() }).unwrap();
+            }
+            if let Some(Input::Read(read)) = inbox.try_recv() {
+                read.reply.answer(Ok(0));
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_promotion_succeeds_if_only_its_response_is_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, inbox) = test_node(dir.path());
+        let change_members = |change| {
+            let view = View::clone(&node.replica.view.load());
+            let mut members = view.members.clone();
+            members.apply(change, 1, &mut WriteBatch::default()).unwrap();
+            node.replica.view.publish(Arc::new(View { members, ..view }));
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        // In the raft status of the test node, the id of the leader is 0.
+        change_members(Change::Add(Member { id: 0, peer_urls: vec![url], ..Member::default() }));
+        change_members(Change::Add(Member { id: 7, is_learner: true, ..Member::default() }));
+        let leader = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+            change_members(Change::Promote(7));
+            drop(socket);
+            let (mut socket, _) = listener.accept().await.unwrap();
+            assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+            let text = "membership: can only promote a learner member";
+            let head = format!("HTTP/1.1 412 Precondition Failed\r\nContent-Length: {}\r\n\r\n", text.len());
+            socket.write_all((head + text).as_bytes()).await.unwrap();
+        };
+        let caller = &Caller::MEMBER;
+        let (promoted, ()) = tokio::select! {
+            () = run_follower(&inbox) => unreachable!(),
+            finished = async { tokio::join!(node.members.promote(caller, 7), leader) } => finished,
+        };
+        assert!(promoted.unwrap().iter().all(|member| !member.is_learner));
+    }
+}

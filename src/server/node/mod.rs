@@ -1,0 +1,185 @@
+//! The operations of a member for clients, other members and its own actors.
+//!
+//! [`Node`] has a part for each service: keys, leases, members, users, maintenance, and so on. Each operation checks its
+//! request, proposes it or reads from a view, and returns the same response as etcd. All parts use the [`Replica`], which
+//! identifies callers, proposes requests and selects views. Each call has a [`Caller`]. gRPC handlers, HTTP endpoints,
+//! actors and tests all call these operations, so the rules for requests exist only once.
+//!
+//! Dropping the future of a call cancels it. A request that is already in the log still takes effect.
+//!
+//! The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
+//! `server`.
+
+mod audit;
+pub mod blame;
+mod caller;
+mod error;
+mod health;
+mod key_sizes;
+mod kv;
+mod leader;
+pub mod lease;
+mod leave;
+pub mod limits;
+mod maintenance;
+mod members;
+mod pending_write;
+mod permissions;
+mod proposal_window;
+mod propose;
+mod read;
+pub mod recipes;
+mod replica;
+pub mod span_attributes;
+#[cfg(test)]
+pub mod test_support;
+mod users;
+pub mod v2;
+pub mod validate;
+mod versions;
+mod watches;
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
+
+use actd_control::{accounts::Accounts, backup::BackupState, monitor};
+use actd_kit::actor::Registry;
+use actd_replica::{
+    peer::{MemberConnections, client::Client},
+    raft::{self, RaftSender},
+    snapshot::Snapshotter,
+};
+use actd_store::{
+    apply::{ApplySender, ViewCell},
+    auth::Logins,
+    cluster::ids::RequestIds,
+    lease::actor::LeaseSender,
+    storage::{CurrentStore, Defragmenter},
+    watch,
+};
+pub use caller::Caller;
+pub use error::{Error, Invalid};
+pub use health::Traffic;
+pub use kv::Keys;
+pub use lease::Leases;
+pub use limits::Limits;
+pub use maintenance::Maintenance;
+pub use members::Membership;
+pub use recipes::Recipes;
+pub use replica::{Replica, Settings};
+use tokio::sync::SetOnce;
+pub use users::Users;
+pub use v2::V2Keys;
+pub use watches::Watches;
+
+use crate::telemetry::{Metrics, Tracing};
+
+/// The operations of this member, by service. There is one node per process.
+pub struct Node {
+    pub replica: Arc<Replica>,
+    pub keys: Keys,
+    pub leases: Arc<Leases>,
+    pub members: Arc<Membership>,
+    pub users: Users,
+    pub maintenance: Maintenance,
+    pub watches: Arc<Watches>,
+    /// Locks and elections.
+    pub recipes: Arc<Recipes>,
+    pub v2: V2Keys,
+    pub traffic: Traffic,
+    /// The last response about all members, and its time. Clients that ask at the same time get the same response.
+    pub cluster_status: tokio::sync::Mutex<Option<(Instant, String)>>,
+    pub snapshotter: Snapshotter,
+    pub registry: Registry,
+    /// `None` if calls are not traced.
+    pub tracing: Option<Tracing>,
+    /// Set when this member has been removed from its cluster, so that it stops.
+    pub removed: Arc<SetOnce<()>>,
+    /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
+    pub has_joined: SetOnce<()>,
+}
+
+/// The senders and published values of a member. They are created before its actors, so that these can start in any order.
+/// Each actor gets only those that it needs.
+#[derive(Clone)]
+pub struct Handles {
+    pub settings: Settings,
+    pub view: ViewCell,
+    pub storage: Arc<CurrentStore>,
+    pub raft: RaftSender,
+    pub raft_status: Arc<raft::Status>,
+    pub leases: LeaseSender,
+    pub snapshotter: Snapshotter,
+    pub monitor: Arc<monitor::Handle>,
+    pub backup: Arc<BackupState>,
+    pub logins: Arc<Logins>,
+    /// Whether this member stops or leaves its cluster.
+    pub is_stopping: Arc<AtomicBool>,
+    /// Set when this member has been removed from its cluster.
+    pub removed: Arc<SetOnce<()>>,
+    pub registry: Registry,
+    pub metrics: Metrics,
+}
+
+/// What a node needs besides the [`Handles`].
+pub struct Wiring {
+    pub apply: ApplySender,
+    /// The watch hub of each RPC runtime.
+    pub hubs: Vec<watch::HubClient>,
+    pub accounts: Arc<Accounts>,
+    pub member_connections: Arc<dyn MemberConnections>,
+    pub peer_client: Client,
+    pub defragmenter: Defragmenter,
+    pub limits: Limits,
+    pub request_ids: RequestIds,
+    pub tracing: Option<Tracing>,
+}
+
+impl Node {
+    pub fn new(handles: Handles, wiring: Wiring) -> Self {
+        let Handles { leases, snapshotter, removed, registry, .. } = handles;
+        let Wiring { apply, hubs, defragmenter, tracing, .. } = wiring;
+        let replica = Arc::new(Replica {
+            settings: handles.settings,
+            view: handles.view,
+            storage: handles.storage,
+            raft: handles.raft,
+            raft_status: handles.raft_status,
+            backup: handles.backup,
+            logins: handles.logins,
+            monitor: handles.monitor,
+            is_stopping: handles.is_stopping,
+            metrics: handles.metrics,
+            limits: wiring.limits,
+            accounts: wiring.accounts,
+            member_connections: wiring.member_connections,
+            peer_client: wiring.peer_client,
+            request_ids: wiring.request_ids,
+        });
+        let keys = Keys { replica: replica.clone() };
+        let leases = Arc::new(Leases::new(replica.clone(), leases));
+        let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
+        let traffic = Traffic::new(hubs.len());
+        let watches = Arc::new(Watches { replica: replica.clone(), hubs });
+        Self {
+            cluster_status: tokio::sync::Mutex::default(),
+            users: Users { replica: replica.clone() },
+            maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, defragmenter },
+            recipes: Arc::new(Recipes { keys: keys.clone(), leases: leases.clone(), watches: watches.clone() }),
+            v2: V2Keys::new(replica.clone()),
+            traffic,
+            replica,
+            keys,
+            leases,
+            members,
+            watches,
+            snapshotter,
+            registry,
+            tracing,
+            has_joined: SetOnce::new(),
+            removed,
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Notes who has made a write, for `actdctl blame` and the audit log.
+//!
+//! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in place
+//! of the caller. Otherwise a client could hide its writes by canceling them.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use actd_control::accounts::{Accounts, audit::Event, authors};
+use actd_kit::actor::Permit;
+use actd_store::request::{self, Outcome, ReplySender, Request, Response};
+use tokio::{runtime::Handle, sync::oneshot};
+
+use super::{Caller, Error, Replica, audit};
+
+/// A request on its way into the log.
+pub(super) struct PendingWrite<'a> {
+    replica: &'a Replica,
+    caller: &'a Caller,
+    notes: Notes,
+    /// Set while the request is proposed and not answered.
+    answer: Option<oneshot::Receiver<Outcome>>,
+}
+
+/// What must be known about a request when it is answered.
+#[derive(Default)]
+struct Notes {
+    /// `None` if the request is not audited.
+    event: Option<Box<Event>>,
+    /// For the revocation of a lease: whether it has deleted keys. Only the applier knows this.
+    revokes_keys: Option<Arc<AtomicBool>>,
+}
+
+impl<'a> PendingWrite<'a> {
+    pub fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
+        let mut write = Self::with_event(replica, caller, || audit::describe(request));
+        write.notes.revokes_keys = matches!(request, Request::LeaseRevoke(_)).then(Arc::default);
+        write
+    }
+
+    /// `event` is called only if there is an audit log.
+    pub fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
+        let event = replica.accounts.has_audit_log().then(event).flatten();
+        let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
+        Self { replica, caller, notes: Notes { event, revokes_keys: None }, answer: None }
+    }
+
+    /// Creates the channel for the answer to the request.
+    pub fn reply_channel(&self, permit: Permit) -> (ReplySender, oneshot::Receiver<Outcome>) {
+        let (mut reply, answer) = self.caller.reply_channel(permit);
+        reply.has_changed_keys.clone_from(&self.notes.revokes_keys);
+        (reply, answer)
+    }
+
+    /// Waits for the answer to the request, which was proposed.
+    pub async fn wait(&mut self, answer: oneshot::Receiver<Outcome>) -> Outcome {
+        let outcome = self.answer.insert(answer).await;
+        self.answer = None;
+        outcome.unwrap_or(Err(request::Error::Stopped))
+    }
+
+    pub fn finish(self, outcome: &mut Result<Response, Error>) {
+        self.notes.record(&self.replica.accounts, self.caller, outcome);
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        let Some(answer) = self.answer.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        let accounts = self.replica.accounts.clone();
+        let (notes, caller) = (std::mem::take(&mut self.notes), self.caller.as_member());
+        // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
+        runtime.spawn(async move {
+            let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
+            notes.record(&accounts, &caller, &mut outcome);
+        });
+    }
+}
+
+impl Notes {
+    fn record(&self, accounts: &Accounts, caller: &Caller, outcome: &mut Result<Response, Error>) {
+        if let Some(event) = &self.event {
+            accounts.audit(event, outcome.as_ref().err().map(ToString::to_string));
+        }
+        if let Ok(response) = outcome
+            && (self.revokes_keys.as_ref().is_some_and(|flag| flag.load(Relaxed))
+                || authors::has_changed_keys(response))
+            && let Some(Some(header)) = response.header_mut()
+        {
+            accounts.add_author(header.revision, caller.owner.clone(), caller.address);
+        }
+    }
+}

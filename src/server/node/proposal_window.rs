@@ -1,0 +1,233 @@
+//! Decides how many proposals are on their way at a time.
+//!
+//! At the gate `proposals`, owners take turns. Behind it, raft, the log and the applier work in arrival order, so each
+//! admitted proposal delays all later ones. The window is therefore small, and grows only as long as proposals do not
+//! become much slower by that. It grows, for example, if they wait for a slow disk or for members that are far away. While
+//! only one owner sends requests, it starts larger, because large batches need less CPU time.
+
+use std::{
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use actd_kit::actor::Gate;
+
+use super::{Caller, limits::PROPOSALS_MAX};
+
+/// The smallest window while only one owner sends requests, and while several do.
+const ALONE_SLOTS_MIN: usize = 256;
+const SHARED_SLOTS_MIN: usize = 16;
+/// Size of the admitted proposals for each slot of the window, while only one owner sends requests.
+const ALONE_BYTES_PER_SLOT: usize = 8 << 10;
+/// Size of the admitted proposals while several owners send requests. Beside a value of 1 MiB there is room for small
+/// ones, but not for a second large one.
+const SHARED_BYTES: usize = 2 << 20;
+/// The member counts as shared for this number of samples after it has seen several owners.
+const SHARED_SAMPLES: u32 = 50;
+/// After this number of samples without an answer, the proposals on their way may be lost, for example with their leader.
+/// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
+const STALLED_SAMPLES: u32 = 3;
+const OVERDUE_SAMPLES: u32 = 100;
+/// Limit of this room, unless the window itself is larger. If 5,000 entries waited for an applier that stands still, raft
+/// would refuse the proposals of all owners.
+const OVERDUE_SLOTS_MAX: usize = 2_000;
+
+pub struct ProposalWindow {
+    gate: Gate,
+    /// The owner of the last request, and how often it has changed since the last sample.
+    last_owner: AtomicU64,
+    owner_changes: AtomicU64,
+    /// Number of proposals that were answered since the last sample, and the sum of their times since admission.
+    answered: AtomicU64,
+    answered_nanos: AtomicU64,
+    window: Mutex<Window>,
+}
+
+impl ProposalWindow {
+    pub fn new(gate: Gate) -> Self {
+        let window = Window::default();
+        window.apply_to(&gate);
+        let [last_owner, owner_changes, answered, answered_nanos] = Default::default();
+        Self { gate, last_owner, owner_changes, answered, answered_nanos, window: window.into() }
+    }
+
+    /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
+    pub fn note_request(&self, caller: &Caller) {
+        if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
+            && self.last_owner.load(Relaxed) != owner
+        {
+            self.last_owner.store(owner, Relaxed);
+            self.owner_changes.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Notes that a proposal was answered this long after its admission.
+    pub fn note_answer(&self, time: Duration) {
+        self.answered.fetch_add(1, Relaxed);
+        self.answered_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
+    }
+
+    /// Adapts the window to the load. Must run about ten times a second while the member is busy.
+    pub fn adapt(&self) {
+        let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
+        let sample = Sample {
+            is_full: self.gate.waiting() > 0,
+            // After a single change, the previous owner may be gone.
+            has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
+            used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
+            average_time: nanos.checked_div(answered).map(Duration::from_nanos),
+        };
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        window.update(sample);
+        window.apply_to(&self.gate);
+    }
+}
+
+/// What has happened since the previous sample.
+#[derive(Clone, Copy)]
+struct Sample {
+    /// Whether proposals wait for admission.
+    is_full: bool,
+    has_several_owners: bool,
+    /// Number and size of the proposals on their way.
+    used: (usize, usize),
+    /// The average time from admission to answer. `None` if no proposal was answered.
+    average_time: Option<Duration>,
+}
+
+struct Window {
+    slots: usize,
+    /// How long proposals take with the smallest window.
+    usual_time: Duration,
+    /// Number of further samples for which the member counts as shared.
+    shared_samples: u32,
+    /// Number of samples in a row in which the gate was full and no proposal was answered.
+    stalled_samples: u32,
+    /// Number and size of the proposals that may be lost, and for how many further samples they get room.
+    overdue: (usize, usize),
+    overdue_samples: u32,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self {
+            slots: ALONE_SLOTS_MIN,
+            usual_time: Duration::MAX,
+            shared_samples: 0,
+            stalled_samples: 0,
+            overdue: (0, 0),
+            overdue_samples: 0,
+        }
+    }
+}
+
+impl Window {
+    fn bytes(&self) -> usize {
+        if self.shared_samples > 0 { SHARED_BYTES } else { self.slots * ALONE_BYTES_PER_SLOT }
+    }
+
+    fn apply_to(&self, gate: &Gate) {
+        gate.set_window(self.slots + self.overdue.0, self.bytes() + self.overdue.1);
+    }
+
+    fn update_overdue(&mut self, sample: Sample) {
+        self.stalled_samples =
+            if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
+        self.overdue_samples = self.overdue_samples.saturating_sub(1);
+        if self.stalled_samples == STALLED_SAMPLES {
+            self.overdue = (sample.used.0.min(OVERDUE_SLOTS_MAX.max(self.slots)), sample.used.1);
+            (self.overdue_samples, self.stalled_samples) = (OVERDUE_SAMPLES, 0);
+        } else if self.overdue_samples == 0 {
+            self.overdue = (0, 0);
+        }
+    }
+
+    fn update(&mut self, sample: Sample) {
+        self.update_overdue(sample);
+        let was_shared = self.shared_samples > 0;
+        self.shared_samples =
+            if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
+        if self.shared_samples > 0 && !was_shared {
+            self.slots = SHARED_SLOTS_MIN;
+            return;
+        }
+        let slots_min = if self.shared_samples > 0 { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
+        if let Some(time) = sample.average_time {
+            // The usual time rises only with the smallest window. Otherwise it would follow the queue that it must limit.
+            self.usual_time = if self.slots <= slots_min { time } else { self.usual_time.min(time) };
+            if sample.is_full {
+                let is_slow = time > self.usual_time * 3 / 2;
+                self.slots = if is_slow { self.slots * 2 / 3 } else { self.slots * 5 / 4 };
+            }
+        }
+        self.slots = self.slots.clamp(slots_min, PROPOSALS_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Keeps the gate full for a minute. Each proposal takes `fixed_micros`, and `micros_each` for each one on its way.
+    /// Returns the smallest and the largest window in the second half of this time.
+    fn storm(window: &mut Window, has_several_owners: bool, fixed_micros: usize, micros_each: usize) -> (usize, usize) {
+        let sample = |_| {
+            let time = Duration::from_micros((fixed_micros + micros_each * window.slots) as u64);
+            window.update(Sample { is_full: true, has_several_owners, used: (0, 0), average_time: Some(time) });
+            window.slots
+        };
+        let slots: Vec<usize> = (0..600).map(sample).skip(300).collect();
+        (*slots.iter().min().unwrap(), *slots.iter().max().unwrap())
+    }
+
+    #[test]
+    fn a_busy_member_keeps_its_queue_short_while_it_is_shared() {
+        let mut window = Window::default();
+        let (min, max) = storm(&mut window, false, 500, 100);
+        assert!(min >= ALONE_SLOTS_MIN && max <= 2 * ALONE_SLOTS_MIN, "{min} to {max}");
+        let (_, max) = storm(&mut window, true, 500, 100);
+        assert!(max <= 40 && window.bytes() == SHARED_BYTES, "{max}");
+        assert!(storm(&mut window, false, 500, 100).0 >= ALONE_SLOTS_MIN, "the other owners are gone");
+    }
+
+    #[test]
+    fn the_window_grows_if_other_members_are_far_away() {
+        let mut window = Window::default();
+        storm(&mut window, true, 500, 10);
+        // The leader is now 50 ms away.
+        let (min, max) = storm(&mut window, true, 50_000, 10);
+        assert!(min > 1_000 && max < 4_000, "{min} to {max}");
+    }
+
+    #[tokio::test]
+    async fn proposals_that_were_lost_with_a_leader_do_not_block_new_ones() {
+        let gate = Gate::new("test", PROPOSALS_MAX, usize::MAX);
+        let window = ProposalWindow::new(gate.clone());
+        let usual = gate.window();
+        let lost: Vec<_> = std::iter::from_fn(|| gate.try_enter(ALONE_BYTES_PER_SLOT)).collect();
+        let mut next = std::pin::pin!(gate.enter(1 << 20));
+        for _ in 0..STALLED_SAMPLES {
+            assert!(next.as_mut().now_or_never().is_none());
+            window.adapt();
+        }
+        assert!(next.now_or_never().is_some());
+        drop(lost);
+        (0..OVERDUE_SAMPLES).for_each(|_| window.adapt());
+        assert_eq!(gate.window(), usual);
+    }
+
+    #[test]
+    fn a_long_stall_admits_a_limited_number_of_proposals() {
+        let mut window = Window::default();
+        for _ in 0..600 {
+            let used = (window.slots + window.overdue.0, 0);
+            window.update(Sample { is_full: true, has_several_owners: false, used, average_time: None });
+        }
+        assert_eq!((window.slots, window.overdue.0), (ALONE_SLOTS_MIN, OVERDUE_SLOTS_MAX));
+    }
+}

@@ -1,0 +1,149 @@
+//! Selects the view for a read, and reads from it. If a compaction deletes rows of the view during the read, the read
+//! is repeated.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_replica::raft::{Input, ReadRequest};
+use actd_store::{
+    apply::View,
+    mvcc,
+    request::{self, durations::RequestKind, stages::Stage},
+};
+
+use super::{Caller, Error, Replica};
+
+/// A linearizable read counts as slow if it takes longer than this. With the default tick, this is also the time after
+/// which raft repeats a read round that got no response.
+const SLOW_READ: Duration = Duration::from_millis(500);
+
+impl Replica {
+    /// Returns the view for a range request. For a serializable request, this is the newest view of this member. For a
+    /// linearizable request, the view contains all writes that were acknowledged before the call.
+    pub async fn view_for(&self, caller: &Caller, serializable: bool) -> Result<Arc<View>, Error> {
+        if serializable {
+            Ok(self.view.load_full())
+        } else if self.raft_status.read().is_learner {
+            Err(Error::Learner)
+        } else {
+            self.linearizable_view(caller).await
+        }
+    }
+
+    /// Returns a view that contains all writes that were acknowledged before the call (D-8).
+    pub async fn linearizable_view(&self, caller: &Caller) -> Result<Arc<View>, Error> {
+        let view = self.view.load_full();
+        if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
+            return Ok(view);
+        }
+        let began = Instant::now();
+        let deadline = caller.deadline_within(self.settings.request_timeout);
+        let timer = self.metrics.stages.start(RequestKind::Range, began);
+        let stages = &timer.stages;
+        let read = async {
+            let permit = self.limits.reads.enter_from(caller.source(), 1).await?;
+            stages.end(Stage::Gate, Instant::now());
+            let (reply, answer) = caller.reply_channel(permit);
+            if self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).is_err() {
+                return Err(request::Error::Stopped);
+            }
+            // Reads do not use the log, so this stage ends at once. The read now waits for other members.
+            stages.end(Stage::Wal, Instant::now());
+            let index = answer.await.unwrap_or(Err(request::Error::Stopped))?;
+            stages.end(Stage::Replicate, Instant::now());
+            let view = self.view.until(|view| view.applied_index >= index).await;
+            stages.end(Stage::Apply, Instant::now());
+            Ok(view)
+        };
+        let view = tokio::time::timeout_at(deadline.into(), read).await.map_err(|_| request::Error::Timeout).flatten();
+        if view.is_err() {
+            self.metrics.reads_failed.increment(1);
+        }
+        if began.elapsed() > SLOW_READ {
+            self.metrics.reads_slow.increment(1);
+        }
+        Ok(view?)
+    }
+
+    /// Returns whether this member applies all writes that were acknowledged before the call, within `timeout`. Unlike
+    /// [`Self::linearizable_view`], this does not count as a read in the metrics.
+    pub async fn catches_up_within(&self, timeout: Duration) -> bool {
+        let view = self.view.load_full();
+        if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
+            return true;
+        }
+        let (caller, deadline) = (&Caller::MEMBER, Instant::now() + timeout);
+        let round = async {
+            let permit = self.limits.reads.enter_from(caller.source(), 1).await.ok()?;
+            let (reply, answer) = caller.reply_channel(permit);
+            self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).ok()?;
+            let index = answer.await.unwrap_or(Err(request::Error::Stopped)).ok()?;
+            Some(self.view.until(|view| view.applied_index >= index).await)
+        };
+        matches!(tokio::time::timeout_at(deadline.into(), round).await, Ok(Some(_)))
+    }
+
+    /// Reads from `view`. If a compaction has deleted rows of `view` in the meantime, repeats the read with the newest
+    /// view.
+    pub fn read<T>(
+        &self,
+        mut view: Arc<View>,
+        mut read: impl FnMut(&View) -> Result<T, mvcc::Error>,
+    ) -> Result<(Arc<View>, T), mvcc::Error> {
+        loop {
+            match read(&view) {
+                Err(mvcc::Error::ViewOutdated) => view = self.view.load_full(),
+                Err(e @ mvcc::Error::Storage(_)) => {
+                    tracing::error!(
+                        "cannot read from the store: {e}; check the disk, or remove this member and add it again"
+                    );
+                    return Err(e);
+                }
+                result => return result.map(|value| (view, value)),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_store::{
+        mvcc::{Revision, range::range, test_support},
+        storage::{Bucket, Storage, WriteBatch},
+    };
+
+    use super::*;
+    use crate::node::test_support::test_node;
+
+    #[test]
+    fn a_missing_row_is_an_error_unless_a_compaction_has_deleted_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _inbox) = test_node(dir.path());
+        let mut db = test_support::TestStore::new();
+        db.put("a", "");
+        let view = Arc::new(View { kv: Arc::new(db.store.view()), ..View::clone(&node.replica.view.load()) });
+        node.replica.view.publish(view.clone());
+        // The index of the view contains a row that is missing in the store, although nothing was compacted.
+        let reads = std::cell::Cell::new(0);
+        let found = node.replica.read(view.clone(), |view| {
+            reads.set(reads.get() + 1);
+            assert!(reads.get() < 100, "the read is repeated for ever");
+            range(&view.kv, &*node.replica.storage, &test_support::range("a", ""))
+        });
+        let error = found.map(|(_, answer)| answer).unwrap_err().to_string();
+        assert!(error.contains("row 2_0 is missing"), "{error}");
+
+        // If a compaction that is newer than the view has deleted the row, the newest view is read instead.
+        let mut batch = WriteBatch::default();
+        batch.put(Bucket::Meta, mvcc::store::SCHEDULED_COMPACT_KEY, Revision::new(3, 0).to_row_key(false));
+        node.replica.storage.commit(batch).unwrap();
+        let newest =
+            actd_store::mvcc::View { revision: 3, compact_revision: 3, ..test_support::TestStore::new().store.view() };
+        node.replica.view.publish(Arc::new(View { kv: Arc::new(newest), ..View::clone(&view) }));
+        let found =
+            node.replica.read(view, |view| range(&view.kv, &*node.replica.storage, &test_support::range("a", "")));
+        assert!(found.unwrap().1.kvs.is_empty());
+    }
+}

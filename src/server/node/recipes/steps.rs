@@ -1,0 +1,194 @@
+//! Creates the requests for locks and elections, and reads their responses. This module does no I/O, so that the
+//! simulation can use it, too.
+//!
+//! A caller first sends the transaction of [`compete_request`]. If its key is not the oldest, it repeats
+//! [`Candidate::older_key_request`] and the watch of [`watch_deletion_request`] until no older key is left. Then it
+//! sends the read of [`Candidate::own_key_request`].
+
+use actd_client::pb::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
+        TxnResponse, WatchCreateRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+        watch_create_request::FilterType,
+    },
+    record::KeyValue,
+    v3electionpb::LeaderKey,
+};
+use actd_kit::sim::{self, Bug};
+use bytes::Bytes;
+
+use super::Error;
+
+/// The key of a caller that competes for a lock or the leadership.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub record: KeyValue,
+    /// True if this is the oldest key of the lock or election.
+    pub is_first: bool,
+    /// The header of the response to [`compete_request`].
+    pub header: Option<ResponseHeader>,
+}
+
+/// Creates the transaction that puts the key `name/<lease id>`, unless it exists. [`Candidate::from_response`] reads
+/// the response.
+pub fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
+    let key = key_of(name, lease);
+    let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+    let own_key = RangeRequest { key: key.clone(), ..Default::default() };
+    let reads = [Request::RequestRange(own_key), Request::RequestRange(oldest_key_request(name))].map(to_operation);
+    TxnRequest {
+        compare: vec![create_revision_comparison(key, 0)],
+        success: [&[to_operation(Request::RequestPut(put))][..], &reads].concat(),
+        failure: reads.into(),
+    }
+}
+
+impl Candidate {
+    pub fn from_response(response: TxnResponse) -> Result<Self, Error> {
+        let ranges = response.responses.iter().filter_map(|result| match &result.response {
+            Some(Response::ResponseRange(range)) => range.kvs.first(),
+            _ => None,
+        });
+        let records = ranges.map(|kv| kv.decode_record()).collect::<Result<Vec<_>, _>>()?;
+        let [record, oldest_key] = <[_; 2]>::try_from(records).expect("the transaction has put the key, or found it");
+        let is_first = oldest_key.create_revision == record.create_revision;
+        Ok(Candidate { record, is_first, header: response.header })
+    }
+
+    /// Creates the read of the newest key that is older than this one. The read may be serializable, because all keys
+    /// that are added later are newer than this one.
+    pub fn older_key_request(&self, name: &[u8]) -> RangeRequest {
+        RangeRequest {
+            max_create_revision: self.record.create_revision - 1,
+            sort_order: SortOrder::Descend as i32,
+            keys_only: true,
+            serializable: true,
+            ..oldest_key_request(name)
+        }
+    }
+
+    /// Creates the read that checks whether this key still exists. It is sent when no older key is left, because the
+    /// lease may have ended during the wait (LE-10, LE-16). [`Self::check_own_key`] reads the response.
+    pub fn own_key_request(&self) -> RangeRequest {
+        RangeRequest {
+            key: self.record.key.clone(),
+            min_create_revision: self.record.create_revision,
+            max_create_revision: self.record.create_revision,
+            keys_only: true,
+            ..Default::default()
+        }
+    }
+
+    /// Reads the response to [`Self::own_key_request`]. Fails if the key no longer exists. Otherwise the caller now
+    /// holds the lock or leads. Returns the header for the response to the caller.
+    pub fn check_own_key(&self, found: RangeResponse) -> Result<Option<ResponseHeader>, Error> {
+        if found.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
+            return Err(Error::SessionExpired);
+        }
+        Ok(found.header)
+    }
+
+    /// Creates the transaction that deletes this key. It is sent when the caller stops waiting, or gives up the lock or
+    /// the leadership.
+    pub fn withdraw_request(&self) -> TxnRequest {
+        conditional_delete_request(self.record.key.clone(), self.record.create_revision)
+    }
+}
+
+/// Creates the watch that waits until the key in `found` is deleted. `found` is the response to
+/// [`Candidate::older_key_request`]. Returns `None` if it contains no key.
+pub fn watch_deletion_request(found: RangeResponse) -> Result<Option<WatchCreateRequest>, Error> {
+    let Some(older) = found.kvs.first() else { return Ok(None) };
+    Ok(Some(WatchCreateRequest {
+        key: older.decode_record()?.key,
+        start_revision: revision(found.header) + 1,
+        filters: vec![FilterType::Noput as i32],
+        ..Default::default()
+    }))
+}
+
+/// Creates the transaction that sets the value of a leader. It has no effect if the leader has lost its key.
+pub fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequest {
+    let LeaderKey { key, rev, lease, .. } = leader.clone();
+    // If the request contains no lease, the key keeps its current lease.
+    let put = PutRequest { key: key.clone(), value, lease, ignore_lease: lease == 0, ..Default::default() };
+    conditional_request(key, rev, Request::RequestPut(put))
+}
+
+/// Creates a transaction that deletes `key` only if the key was created at this revision.
+pub fn conditional_delete_request(key: Bytes, create_revision: i64) -> TxnRequest {
+    let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
+    conditional_request(key, create_revision, Request::RequestDeleteRange(delete))
+}
+
+/// Creates a transaction that runs `operation` only if `key` was created at this revision.
+fn conditional_request(key: Bytes, create_revision: i64, operation: Request) -> TxnRequest {
+    let compare = vec![create_revision_comparison(key, create_revision)];
+    TxnRequest { compare, success: vec![to_operation(operation)], failure: Vec::new() }
+}
+
+/// Returns the key of the caller that owns this lease, for example `name/4d` for lease 77 (LE-1).
+fn key_of(name: &[u8], lease: i64) -> Bytes {
+    let sign = if lease < 0 { "-" } else { "" };
+    let lease = format!("/{sign}{:x}", lease.unsigned_abs());
+    [name, lease.as_bytes()].concat().into()
+}
+
+/// Creates the read of the oldest key with the prefix `name/`.
+pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
+    RangeRequest {
+        key: [name, b"/"].concat().into(),
+        // '0' is the byte after '/', so the range contains all keys with the prefix `name/`.
+        range_end: [name, b"0"].concat().into(),
+        sort_order: SortOrder::Ascend as i32,
+        sort_target: SortTarget::Create as i32,
+        limit: 1,
+        ..Default::default()
+    }
+}
+
+/// Creates a comparison that is true if `key` was created at this revision. With revision 0, it is true if the key does
+/// not exist.
+fn create_revision_comparison(key: Bytes, create_revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
+        key,
+        target_union: Some(TargetUnion::CreateRevision(create_revision)),
+        ..Default::default()
+    }
+}
+
+fn to_operation(request: Request) -> RequestOp {
+    RequestOp { request: Some(request) }
+}
+
+pub(super) fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_named_after_their_lease() {
+        // Reference: semantics.md LE-1
+        for (lease, key) in
+            [(77, "L/4d"), (-77, "L/-4d"), (i64::MIN, "L/-8000000000000000"), (i64::MAX, "L/7fffffffffffffff")]
+        {
+            assert_eq!(key_of(b"L", lease), key);
+        }
+    }
+
+    #[test]
+    fn names_with_a_common_prefix_do_not_compete() {
+        let competing = oldest_key_request(b"test");
+        let is_in = |key: &'static str| competing.key <= key && key.as_bytes() < &competing.range_end[..];
+        assert!(is_in("test/4d") && is_in("test//") && !is_in("test") && !is_in("testa/4d") && !is_in("test0"));
+    }
+}

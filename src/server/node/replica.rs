@@ -1,0 +1,227 @@
+//! This member's copy of the data, and its access to the cluster's log.
+//!
+//! All parts of [`super::Node`] use the [`Replica`]. Its methods are in several files: `permissions.rs` identifies callers
+//! and checks their permissions, `propose.rs` writes requests into the log, `read.rs` selects the view for a read, and
+//! `leader.rs` forwards calls to the leader.
+
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::ResponseHeader;
+use actd_control::{accounts::Accounts, backup::BackupState, monitor};
+use actd_kit::actor::placement::stop_actor;
+use actd_replica::{
+    peer::{MemberConnections, client::Client},
+    raft::{self, RaftSender},
+};
+use actd_store::{
+    apply::{View, ViewCell},
+    auth::Logins,
+    cluster::{
+        Member, Version,
+        ids::RequestIds,
+        learners::{self, Applier},
+        upgrade,
+    },
+    request,
+    storage::CurrentStore,
+};
+
+use super::{Error, Limits};
+use crate::telemetry::Metrics;
+
+/// The settings that the operations of a member need.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+    /// Limit on the keys that one transaction visits.
+    pub max_txn_keys: u64,
+    /// Limit on the size of the store. `None` means no limit.
+    pub quota_bytes: Option<u64>,
+    /// The configured quota, which `Status` returns. 0 means the default.
+    pub configured_quota_bytes: i64,
+    /// Timeout of proposals and linearizable reads: 5 s plus two election timeouts.
+    pub request_timeout: Duration,
+    /// Minimum time to live of a lease in seconds.
+    pub min_lease_ttl: i64,
+    pub persist_lease_checkpoints: bool,
+    pub strict_reconfig_check: bool,
+    pub max_learners: usize,
+    /// Whether this member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    pub is_standby: bool,
+    pub election_timeout: Duration,
+    /// Calls with a single response are logged if they take longer than this. Zero disables this log.
+    pub slow_request_threshold: Duration,
+    /// Whether a known lease is renewed although this member is still applying committed entries after half a second.
+    pub fast_lease_keep_alive: bool,
+    /// Whether the JSON gateway is enabled.
+    pub gateway: bool,
+    /// Whether `/debug/pprof/` is enabled.
+    pub profiles: bool,
+    /// Whether the v2 API is enabled.
+    pub v2_api: bool,
+    /// Name and stage (such as `BETA`) of each feature gate, and whether it is enabled.
+    pub features: Vec<(&'static str, &'static str, bool)>,
+}
+
+/// Only `node` can send to raft. Other modules propose, read and authorize through the methods.
+pub struct Replica {
+    pub(super) settings: Settings,
+    /// The newest applied state.
+    pub(super) view: ViewCell,
+    pub(super) storage: Arc<CurrentStore>,
+    pub(super) raft: RaftSender,
+    pub(super) raft_status: Arc<raft::Status>,
+    pub(super) limits: Limits,
+    pub(super) accounts: Arc<Accounts>,
+    pub(super) backup: Arc<BackupState>,
+    /// The connections to other members.
+    pub(super) member_connections: Arc<dyn MemberConnections>,
+    /// Sends requests to other members.
+    pub(super) peer_client: Client,
+    /// Checks passwords and tokens, and remembers the results.
+    pub(super) logins: Arc<Logins>,
+    pub(super) request_ids: RequestIds,
+    pub(super) monitor: Arc<monitor::Handle>,
+    /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
+    pub(super) is_stopping: Arc<AtomicBool>,
+    pub(super) metrics: Metrics,
+}
+
+impl Replica {
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub fn view(&self) -> &ViewCell {
+        &self.view
+    }
+
+    pub fn storage(&self) -> &Arc<CurrentStore> {
+        &self.storage
+    }
+
+    pub fn raft_status(&self) -> &Arc<raft::Status> {
+        &self.raft_status
+    }
+
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    pub fn accounts(&self) -> &Arc<Accounts> {
+        &self.accounts
+    }
+
+    pub fn backup(&self) -> &Arc<BackupState> {
+        &self.backup
+    }
+
+    pub fn member_connections(&self) -> &Arc<dyn MemberConnections> {
+        &self.member_connections
+    }
+
+    pub fn peer_client(&self) -> &Client {
+        &self.peer_client
+    }
+
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    #[cfg(test)]
+    pub fn raft(&self) -> &RaftSender {
+        &self.raft
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.monitor.health().is_disk_full
+    }
+
+    /// Returns a copy of raft's state. Fails if raft has stopped.
+    pub async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
+        let (answer, inspected) = tokio::sync::oneshot::channel();
+        self.raft.control(raft::Control::Inspect(answer));
+        Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
+    }
+
+    /// Returns false if raft still runs at `deadline`.
+    pub async fn stop_raft(&self, deadline: Instant) -> bool {
+        stop_actor(&self.raft, raft::Control::Stop, deadline).await
+    }
+
+    /// Creates a response header with the ids of this member and its cluster. If `revision` is 0, the header has no
+    /// revision.
+    pub fn header(&self, revision: i64, term: u64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.settings.cluster_id,
+            member_id: self.settings.member_id,
+            revision,
+            raft_term: term,
+        }
+    }
+
+    pub fn header_of(&self, view: &View) -> ResponseHeader {
+        self.header(view.kv.revision, self.raft_status.read().term)
+    }
+
+    /// Completes the header of a response. The applier has set only the revision.
+    pub(super) fn complete_header(&self, header: &mut Option<ResponseHeader>) {
+        let revision = header.as_ref().map_or(0, |header| header.revision);
+        *header = Some(self.header(revision, self.raft_status.read().term));
+    }
+
+    /// Returns the time at which the current connection to the member `id` began, or `None` if there is no connection.
+    pub fn connected_since(&self, id: u64) -> Option<Instant> {
+        self.member_connections.connected_since(id)
+    }
+
+    /// Returns whether `member` is a learner that takes the place of a lost voter, as far as this member knows.
+    pub fn is_standby(&self, member: &Member) -> bool {
+        member.is_learner
+            && match member.id == self.settings.member_id {
+                true => self.settings.is_standby,
+                false => self.member_connections.report(member.id).is_standby,
+            }
+    }
+
+    /// Returns how those of `members` apply entries that are not this member.
+    pub(super) fn appliers<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<Applier> {
+        let others = members.filter(|member| member.id != self.settings.member_id);
+        learners::appliers(others, |id| match self.member_connections.report(id).learners_max {
+            Some(learners_max) => Applier::UsesMarks { learners_max },
+            None if self.connected_since(id).is_some() => Applier::IgnoresMarks,
+            None => Applier::Unknown,
+        })
+    }
+
+    /// Returns whether writes of this member's clients are in progress.
+    pub fn has_proposals(&self) -> bool {
+        self.limits.proposals.slot_usage().0 > 0
+    }
+
+    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers the voters with the
+    /// lowest `rank`, then those whose disk is not full, and of these the one that has been connected longest.
+    pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<(u64, bool)> {
+        let view = self.view.load();
+        let voters = view.members.iter().filter(|member| !member.is_learner);
+        let connected = voters.filter_map(|member| {
+            let is_disk_full = self.member_connections.report(member.id).is_disk_full;
+            Some((rank(member.id), is_disk_full, self.connected_since(member.id)?, member.id))
+        });
+        connected.min().map(|(_, is_disk_full, _, id)| (id, is_disk_full))
+    }
+
+    /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries
+    /// that only `release` or newer releases can read: the process of the older member would end when it applies such
+    /// an entry. Returns false if the cluster version is undecided.
+    pub(super) fn may_have_members_older_than(&self, release: Version) -> bool {
+        let version = self.view.load().members.cluster_version();
+        version.is_some_and(|version| version > upgrade::UNDECIDED_VERSION && version < release)
+    }
+}

@@ -1,0 +1,101 @@
+//! A node for tests. It is the only member of its cluster, and no actors run. If a test needs answers from an actor, it
+//! takes the messages from the actor's inbox and answers them itself.
+
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_control::accounts::{Accounts, owners::Owners};
+use actd_kit::actor::{Inbox, Registry};
+use actd_replica::{
+    peer::{MemberConnections, client::Client},
+    raft::RaftInbox,
+    snapshot::Snapshotter,
+};
+use actd_store::{
+    apply::{self, Core, ViewCell},
+    auth::{Logins, TokenProvider},
+    cluster::{Version, ids::RequestIds},
+    storage::{CurrentStore, Defragmenter, FjallStorage, fjall::Options},
+    watch,
+};
+
+use super::{Handles, Limits, Node, Settings, Wiring};
+use crate::telemetry::Metrics;
+
+struct NoConnections;
+
+impl MemberConnections for NoConnections {
+    fn connected_since(&self, _: u64) -> Option<Instant> {
+        None
+    }
+}
+
+/// Creates a node, and returns it with the inbox that receives its messages to raft.
+pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
+    let storage = Arc::new(CurrentStore::new(FjallStorage::create(dir, &Options::default()).unwrap()));
+    let settings = apply::Settings {
+        member_id: 1,
+        release: Version::new(3, 7, 1),
+        min_lease_ttl: 2,
+        max_learners: 1,
+        persist_lease_checkpoints: false,
+        quota_bytes: None,
+    };
+    let core = Core::open(storage.clone(), settings).unwrap();
+    let (raft, inbox) = Inbox::new("raft", 10, 1 << 20);
+    let registry = Registry::default();
+    let tokens = TokenProvider::new("simple", Duration::from_secs(300), Instant::now(), |_| unreachable!()).unwrap();
+    let defragmenter = Defragmenter::new().0;
+    let handles = Handles {
+        settings: Settings {
+            cluster_id: 1,
+            member_id: 1,
+            max_request_bytes: 1 << 20,
+            max_txn_ops: 1,
+            max_txn_keys: 10,
+            quota_bytes: None,
+            configured_quota_bytes: 0,
+            request_timeout: Duration::from_secs(5),
+            min_lease_ttl: 2,
+            persist_lease_checkpoints: false,
+            strict_reconfig_check: true,
+            max_learners: 1,
+            is_standby: false,
+            election_timeout: Duration::from_secs(1),
+            slow_request_threshold: Duration::from_secs(1),
+            features: Vec::new(),
+            fast_lease_keep_alive: true,
+            gateway: true,
+            profiles: false,
+            v2_api: false,
+        },
+        view: ViewCell::new(core.view()),
+        storage,
+        raft,
+        raft_status: Arc::default(),
+        backup: Arc::default(),
+        metrics: Metrics::default(),
+        monitor: Arc::default(),
+        is_stopping: Arc::default(),
+        logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
+        leases: Inbox::new("leases", 1, 1).0,
+        snapshotter: Snapshotter::new().0,
+        removed: Arc::default(),
+        registry: registry.clone(),
+    };
+    let wiring = Wiring {
+        apply: Inbox::new("apply", 1, 1).0,
+        hubs: vec![watch::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
+        accounts: Arc::new(Accounts::new(Owners::default(), Arc::default(), None).0),
+        member_connections: Arc::new(NoConnections),
+        peer_client: Client::default(),
+        defragmenter,
+        limits: Limits::new(&registry, usize::MAX),
+        request_ids: RequestIds::new(1, 1),
+        tracing: None,
+    };
+    (Node::new(handles, wiring), inbox)
+}

@@ -1,0 +1,123 @@
+//! Requests for keys of the v2 API. Writes go through the log, and reads use a view.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use actd_replica::peer::client::ask_member;
+use actd_store::{
+    cluster::{Member, ids::hex},
+    request,
+    v2::{self, ErrorCode, Event, Request},
+};
+
+use super::{Caller, Error, Replica};
+
+/// How long another member may take to answer whether it supports v2 keys.
+const V2_SUPPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The current time in Unix nanoseconds.
+#[allow(clippy::disallowed_methods)] // the applier does not read this clock, but uses the time in the log entry
+pub fn unix_nanos() -> i64 {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Numbers of reads and watches of v2 keys that this member has served. Writes are counted in the replicated state.
+#[derive(Debug, Default)]
+pub struct Counts {
+    /// Number of successful reads.
+    pub gets: AtomicU64,
+    pub gets_failed: AtomicU64,
+    /// Number of reads of whole directory trees, including failed ones.
+    pub recursive_gets: AtomicU64,
+    pub watch_requests: AtomicU64,
+    /// Number of watches that are running now.
+    pub watchers: Arc<AtomicU64>,
+}
+
+impl Counts {
+    pub fn count_get(&self, succeeded: bool, recursive: bool) {
+        self.recursive_gets.fetch_add(u64::from(recursive), Relaxed);
+        if succeeded { &self.gets } else { &self.gets_failed }.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a watcher until the returned value is dropped.
+    pub fn count_watch(&self) -> impl Sized + Send + use<> {
+        struct WatcherGuard(Arc<AtomicU64>);
+        impl Drop for WatcherGuard {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Relaxed);
+            }
+        }
+        self.watch_requests.fetch_add(1, Relaxed);
+        self.watchers.fetch_add(1, Relaxed);
+        WatcherGuard(self.watchers.clone())
+    }
+}
+
+/// The keys of the v2 API.
+pub struct V2Keys {
+    replica: Arc<Replica>,
+    /// Counts the reads and watches.
+    pub counts: Counts,
+}
+
+impl V2Keys {
+    pub(super) fn new(replica: Arc<Replica>) -> Self {
+        Self { replica, counts: Counts::default() }
+    }
+
+    /// Puts a write into the log, and returns the change that it made.
+    pub async fn write(&self, caller: &Caller, mut request: Request) -> Result<Arc<Event>, Error> {
+        // The first write contains the list of members that support v2 keys. If another member joins before this write
+        // is applied, the applier refuses the write.
+        if self.replica.view.load().v2.index() == 0 {
+            request.supported_by = self.members_if_all_support_v2_keys().await?;
+        }
+        if request.method != "DELETE" {
+            self.replica.check_quota((request.path.len() + request.value.len()) as u64)?;
+        }
+        let event = self.replica.propose(caller, Box::new(request)).await?;
+        event.ok_or_else(|| {
+            request::Error::from(v2::Error::new(ErrorCode::Raft, "the write had no effect; try again")).into()
+        })
+    }
+
+    /// Deletes keys that have expired. Raft rejects the proposal if this member no longer leads in `term`.
+    pub async fn expire(&self, term: u64) -> Result<(), Error> {
+        let request = Request {
+            method: "SYNC".to_owned(),
+            path: v2::CLIENT_KEYS_PREFIX.to_owned(),
+            time: unix_nanos(),
+            ..Request::default()
+        };
+        self.replica.propose_as_leader(term, Box::new(request)).await.map(drop)
+    }
+
+    /// Returns the ids of all members. Fails unless all of them can apply requests for v2 keys.
+    async fn members_if_all_support_v2_keys(&self) -> Result<Vec<u64>, Error> {
+        let members = self.replica.view.load().members.clone();
+        for member in members.iter().filter(|member| member.id != self.replica.settings.member_id) {
+            let reason = match self.is_supported_by(member).await {
+                Some(true) => continue,
+                Some(false) => "does not support them",
+                None => "does not answer",
+            };
+            let text =
+                format!("v2 keys need a cluster in which every member is actd, but member {} {reason}", hex(member.id));
+            return Err(request::Error::from(v2::Error::new(ErrorCode::Raft, text)).into());
+        }
+        Ok(members.iter().map(|member| member.id).collect())
+    }
+
+    /// Returns whether a member can apply requests for v2 keys, or `None` if it does not answer.
+    pub async fn is_supported_by(&self, member: &Member) -> Option<bool> {
+        let ask = |url| self.replica.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT);
+        ask_member(&member.peer_urls, ask).await.ok()
+    }
+}

@@ -1,0 +1,478 @@
+//! The command `grpc-proxy`: flags, listeners, routing of calls to services, and HTTP endpoints.
+
+use std::{
+    convert::Infallible,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use actd_client::{
+    Client, Error, Options,
+    pb::etcdserverpb::{
+        cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer, watch_server::WatchServer,
+    },
+    tls::{self, Acceptor, Connector, ListenerKind},
+};
+use actd_ctl::{
+    command::{Call, Command, Exit, Flag},
+    connect::Target,
+};
+use actd_kit::{
+    actor::spawn_task,
+    go::Url,
+    web::{
+        self, AnySocket, Response,
+        clients::{self, Clients},
+        listen::{Listener, accept_next, listen},
+        memory::client_memory_max,
+    },
+};
+use bytes::Bytes;
+use futures_util::future::{Either, ready};
+use http::{Method, StatusCode};
+use hyper::body::Incoming;
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::mpsc;
+use tonic::{Status, body::Body, codegen::Service, metadata::AsciiMetadataValue};
+
+use super::{
+    DISCOVERY, DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN,
+    cache::Cache,
+    kv::{ClearOnDrop, ReadCache, write_and_invalidate},
+    lease::{self, Renewal},
+    members::{self, ListedProxies},
+    watch::WatchGroups,
+};
+use crate::{
+    api::headers::FORWARDED_FOR,
+    http::{
+        connection::{Connection, hold_response},
+        runtime::{Http2Limits, ServedEndpoints, serve_with_handler},
+    },
+};
+
+pub static START: Command = Command::new("start", "Starts the gRPC proxy")
+    .flags(&[
+        LISTEN,
+        ENDPOINTS,
+        Flag::duration("endpoints-auto-sync-interval", "0s", "time between updates of the endpoints (0: none)"),
+        DISCOVERY,
+        DISCOVERY_NAME,
+        INSECURE_DISCOVERY,
+        Flag::text("advertise-client-url", "127.0.0.1:23790", "address that clients see in the list of members"),
+        Flag::text("resolver-prefix", "", "prefix of the keys with which proxies register"),
+        Flag::int("resolver-ttl", "0", "seconds after which the registration of a stopped proxy expires"),
+        Flag::text("namespace", "", "prefix that the proxy adds to all keys; clients do not see it"),
+        Flag::text("metrics-addr", "", "additional address (URL) for metrics and health checks"),
+        Flag::switch("enable-pprof", "no effect"),
+        Flag::text("data-dir", "default.proxy", "directory for the certificate of --auto-tls"),
+        Flag::int("max-send-bytes", "1572864", "largest request to the cluster in bytes"),
+        Flag::int("max-recv-bytes", "2147483647", "largest response of the cluster in bytes"),
+        Flag::duration("dial-keepalive-time", "0s", "time between pings to the cluster (0: none)"),
+        Flag::duration("dial-keepalive-timeout", "20s", "time limit for the cluster's responses to pings"),
+        Flag::switch("permit-without-stream", "no effect: idle connections are checked as well"),
+        Flag::duration("grpc-keepalive-min-time", "5s", "shortest allowed time between pings of a client"),
+        Flag::duration("grpc-keepalive-interval", "2h0m0s", "time between pings to clients (0: none)"),
+        Flag::duration("grpc-keepalive-timeout", "20s", "time limit for the clients' responses to pings"),
+        Flag::uint("max-concurrent-streams", "4294967295", "maximum number of calls in progress on one connection"),
+        Flag::text("cert", "", "file with the certificate that the proxy presents to the cluster"),
+        Flag::text("key", "", "file with the private key of --cert"),
+        Flag::text("cacert", "", "file with the CA certificates that verify the cluster"),
+        Flag::switch("insecure-skip-tls-verify", "accept any certificate of the cluster (only for tests)"),
+        Flag::text("cert-file", "", "file with the certificate for clients"),
+        Flag::text("key-file", "", "file with the private key of --cert-file"),
+        Flag::text("trusted-ca-file", "", "file with the CA certificates that verify clients"),
+        Flag::text("client-crl-file", "", "file with revoked certificates of clients"),
+        Flag::switch("auto-tls", "use a self-signed certificate for clients"),
+        Flag::uint("self-signed-cert-validity", "1", "years for which the self-signed certificate is valid"),
+        Flag::list("listen-cipher-suites", "", "cipher suites for clients with TLS 1.2"),
+        Flag::text("tls-min-version", "TLS1.2", "oldest TLS version for clients"),
+        Flag::text("tls-max-version", "", "newest TLS version for clients"),
+        Flag::switch("experimental-serializable-ordering", "no effect: responses from the cache may be outdated"),
+        Flag::text("experimental-leasing-prefix", "", "not supported"),
+        Flag::switch("experimental-enable-grpc-logging", "no effect"),
+        Flag::switch("debug", "log debug messages"),
+    ])
+    .local(|call| Box::pin(start(call)));
+
+/// Limit for the size of a client's request: the default of Go's gRPC library, as in etcd.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// File descriptors that clients cannot use. They are for connections to the cluster.
+const RESERVED_DESCRIPTORS: u64 = 64;
+/// Minimum number of client connections, even if the process may open only a few files.
+const CLIENTS_MIN: u64 = 16;
+/// Timeout for the read with which the health endpoint checks the cluster.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the watch with which `/proxy/health` checks the cluster.
+const HEALTH_WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for reading the metrics of a member.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state that all calls share.
+#[derive(Clone)]
+pub struct Proxy {
+    client: Client,
+    pub reads: Arc<ReadCache>,
+    pub watch_groups: Arc<WatchGroups>,
+    pub renewals: mpsc::Sender<Renewal>,
+    pub listed_proxies: Arc<ListedProxies>,
+    /// How to connect to the members for HTTP requests. `client` is for gRPC calls.
+    target: Arc<Target>,
+}
+
+impl Proxy {
+    /// Returns a client that sends the caller's auth token to the cluster. Also returns the token, which is empty if
+    /// the caller has none.
+    pub fn client_for<T>(&self, request: &tonic::Request<T>) -> (Client, Vec<u8>) {
+        let found: Option<&AsciiMetadataValue> =
+            ["token", "authorization"].into_iter().find_map(|name| request.metadata().get(name));
+        let token = found.map(|token| token.as_bytes().to_vec()).unwrap_or_default();
+        let address = request.metadata().get(FORWARDED_FOR.as_str()).cloned();
+        (self.client.with_token(found.cloned()).with_forwarded_for(address), token)
+    }
+
+    /// Responds to a request. Counts the memory of the request, except if the client can send several messages in it.
+    async fn respond(self, client: clients::Client, request: http::Request<Incoming>) -> http::Response<Body> {
+        if ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"].contains(&request.uri().path()) {
+            return self.respond_to(request).await;
+        }
+        client.wait_for_memory().await;
+        let (head, body) = request.into_parts();
+        let (body, _memory) = client.hold_body(body);
+        self.respond_to(http::Request::from_parts(head, body)).await
+    }
+
+    async fn respond_to<B>(self, request: http::Request<B>) -> http::Response<Body>
+    where
+        B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+    {
+        let content_type = request.headers().get(http::header::CONTENT_TYPE);
+        if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+            return self.respond_http(&request).await.map(Body::new);
+        }
+        let (path, request) = (request.uri().path().to_owned(), request.map(Body::new));
+        macro_rules! serve {
+            ($server:ident) => {{
+                let mut server = $server::new(self)
+                    .max_decoding_message_size(REQUEST_BYTES_MAX)
+                    .max_encoding_message_size(usize::MAX);
+                server.call(request).await.unwrap_or_else(|never: Infallible| match never {})
+            }};
+        }
+        match path.split('/').nth(1).unwrap_or_default() {
+            "etcdserverpb.KV" => serve!(KvServer),
+            "etcdserverpb.Watch" => serve!(WatchServer),
+            "etcdserverpb.Lease" => serve!(LeaseServer),
+            "etcdserverpb.Cluster" => serve!(ClusterServer),
+            service => {
+                let (client, method) = (self.client.clone(), path.rsplit('/').next().unwrap_or_default());
+                let call = async move { client.forward(request).await };
+                let response = match (service, method) {
+                    // These calls may wait for a long time, so they are canceled when their client disconnects. They
+                    // may have changed keys by then, so the cache is cleared in any case.
+                    ("v3lockpb.Lock", "Lock") | ("v3electionpb.Election", "Campaign") => {
+                        let _clear_at_end = ClearOnDrop(self.reads);
+                        call.await
+                    }
+                    ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => call.await,
+                    // These calls may change permissions or keys, so the cache is cleared after them.
+                    ("etcdserverpb.Auth" | "v3lockpb.Lock", _) | ("v3electionpb.Election", "Proclaim" | "Resign") => {
+                        write_and_invalidate(&self.reads, call, Cache::clear).await.map(tonic::Response::into_inner)
+                    }
+                    _ => call.await,
+                };
+                response.unwrap_or_else(Status::into_http)
+            }
+        }
+    }
+
+    async fn respond_http<B>(&self, request: &http::Request<B>) -> Response {
+        match request.uri().path() {
+            "/metrics" => {
+                let target = Target { endpoints: self.client.endpoints(), ..(*self.target).clone() };
+                let path = (Method::GET, "/metrics");
+                match actd_ctl::http::request(Some(METRICS_TIMEOUT), &target, None, path, String::new()).await {
+                    Ok(metrics) => web::ok(web::PLAIN_TEXT, metrics),
+                    Err(exit) => web::text_error(StatusCode::INTERNAL_SERVER_ERROR, &exit.text),
+                }
+            }
+            "/health" => health_response(self.check_cluster().await),
+            "/proxy/health" => {
+                let checked = self.check_cluster().await;
+                health_response(if checked.is_ok() { self.check_watch().await } else { checked })
+            }
+            "/proxy/metrics" => web::ok(web::PLAIN_TEXT, self.metrics()),
+            _ => web::not_found(),
+        }
+    }
+
+    async fn check_cluster(&self) -> Result<(), String> {
+        match self.client.with_timeout(Some(HEALTH_TIMEOUT)).get("a").await {
+            // The cluster works, even if it refuses to read a key without a login.
+            Ok(_) | Err(Error::PermissionDenied(_) | Error::LoginFailed(_)) => Ok(()),
+            Err(error) => Err(format!("GET ERROR:{}", error.message())),
+        }
+    }
+
+    async fn check_watch(&self) -> Result<(), String> {
+        match tokio::time::timeout(HEALTH_WATCH_TIMEOUT, self.client.watch("a")).await {
+            Ok(Ok(_) | Err(Error::PermissionDenied(_) | Error::LoginFailed(_))) => Ok(()),
+            Ok(Err(error)) => Err(format!("WATCH ERROR:{}", error.message())),
+            Err(_) => Err("WATCH TIMEOUT".to_owned()),
+        }
+    }
+
+    fn metrics(&self) -> String {
+        let mut text = String::new();
+        for (name, kind, help, value) in [
+            ("cache_hits_total", "gauge", "Number of reads answered from the cache.", self.reads.hits.load(Relaxed)),
+            ("cache_keys_total", "gauge", "Responses in the cache.", self.reads.len() as u64),
+            (
+                "cache_misses_total",
+                "gauge",
+                "Serializable reads that were not in the cache.",
+                self.reads.misses.load(Relaxed),
+            ),
+            (
+                "events_coalescing_total",
+                "counter",
+                "Events that the cluster did not send because watchers share a watch.",
+                self.watch_groups.shared_events.load(Relaxed),
+            ),
+            (
+                "watchers_coalescing_total",
+                "gauge",
+                "Watchers that share a watch on the cluster with an earlier watcher.",
+                self.watch_groups.shared_watchers.load(Relaxed),
+            ),
+        ] {
+            let name = format!("etcd_grpc_proxy_{name}");
+            text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n");
+        }
+        text
+    }
+}
+
+fn health_response(checked: Result<(), String>) -> Response {
+    let (is_healthy, reason) = (checked.is_ok(), checked.err().unwrap_or_default());
+    let text = serde_json::to_string(&reason).unwrap_or_default();
+    let mut response = web::ok("application/json", format!(r#"{{"health":"{is_healthy}","reason":{text}}}"#));
+    if !is_healthy {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    }
+    response
+}
+
+fn client(call: &Call, target: &Target) -> Result<Client, Exit> {
+    let given = &call.given;
+    let bytes = |flag| usize::try_from(given.int(flag)).unwrap_or(usize::MAX);
+    let mut options = Options::from(&target.endpoints);
+    options.tls = target.tls()?.map(Connector::for_grpc);
+    options.pings = given
+        .duration("dial-keepalive-time")
+        .if_positive()
+        .map(|interval| (interval, given.duration("dial-keepalive-timeout").to_std()));
+    (options.max_request_bytes, options.max_response_bytes) = (bytes("max-send-bytes"), bytes("max-recv-bytes"));
+    Ok(Client::new(options)?)
+}
+
+/// Returns the TLS acceptor for clients, or `None` if no certificate is configured.
+fn acceptor(call: &Call) -> Result<Option<Arc<Acceptor>>, Exit> {
+    let given = &call.given;
+    let text = |flag| given.text(flag).to_owned();
+    let mut settings = tls::Settings {
+        cert_file: text("cert-file"),
+        key_file: text("key-file"),
+        trusted_ca_file: text("trusted-ca-file"),
+        crl_file: text("client-crl-file"),
+        cipher_suites: given.list("listen-cipher-suites"),
+        min_version: text("tls-min-version"),
+        max_version: text("tls-max-version"),
+        ..tls::Settings::default()
+    };
+    let failed = |e: tls::Error| Exit::failed(e.to_string());
+    settings.check().map_err(failed)?;
+    if given.is_on("auto-tls") && !settings.has_certificate() {
+        let (dir, host) = (text("data-dir"), text("listen-addr"));
+        let host = host.rsplit_once(':').map_or(&host[..], |(host, _)| host).trim_matches(['[', ']']);
+        let years = given.uint("self-signed-cert-validity");
+        let self_signed =
+            actd_kit::web::self_signed(&Path::new(&dir).join("fixtures/proxy"), &[host], years).map_err(failed)?;
+        (settings.cert_file, settings.key_file) = (self_signed.cert_file, self_signed.key_file);
+    }
+    match settings.has_certificate() {
+        true => {
+            Acceptor::new(&settings, ListenerKind::Clients).map(|acceptor| Some(Arc::new(acceptor))).map_err(failed)
+        }
+        false => Ok(None),
+    }
+}
+
+async fn start(call: Call) -> Result<(), Exit> {
+    let given = &call.given;
+    let (prefix, ttl) = (given.text("resolver-prefix").to_owned(), given.int("resolver-ttl"));
+    if prefix.is_empty() != (ttl < 1) {
+        let text = if prefix.is_empty() {
+            "invalid resolver-prefix \"\"".to_owned()
+        } else {
+            format!("invalid resolver-ttl {ttl}")
+        };
+        return Err(Exit::failed(text));
+    }
+    if !given.text("experimental-leasing-prefix").is_empty() {
+        return Err(Exit::failed("--experimental-leasing-prefix is not supported; remove it"));
+    }
+    let discovered = call.discover_endpoints().await?;
+    let target = Target {
+        endpoints: if discovered.is_empty() { given.list("endpoints") } else { discovered },
+        cert: given.text("cert").to_owned(),
+        key: given.text("key").to_owned(),
+        cacert: given.text("cacert").to_owned(),
+        insecure_transport: true,
+        insecure_skip_verify: given.is_on("insecure-skip-tls-verify"),
+        ..Target::default()
+    };
+    if !target.cert.is_empty() {
+        let name = tls::common_name(&target.cert).map_err(|e| Exit::failed(e.to_string()))?;
+        if !name.is_empty() {
+            // Refuse this certificate. With it, the cluster would treat all clients of the proxy as the user with this
+            // name.
+            return Err(Exit::failed(format!("cert has non empty Common Name ({name}): {}", target.cert)));
+        }
+    }
+    let client = client(&call, &target)?.in_namespace(given.text("namespace"));
+    let acceptor = acceptor(&call)?;
+    let (advertised_address, host) = (given.text("advertise-client-url").to_owned(), host_name());
+    let mut registrations = None;
+    if !prefix.is_empty() {
+        let ttl = Duration::from_secs(ttl.unsigned_abs());
+        spawn_task(members::register(client.clone(), prefix.clone(), advertised_address.clone(), host.clone(), ttl));
+        let cache = client.cache(format!("{prefix}/")).await;
+        registrations =
+            Some(cache.map_err(|status| Exit::failed(format!("cannot read the list of proxies: {status}")))?);
+    }
+    if let Some(interval) = given.duration("endpoints-auto-sync-interval").if_positive() {
+        spawn_task(sync_endpoints(client.clone(), interval));
+    }
+    let proxy = Proxy {
+        client,
+        reads: Arc::default(),
+        watch_groups: Arc::default(),
+        renewals: lease::start_renewer(),
+        listed_proxies: Arc::new(ListedProxies { advertised_address, host, registrations }),
+        target: Arc::new(target),
+    };
+    let limits = Http2Limits {
+        max_concurrent_streams: u32::try_from(given.uint("max-concurrent-streams")).unwrap_or(u32::MAX),
+        pings: given
+            .duration("grpc-keepalive-interval")
+            .if_positive()
+            .map(|interval| (interval, given.duration("grpc-keepalive-timeout").to_std())),
+        min_ping_interval: given.duration("grpc-keepalive-min-time").to_std(),
+    };
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let connections_max = descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(CLIENTS_MIN);
+    let clients = Clients::new(usize::try_from(connections_max).unwrap_or(usize::MAX), client_memory_max(0));
+    let metrics_url = given.text("metrics-addr");
+    if !metrics_url.is_empty() {
+        let acceptor = if metrics_url.starts_with("https") { acceptor.clone() } else { None };
+        let (listener, proxy) = (open_listener(metrics_url).await?, proxy.clone());
+        let handle = move |_, request| {
+            let proxy = proxy.clone();
+            async move { proxy.respond_http(&request).await.map(Body::new) }
+        };
+        spawn_task(accept(listener, acceptor, handle, limits.clone(), clients.clone()));
+    }
+    let address = given.text("listen-addr");
+    let listener = open_listener(&format!("http://{address}")).await?;
+    tracing::info!(address, endpoints = ?proxy.client.endpoints(), "started gRPC proxy");
+    accept(listener, acceptor, move |client, request| proxy.clone().respond(client, request), limits, clients).await;
+    Ok(())
+}
+
+fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").map_or_else(|_| String::new(), |name| name.trim().to_owned())
+}
+
+async fn open_listener(url: &str) -> Result<Listener, Exit> {
+    let url = Url::parse(url).map_err(Exit::failed)?;
+    listen(&url, false).await.map_err(|e| Exit::failed(e.to_string()))
+}
+
+async fn sync_endpoints(client: Client, interval: Duration) {
+    let mut known_endpoints = client.endpoints();
+    loop {
+        tokio::time::sleep(interval).await;
+        match client.with_timeout(Some(interval.max(HEALTH_TIMEOUT))).sync_endpoints().await {
+            Ok(endpoints) if endpoints != known_endpoints => {
+                tracing::info!(?endpoints, "the members of the cluster have changed");
+                known_endpoints = endpoints;
+            }
+            Ok(_) => {}
+            Err(status) => tracing::warn!("cannot get the members of the cluster: {status}"),
+        }
+    }
+}
+
+async fn accept<F>(
+    listener: Listener,
+    acceptor: Option<Arc<Acceptor>>,
+    handle: impl Fn(clients::Client, http::Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+    limits: Http2Limits,
+    clients: Clients,
+) where
+    F: Future<Output = http::Response<Body>> + Send + 'static,
+{
+    loop {
+        let (socket, from) = accept_next(|| async {
+            match &listener {
+                Listener::Tcp(listener) => {
+                    let (socket, from) = listener.accept().await?;
+                    socket.set_nodelay(true)?;
+                    Ok((Box::new(socket) as AnySocket, Some(from)))
+                }
+                Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0) as AnySocket, None)),
+            }
+        })
+        .await;
+        let Some(open) = clients.open(from.map(|from| from.ip()), true).await else { continue };
+        let (acceptor, handle, limits) = (acceptor.clone(), handle.clone(), limits.clone());
+        let address = from.and_then(|from| http::HeaderValue::try_from(from.ip().to_canonical().to_string()).ok());
+        let handle = move |client, mut request: http::Request<Incoming>| {
+            // Members that trust this proxy believe this header, so a client must not choose it.
+            request.headers_mut().remove(FORWARDED_FOR);
+            request.headers_mut().extend(address.clone().map(|address| (FORWARDED_FOR, address)));
+            match web::reject_web_page(request.headers()) {
+                Some(rejection) => Either::Left(ready(rejection.map(Body::new))),
+                None => Either::Right(handle(client, request)),
+            }
+        };
+        let client = open.client.clone();
+        let task = tokio::spawn(async move {
+            let socket = match acceptor {
+                None => socket,
+                Some(acceptor) => match acceptor.accept(socket, from).await {
+                    Ok(stream) => Box::new(stream) as AnySocket,
+                    Err(rejected) => return actd_kit::web::refusals::log_rejected(&rejected),
+                },
+            };
+            let client = open.client.clone();
+            let connection = Connection::new(client.clone(), open);
+            let handle = move |request: http::Request<Incoming>| {
+                let is_http2 = request.version() == http::Version::HTTP_2;
+                let (response, client) = (handle(client.clone(), request), client.clone());
+                async move {
+                    let response = response.await;
+                    // `serve_with_handler` does this for HTTP/1.1.
+                    if is_http2 { hold_response(&client, response, None) } else { response }
+                }
+            };
+            if let Err(e) = serve_with_handler(socket, connection, ServedEndpoints::GrpcAndHttp, &limits, handle).await
+            {
+                tracing::debug!("connection ended: {e}");
+            }
+        });
+        client.add_task(task.abort_handle());
+    }
+}

@@ -1,0 +1,167 @@
+//! The KV service of the gRPC proxy. Answers reads from the cache if possible. After a write, removes the cached reads
+//! that may be outdated.
+
+use std::{
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv,
+    request_op::Request as Op,
+};
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::timeout;
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status};
+
+use super::{cache::Cache, grpc::Proxy};
+
+/// The cached reads. They are protected by a mutex and not by an actor, because a message to an actor would take longer
+/// than the lookup.
+#[derive(Debug)]
+pub struct ReadCache {
+    cache: Mutex<Cache>,
+    started: Instant,
+    pub hits: AtomicU64,
+    pub misses: AtomicU64,
+}
+
+impl Default for ReadCache {
+    fn default() -> Self {
+        let (hits, misses) = (AtomicU64::new(0), AtomicU64::new(0));
+        Self { cache: Mutex::default(), started: Instant::now(), hits, misses }
+    }
+}
+
+/// Timeout for writes. If the client disconnects earlier, the proxy still waits for the result of the write, and then
+/// updates the cache.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Executes a write, then calls `invalidate` to remove outdated reads from the cache. Calls `invalidate` even after an
+/// error, because the write may have been executed.
+pub async fn write_and_invalidate<T: Send + 'static, E: Into<Status> + Send + 'static>(
+    reads: &Arc<ReadCache>,
+    write: impl Future<Output = Result<T, E>> + Send + 'static,
+    invalidate: impl FnOnce(&mut Cache) + Send + 'static,
+) -> Result<Response<T>, Status> {
+    let reads = reads.clone();
+    let task = tokio::spawn(async move {
+        let result = timeout(WRITE_TIMEOUT, write).await;
+        invalidate(&mut reads.cache());
+        match result {
+            Ok(result) => result.map_err(Into::into),
+            Err(_) => Err(Status::deadline_exceeded("the cluster does not answer")),
+        }
+    });
+    task.await.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
+}
+
+/// Removes all cached reads when it is dropped: at the end of a call, or when the client disconnects.
+pub struct ClearOnDrop(pub Arc<ReadCache>);
+
+impl Drop for ClearOnDrop {
+    fn drop(&mut self) {
+        self.0.cache().clear();
+    }
+}
+
+impl ReadCache {
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn len(&self) -> usize {
+        self.cache().len()
+    }
+
+    fn seconds_since_start(&self) -> u64 {
+        self.started.elapsed().as_secs()
+    }
+}
+
+/// Removes the cached reads of all keys that a transaction may have changed, no matter which branch was executed.
+fn on_txn(cache: &mut Cache, txn: &TxnRequest) {
+    for op in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
+        match op {
+            Op::RequestRange(_) => {}
+            Op::RequestPut(put) => cache.on_write(&put.key, b""),
+            Op::RequestDeleteRange(delete) => cache.on_write(&delete.key, &delete.range_end),
+            Op::RequestTxn(txn) => on_txn(cache, txn),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for Proxy {
+    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
+
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        let (client, token) = self.client_for(&request);
+        let range = request.into_inner();
+        if !token.is_empty() {
+            // Do not use the cache for a user's reads, because the cluster must check the user's permissions.
+            return Ok(Response::new(client.range(range).await?));
+        }
+        // Cache linearizable reads under the same id as serializable reads. Later serializable reads can use them.
+        let id = Bytes::from(RangeRequest { serializable: true, ..range.clone() }.encode_to_vec());
+        if range.serializable {
+            let cached = self.reads.cache().get(&id, self.reads.seconds_since_start());
+            if let Some(response) = cached {
+                self.reads.hits.fetch_add(1, Relaxed);
+                return Ok(Response::new(response));
+            }
+            self.reads.misses.fetch_add(1, Relaxed);
+        }
+        let read_start = (self.reads.seconds_since_start(), self.reads.cache().write_count);
+        let response = client.range(range.clone()).await?;
+        self.reads.cache().insert(id, read_start, &range, response.clone());
+        Ok(Response::new(response))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let ((client, _), put) = (self.client_for(&request), request.into_inner());
+        let key = put.key.clone();
+        write_and_invalidate(&self.reads, async move { client.put_with(put).await }, move |cache| {
+            cache.on_write(&key, b"")
+        })
+        .await
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let ((client, _), delete) = (self.client_for(&request), request.into_inner());
+        let (key, end) = (delete.key.clone(), delete.range_end.clone());
+        write_and_invalidate(&self.reads, async move { client.delete_range(delete).await }, move |cache| {
+            cache.on_write(&key, &end)
+        })
+        .await
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        let ((client, _), txn) = (self.client_for(&request), request.into_inner());
+        let executed_txn = txn.clone();
+        write_and_invalidate(&self.reads, async move { client.txn(txn).await }, move |cache| {
+            on_txn(cache, &executed_txn)
+        })
+        .await
+    }
+
+    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+        let ((client, _), compaction) = (self.client_for(&request), request.into_inner());
+        let invalidate = move |cache: &mut Cache| cache.on_compaction(compaction.revision);
+        write_and_invalidate(&self.reads, async move { client.compact(compaction).await }, invalidate).await
+    }
+
+    async fn range_stream(&self, _: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        Err(Status::unimplemented("RangeStream is not supported by the gRPC proxy"))
+    }
+}

@@ -1,0 +1,9 @@
+//! The metrics of a member, and distributed tracing.
+
+mod metrics;
+mod rpcs;
+pub mod spans;
+
+pub use metrics::{Metrics, Readings};
+pub use rpcs::{MethodMetrics, Traffic};
+pub use spans::{Span, Tracing};

@@ -1,0 +1,112 @@
+//! etcd's v2 API: `/v2/keys`, `/v2/members`, `/v2/machines` and `/v2/stats`, with the responses of etcd 3.4.
+//!
+//! While authentication is enabled, requests for keys and changes of members must contain the name and password, or the
+//! token, of a user with the role `root`.
+
+mod keys;
+mod members;
+mod stats;
+
+use actd_kit::web::{self, BodyError, Response};
+use actd_store::{
+    cluster::ids::hex,
+    v2::{Error, ErrorCode},
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use tonic::body::Body;
+
+use crate::api::{Handler, RECEIVE_TIMEOUT};
+
+const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
+/// Size limit for the body of a request, as in etcd.
+const BODY_BYTES_MAX: usize = 10 << 20;
+
+/// Returns whether [`respond`] handles `path`.
+pub fn handles_path(path: &str) -> bool {
+    path.starts_with("/v2/")
+}
+
+pub async fn respond<B>(handler: &Handler, request: &Request<()>, body: B) -> http::Response<Body>
+where
+    B: http_body::Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let path = percent_encoding::percent_decode_str(request.uri().path()).decode_utf8_lossy();
+    let clean = clean_path(&path);
+    if clean != path {
+        return redirect_to_path(request, &clean).map(Body::new);
+    }
+    let rest = |prefix| path.strip_prefix(prefix).filter(|rest: &&str| rest.is_empty() || rest.starts_with('/'));
+    let mut response = if let Some(key) = rest("/v2/keys") {
+        keys::respond(handler, request, key, body).await
+    } else if let Some(id) = rest("/v2/members") {
+        members::respond(handler, request, id.trim_start_matches('/'), body).await.map(Body::new)
+    } else {
+        return match &*path {
+            "/v2/machines" => members::machines(handler, request),
+            "/v2/stats/store" | "/v2/stats/self" | "/v2/stats/leader" => stats::respond(handler, request, &path),
+            _ => web::not_found(),
+        }
+        .map(Body::new);
+    };
+    if response.status() != StatusCode::METHOD_NOT_ALLOWED {
+        let id = HeaderValue::from_str(&hex(handler.node.replica.settings().cluster_id))
+            .expect("hexadecimal digits are valid in a header");
+        response.headers_mut().insert(CLUSTER_ID_HEADER, id);
+    }
+    response
+}
+
+/// Removes empty and `.` components from a path, and resolves `..`. Keeps a slash at the end.
+fn clean_path(path: &str) -> String {
+    let clean = actd_store::v2::Path::new(path);
+    format!("{}{}", clean.as_str(), if path.ends_with('/') { "/" } else { "" })
+}
+
+/// Redirects the client to `path`, in the same way as Go's HTTP library.
+fn redirect_to_path(request: &Request<()>, path: &str) -> Response {
+    // Browsers read a backslash like a slash. A path that begins with two of them would be the name of another host.
+    const PATH: &percent_encoding::AsciiSet =
+        &percent_encoding::CONTROLS.add(b' ').add(b'"').add(b'%').add(b'?').add(b'#').add(b'\\');
+    let query =
+        request.uri().query().filter(|query| !query.is_empty()).map_or_else(String::new, |query| format!("?{query}"));
+    let location = format!("{}{query}", percent_encoding::utf8_percent_encode(path, PATH));
+    let shows_link = [Method::GET, Method::HEAD].contains(request.method());
+    let link = format!("<a href=\"{}\">Moved Permanently</a>.\n\n", location.replace('&', "&amp;"));
+    let mut response = if shows_link { web::ok("text/html; charset=utf-8", link) } else { Response::default() };
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    if let Ok(location) = HeaderValue::from_str(&location) {
+        response.headers_mut().insert(header::LOCATION, location);
+    }
+    response
+}
+
+/// Fails if authentication is enabled and the request does not come from a user with the role `root`.
+async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
+    if !handler.node.replica.view().load().auth.is_enabled() {
+        return Ok(());
+    }
+    let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or(())?;
+    let Some(login) = value.strip_prefix("Basic ") else {
+        let mut caller = handler.caller.clone();
+        caller.token = Some(value.to_owned());
+        return handler.node.replica.require_root(&caller).await.map_err(|_| ());
+    };
+    let login = STANDARD.decode(login.trim()).ok().and_then(|login| String::from_utf8(login).ok());
+    let (name, password) = login.as_deref().and_then(|login| login.split_once(':')).ok_or(())?;
+    handler.node.users.require_root_password(&handler.caller, name, password).await.map_err(|_| ())
+}
+
+async fn read_body<B>(handler: &Handler, body: B) -> Result<Bytes, Error>
+where
+    B: http_body::Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let (body, _memory) = handler.client.hold_body(body);
+    web::read_body(body, BODY_BYTES_MAX, RECEIVE_TIMEOUT).await.map_err(|e| match e {
+        BodyError::TooLarge => Error::new(ErrorCode::InvalidForm, "http: POST too large"),
+        e => Error::new(ErrorCode::InvalidForm, e.to_string()),
+    })
+}

@@ -1,0 +1,498 @@
+//! The applier: the actor that runs [`Core`]. It commits batches, publishes views and sends answers to callers.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use actd_kit::actor::{
+    Actor, Inbox, NoEffect, Sender, Turn, gate, jobs,
+    placement::{ActorThreads, StopSignal},
+    shell::Flow,
+    threads,
+    threads::Pacer,
+};
+
+use super::{
+    AnswerBatch, AnswerQueues, ApplySender, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
+    PublishedView, View, ViewCell, core::Effects,
+};
+use crate::{
+    auth::TokenChange,
+    cluster::Members,
+    lease::LeaseNotice,
+    metrics::Metrics,
+    mvcc::{
+        change::Change,
+        hash::{CompactionHashJob, HashKv},
+    },
+    request::durations::RequestDurations,
+    storage::WriteBatch,
+};
+
+/// The functions and queues that connect the applier to other parts of the server.
+pub struct Wiring {
+    /// Sends a notice to raft.
+    pub notify_raft: Box<dyn Fn(ApplyNotice) + Send>,
+    pub answer_queues: AnswerQueues,
+    pub view: ViewCell,
+    /// The applied index of the newest published view.
+    pub applied: Arc<AtomicU64>,
+    pub hubs: Vec<Box<dyn Hub>>,
+    pub recorder: Box<dyn Recorder>,
+    /// Sends notices about leases to the lease expirer.
+    pub send_lease_notices: Box<dyn Fn(Vec<LeaseNotice>) + Send>,
+    /// Proposes a NOSPACE alarm. Called when the store is nearly full.
+    pub request_space_alarm: Box<dyn Fn() + Send>,
+    /// Adds or removes login tokens that this member accepts.
+    pub change_tokens: Box<dyn Fn(Vec<TokenChange>) + Send>,
+    pub metrics: Metrics,
+    /// Opens the store of a snapshot, and returns a core with the state of this store.
+    pub install: Box<dyn FnMut(InstallSnapshot) -> anyhow::Result<Core> + Send>,
+    /// Computes the hash of a compaction on another thread. Members compare these hashes to detect corrupted data. The
+    /// thread must always send [`Control::Hashed`], even if it fails.
+    pub start_hash_job: Box<dyn Fn(CompactionHashJob) + Send>,
+    /// If an entry takes longer than this to apply, a warning is logged. Zero disables the warning.
+    pub slow_apply_threshold: Duration,
+    pub clean_up: CleanUpSettings,
+    /// Called with the new member list after each membership change, before raft is notified.
+    pub on_members_changed: Box<dyn Fn(&Members) + Send>,
+    /// Called with [`Effects::first_request_id`], which becomes the identity of the cluster.
+    pub on_first_request: Box<dyn Fn(u64) + Send>,
+}
+
+/// Minimum pause between two clean-up steps while entries are applied. With the default size of a step, the clean-up
+/// then handles about 40,000 obsolete rows per second.
+const BUSY_CLEAN_UP_PAUSE: Duration = Duration::from_millis(3);
+
+/// While clients write, the computation of a hash pauses for this time after each millisecond of work.
+const HASH_PAUSE: Duration = Duration::from_millis(9);
+/// Maximum sum of these pauses. Until the hash is complete, the storage engine cannot free the memory of new writes or
+/// the disk space of old rows.
+const HASH_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(20);
+
+/// Limits how fast obsolete rows are deleted after a compaction, so that requests are not delayed.
+pub struct CleanUpSettings {
+    /// Maximum number of keys that one clean-up step checks for obsolete rows. One step deletes at most twice this
+    /// number of rows.
+    pub keys: usize,
+    /// Minimum pause between two clean-up steps.
+    pub pause: Duration,
+}
+
+/// A watch hub, which receives new views and changes. No function blocks.
+pub trait Hub: Send {
+    /// Returns false if the hub has no watch streams and therefore needs no views.
+    fn is_active(&self) -> bool;
+
+    /// Queues a view. Returns whether the caller must call [`Self::wake`]. That is not necessary if the view has only changes
+    /// of keys, and the hub watches none of them.
+    #[must_use]
+    fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool;
+
+    fn wake(&self);
+
+    /// Queues a view and wakes the hub.
+    fn publish(&self, published: PublishedView) {
+        if self.queue(published, false) {
+            self.wake();
+        }
+    }
+}
+
+/// Records what the applier has changed and when, for backups. It never blocks.
+pub trait Recorder: Send {
+    /// Returns whether [`Self::record`] needs the rows of the next commit.
+    fn needs_rows(&self) -> bool;
+
+    /// Called with each view before it is published. `batch` contains the rows that were written since the last view.
+    fn record(&mut self, view: &View, batch: Option<&WriteBatch>);
+}
+
+/// Messages from the applier to raft.
+#[derive(Debug)]
+pub enum ApplyNotice {
+    /// A membership change was applied or rejected. If it was applied, it is in the store.
+    ConfChanged(ConfChanged),
+    /// The applier now uses the snapshot with this log index.
+    Installed(u64),
+}
+
+/// Limits of the applier's inbox: the number of batches of committed entries, and their total size.
+const INBOX_BATCHES_MAX: usize = 1024;
+const INBOX_BYTES_MAX: usize = 64 << 20;
+
+/// Starts the applier and returns the sender of its inbox. When a full inbox has room again, the applier wakes raft
+/// through the sender `raft`. The function `wiring` creates the [`Wiring`]. It is called with the sender of the
+/// applier's inbox, because some functions in [`Wiring`] send messages to the applier.
+pub fn start<M, C>(
+    actor_threads: &mut ActorThreads,
+    raft: &Sender<M, C>,
+    core: Core,
+    wiring: impl FnOnce(&ApplySender) -> Wiring,
+) -> ApplySender {
+    let (sender, mut inbox) = Inbox::new("apply", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
+    inbox.wake_when_free(raft);
+    let wiring = wiring(&sender);
+    actor_threads.start(inbox, (), move || ApplyActor::new(core, wiring));
+    sender
+}
+
+/// Creates the function for [`Wiring::start_hash_job`]. It computes each hash on a new thread. There is only one such
+/// thread at a time, because the applier waits for a hash before it requests the next one.
+pub fn hash_job_starter(apply: &ApplySender, applied: Arc<AtomicU64>) -> Box<dyn Fn(CompactionHashJob) + Send> {
+    /// Sends the hash to the applier when this value is dropped, even after a panic. Otherwise clients that wait for
+    /// the end of a compaction could wait forever.
+    struct HashReport(ApplySender, Option<HashKv>);
+    impl Drop for HashReport {
+        fn drop(&mut self) {
+            self.0.control(Control::Hashed(self.1));
+        }
+    }
+    let apply = apply.clone();
+    Box::new(move |job| {
+        let (report, applied) = (HashReport(apply.clone(), None), applied.clone());
+        let run = move || {
+            let mut report = report;
+            threads::lower_priority();
+            let mut pacer = Pacer::new(HASH_PAUSE, HASH_PAUSE_TOTAL_MAX);
+            match job.run(|| pacer.step(|| applied.load(Ordering::Relaxed))) {
+                Ok(hash) => report.1 = Some(hash),
+                Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
+            }
+        };
+        if let Err(e) = jobs::start_thread("compaction-hash", run) {
+            tracing::warn!("cannot start a thread for the hash of a compaction: {e}; the compaction itself goes on");
+        }
+    })
+}
+
+pub struct ApplyActor {
+    core: Core,
+    wiring: Wiring,
+    answers: AnswerBatch,
+    defragment_waiters: Vec<tokio::sync::oneshot::Sender<()>>,
+    compacting_since: Option<Instant>,
+    /// Until this time, no obsolete rows are deleted.
+    clean_up_paused_until: Option<Instant>,
+    /// Whether entries were applied since the last clean-up step.
+    is_busy: bool,
+    entry_timer: EntryTimer,
+    apply_times: RequestDurations,
+    /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
+    end_signal: Option<StopSignal>,
+}
+
+/// Measures how long each entry takes to apply. Contains the start time of the current entry.
+struct EntryTimer(Instant);
+
+impl EntryTimer {
+    /// Sets the start time of the next entry. This is the start of the actor's turn, or the end of the previous entry
+    /// if that is later.
+    fn begin_entry(&mut self, turn_start: Instant) {
+        self.0 = self.0.max(turn_start);
+    }
+
+    /// Returns how long the current entry took. `now` is the time at which it ended.
+    fn end_entry(&mut self, now: Instant) -> Duration {
+        now.saturating_duration_since(std::mem::replace(&mut self.0, now))
+    }
+}
+
+/// Queues `view` and its changes for all hubs that have streams. Returns the hubs that must be woken.
+fn queue_for_hubs<'a>(hubs: &'a [Box<dyn Hub>], old: &View, view: &View, changes: Vec<Change>) -> Vec<&'a dyn Hub> {
+    let mut active = hubs.iter().map(Box::as_ref).filter(|hub| hub.is_active()).peekable();
+    if active.peek().is_none() {
+        return Vec::new();
+    }
+    let published = PublishedView { view: view.kv.clone(), changes: changes.into(), raft_term: view.applied_term };
+    // Hubs must check new permissions at once, and release the views that keep compacted revisions in memory.
+    let has_only_key_changes = view.auth.is_same(&old.auth)
+        && view.applied_term == old.applied_term
+        && view.kv.compact_revision == old.kv.compact_revision
+        && !old.kv.is_cleaning;
+    active.filter(|hub| hub.queue(published.clone(), has_only_key_changes)).collect()
+}
+
+/// Returns the current Unix time, for the metric that shows when the last compaction ended.
+#[allow(clippy::disallowed_methods)]
+fn current_unix_secs() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+}
+
+impl ApplyActor {
+    pub fn new(core: Core, wiring: Wiring) -> Self {
+        let answers = wiring.answer_queues.new_batch();
+        Self {
+            apply_times: RequestDurations::new(&wiring.metrics.apply_times, "op", Some(("version", "v3"))),
+            core,
+            wiring,
+            answers,
+            defragment_waiters: Vec::new(),
+            compacting_since: None,
+            clean_up_paused_until: None,
+            is_busy: false,
+            entry_timer: EntryTimer(Instant::now()),
+            end_signal: None,
+        }
+    }
+
+    /// Replaces the current state by the state of a snapshot. The old core needs no commit before it is dropped: this
+    /// function runs at the beginning of a turn, and the previous turn ended with a commit.
+    fn install(&mut self, snapshot: InstallSnapshot) {
+        self.wiring.metrics.snapshot_installs_running.set(1);
+        let mut core = match (self.wiring.install)(snapshot) {
+            Ok(core) => core,
+            // After a restart, the member tries again to install the snapshot, because the log already contains a
+            // record of it.
+            Err(e) => panic!("cannot install the snapshot at index {}: {e:#}", snapshot.index),
+        };
+        assert_eq!(
+            core.applied_index(),
+            snapshot.index,
+            "the store must contain the state at the index of the snapshot"
+        );
+        core.inherit_hashes(&self.core);
+        self.compacting_since = None;
+        // The snapshot replaces log entries that may have revoked tokens. So this member forgets all tokens, and
+        // clients must log in again.
+        (self.wiring.change_tokens)(vec![TokenChange::Cleared]);
+        (self.wiring.on_members_changed)(core.members());
+        for (reply, outcome) in std::mem::replace(&mut self.core, core).into_answers() {
+            self.answers.add(reply, outcome);
+        }
+        let view = Arc::new(self.core.view());
+        self.wiring.recorder.record(&view, None);
+        self.wiring.view.revisions.clear();
+        self.wiring.view.revisions.add(view.applied_index, view.kv.revision);
+        self.wiring.view.publish(view.clone());
+        self.wiring.applied.store(view.applied_index, Ordering::Release);
+        self.answers.send();
+        // The hubs get the new view without changes, because a snapshot does not contain single changes. Their watchers
+        // then read the missed revisions from the new store.
+        let published =
+            PublishedView { view: view.kv.clone(), changes: Vec::new().into(), raft_term: view.applied_term };
+        for hub in self.wiring.hubs.iter().filter(|h| h.is_active()) {
+            hub.publish(published.clone());
+        }
+        self.wiring.metrics.snapshot_installs_running.set(0);
+        (self.wiring.notify_raft)(ApplyNotice::Installed(snapshot.index));
+    }
+
+    /// Commits the current batch. Then publishes the new view, answers the callers and notifies other actors.
+    fn commit(&mut self) {
+        let began = Instant::now();
+        let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
+            Ok(Some(mut effects)) => {
+                // The tokens are updated before the view is published. A caller with a new token waits until the view
+                // has reached the log index of its login, and must then find the token.
+                (self.wiring.change_tokens)(std::mem::take(&mut effects.token_changes));
+                effects
+            }
+            Ok(None) => return,
+            // This panic loses no acknowledged write, because the write-ahead log contains all of them. Those that are
+            // not in the store are applied again after a restart.
+            Err(e) => panic!("cannot write to the store: {e}"),
+        };
+        self.wiring.metrics.store_commit_times.record(began.elapsed());
+        self.update_metrics(&effects);
+        if let Some(id) = effects.first_request_id {
+            (self.wiring.on_first_request)(id);
+        }
+        let view = Arc::new(self.core.view());
+        self.wiring.recorder.record(&view, effects.batch.as_ref());
+        let old_view = self.wiring.view.load_full();
+        self.wiring.view.publish(view.clone());
+        self.wiring.applied.store(view.applied_index, Ordering::Release);
+        if !effects.lease_notices.is_empty() {
+            // These notices must be sent after the view is published: when a lease expirer starts, it reads the leases
+            // in the view first, and then needs all later notices. They must be sent before the answers: when a client
+            // learns that its lease was granted, the lease must already have a timer.
+            (self.wiring.send_lease_notices)(effects.lease_notices);
+        }
+        for (reply, outcome) in effects.answers {
+            self.answers.add(reply, outcome);
+        }
+        // The answers wake a runtime, whose hub then finds its changes without a second wake-up.
+        let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes);
+        self.answers.send();
+        hubs_to_wake.into_iter().for_each(Hub::wake);
+        if effects.needs_space_alarm {
+            (self.wiring.request_space_alarm)();
+        }
+        if !view.members.is_same(&old_view.members) {
+            (self.wiring.on_members_changed)(&view.members);
+        }
+        if let Some(changed) = effects.conf_changed {
+            (self.wiring.notify_raft)(ApplyNotice::ConfChanged(changed));
+        }
+    }
+
+    /// Updates the metrics with the operations of a committed batch.
+    fn update_metrics(&self, effects: &Effects) {
+        let metrics = &self.wiring.metrics;
+        let counts = &effects.counts;
+        metrics.ranges.increment(counts.ranges);
+        metrics.puts.increment(counts.puts);
+        metrics.put_bytes.increment(counts.put_bytes as f64);
+        metrics.deletes.increment(counts.deletes);
+        metrics.txns.increment(counts.txns);
+        metrics.cleaned_rows.increment(counts.cleaned_rows);
+        for notice in &effects.lease_notices {
+            match notice {
+                LeaseNotice::Granted { ttl, .. } => {
+                    metrics.lease_ttls.record(Duration::from_secs(ttl.unsigned_abs()));
+                    metrics.leases_granted.increment(1);
+                }
+                LeaseNotice::Revoked { .. } => metrics.leases_revoked.increment(1),
+            }
+        }
+    }
+
+    /// Executes one clean-up step: deletes some obsolete rows, and starts the pause before the next step.
+    fn clean_up(&mut self, now: Instant) {
+        let began = Instant::now();
+        self.core.delete_obsolete_rows(self.wiring.clean_up.keys);
+        let is_busy = std::mem::take(&mut self.is_busy);
+        // While entries arrive, do not commit here: the commit at the end of the next turn also writes these deletions.
+        // After the last step, always commit at once.
+        if !is_busy || !self.core.is_cleaning() {
+            self.commit();
+        }
+        self.wiring.metrics.compaction_pauses.record(began.elapsed().as_secs_f64() * 1e3);
+        self.wiring.metrics.compaction_progress.set(self.core.clean_up_progress());
+        let pause = self.wiring.clean_up.pause.max(if is_busy { BUSY_CLEAN_UP_PAUSE } else { Duration::ZERO });
+        if self.core.is_cleaning() && !pause.is_zero() {
+            self.clean_up_paused_until = Some(now + pause);
+        }
+    }
+
+    fn report_finished_compaction(&self, took: Duration) {
+        let (view, metrics) = (self.wiring.view.load(), &self.wiring.metrics);
+        metrics.compaction_times_ms.record(took.as_secs_f64() * 1e3);
+        metrics.last_compaction_time.set(current_unix_secs() as f64);
+        let compact_revision = view.kv.compact_revision;
+        let hash = view.kv.hashes.find_by_revision(compact_revision).map(|found| found.hash);
+        tracing::info!(compact_revision, hash, ?took, "finished scheduled compaction");
+    }
+}
+
+impl Actor for ApplyActor {
+    type Message = CommittedEntries;
+    type Control = Control;
+    type Effect = NoEffect;
+
+    fn on_message(&mut self, committed: CommittedEntries, turn: &mut Turn<Self>) {
+        let _rule = gate::forbid_locks();
+        self.entry_timer.begin_entry(turn.now);
+        self.is_busy = true;
+        for mut entry in committed.entries {
+            let (index, bytes) = (entry.index, entry.data.len());
+            let reply = entry.ticket.as_mut().map(|ticket| &mut ticket.reply);
+            let (owner, has_changed_keys) = reply.map_or((None, None), |r| (r.owner.take(), r.has_changed_keys.take()));
+            let revision = self.core.revision();
+            let applied = self.core.apply(entry);
+            self.wiring.view.revisions.add(self.core.applied_index(), self.core.revision());
+            if let Some(has_changed_keys) = has_changed_keys {
+                has_changed_keys.store(self.core.revision() > revision, Ordering::Relaxed);
+            }
+            let took = self.entry_timer.end_entry(Instant::now());
+            if let Some(owner) = owner {
+                owner.usage.add_write(bytes, took);
+            }
+            if let Some((kind, succeeded)) = applied {
+                self.apply_times.record(kind, succeeded, took);
+                let expected = self.wiring.slow_apply_threshold;
+                if took > expected && !expected.is_zero() {
+                    self.wiring.metrics.slow_applies.increment(1);
+                    tracing::warn!(?took, expected_duration = ?expected, request = ?kind, index, bytes, "apply request took too long");
+                }
+            }
+        }
+    }
+
+    fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
+        let _rule = gate::forbid_locks();
+        match message {
+            Control::Defragment(waiter) => {
+                self.defragment_waiters.push(waiter);
+                Flow::Continue
+            }
+            Control::Install(snapshot) => {
+                self.install(snapshot);
+                Flow::Continue
+            }
+            Control::Hashed(hash) => {
+                self.core.finish_hash_job(hash);
+                Flow::Continue
+            }
+            Control::Stop(end_signal) => {
+                self.end_signal = Some(end_signal);
+                Flow::Stop
+            }
+        }
+    }
+
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let _rule = gate::forbid_locks();
+        self.commit();
+        // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
+        if let Some(job) = self.core.take_hash_job() {
+            (self.wiring.start_hash_job)(job);
+        }
+        if self.core.is_compacting() {
+            self.compacting_since.get_or_insert_with(Instant::now);
+        }
+        if self.clean_up_paused_until.is_some_and(|until| turn.now >= until) {
+            self.clean_up_paused_until = None;
+        }
+        // At most one clean-up step is executed per turn, and only after all received entries were applied. So a write
+        // waits for at most one step.
+        if self.core.is_cleaning() && self.clean_up_paused_until.is_none() {
+            self.clean_up(turn.now);
+        }
+        if !self.core.is_compacting()
+            && let Some(began) = self.compacting_since.take()
+        {
+            self.report_finished_compaction(began.elapsed());
+        }
+        if !self.core.is_cleaning() {
+            for waiter in self.defragment_waiters.drain(..) {
+                let _ = waiter.send(());
+            }
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        self.core.is_cleaning() && self.clean_up_paused_until.is_none()
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.clean_up_paused_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_timer_measures_only_the_current_entry() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let mut timer = EntryTimer(start);
+        let turn = start + ms(10);
+        // The actor handles two messages in one turn. The first message has two entries.
+        timer.begin_entry(turn);
+        assert_eq!(timer.end_entry(turn + ms(90)), ms(90));
+        assert_eq!(timer.end_entry(turn + ms(91)), ms(1));
+        timer.begin_entry(turn);
+        assert_eq!(timer.end_entry(turn + ms(93)), ms(2));
+        // The time of the commit between two turns must not count.
+        let turn = turn + ms(500);
+        timer.begin_entry(turn);
+        assert_eq!(timer.end_entry(turn + ms(3)), ms(3));
+    }
+}

@@ -1,0 +1,66 @@
+//! Alarms of members. They are replicated and restrict which requests the cluster accepts.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use actd_client::pb::etcdserverpb::{AlarmMember, AlarmType};
+use prost::Message;
+
+use crate::storage::{Bucket, Error, Storage, WriteBatch};
+
+/// All active alarms, as pairs of member id and alarm type. Clones share their data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Alarms(Arc<BTreeSet<(u64, i32)>>);
+
+fn row_key(member: u64, kind: i32) -> Vec<u8> {
+    AlarmMember { member_id: member, alarm: kind }.encode_to_vec()
+}
+
+impl Alarms {
+    pub fn load(storage: &dyn Storage) -> Result<Self, Error> {
+        let mut alarms = BTreeSet::new();
+        storage.scan(Bucket::Alarm, &[], &[], &mut |key, _| {
+            if let Ok(member) = AlarmMember::decode(key) {
+                alarms.insert((member.member_id, member.alarm));
+            }
+            true
+        })?;
+        Ok(Self(Arc::new(alarms)))
+    }
+
+    /// Raises an alarm. Returns the alarm, even if it was already active.
+    pub fn activate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
+        if kind == AlarmType::None as i32 {
+            return Vec::new();
+        }
+        if Arc::make_mut(&mut self.0).insert((member, kind)) {
+            batch.put(Bucket::Alarm, row_key(member, kind), Vec::new());
+        }
+        vec![AlarmMember { member_id: member, alarm: kind }]
+    }
+
+    /// Clears an alarm. Returns the alarm if it was active.
+    pub fn deactivate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
+        if !Arc::make_mut(&mut self.0).remove(&(member, kind)) {
+            return Vec::new();
+        }
+        batch.delete(Bucket::Alarm, row_key(member, kind));
+        vec![AlarmMember { member_id: member, alarm: kind }]
+    }
+
+    /// Lists the active alarms of type `kind`. For the type NONE, lists all active alarms.
+    pub fn list(&self, kind: i32) -> Vec<AlarmMember> {
+        self.0
+            .iter()
+            .filter(|(_, k)| kind == AlarmType::None as i32 || *k == kind)
+            .map(|&(member_id, alarm)| AlarmMember { member_id, alarm })
+            .collect()
+    }
+
+    pub fn is_active(&self, kind: AlarmType) -> bool {
+        self.0.iter().any(|(_, k)| *k == kind as i32)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}

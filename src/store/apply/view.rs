@@ -1,0 +1,164 @@
+//! The state that readers see. It is an immutable view, and readers get the newest one through an atomic pointer.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use tokio::sync::Notify;
+
+use super::{Alarms, Epochs, RevisionMarks};
+use crate::{auth::Auth, cluster::Members, lease::LeaseSet, mvcc, v2};
+
+/// The replicated state of this member after the entry with `applied_index`. A view never changes.
+#[derive(Clone, Debug)]
+pub struct View {
+    pub kv: Arc<mvcc::View>,
+    pub leases: LeaseSet,
+    pub alarms: Alarms,
+    pub members: Members,
+    pub auth: Auth,
+    pub v2: Arc<v2::Store>,
+    pub applied_index: u64,
+    pub applied_term: u64,
+    pub epochs: Epochs,
+}
+
+impl View {
+    /// Returns the size of the data that the quota limits.
+    pub fn store_bytes(&self) -> u64 {
+        self.kv.sizes.total + self.v2.bytes()
+    }
+
+    /// Returns the view of a new store, for tests of the actors that read views.
+    #[cfg(any(test, feature = "test-support"))]
+    pub fn empty() -> Self {
+        let settings = super::Settings {
+            member_id: 1,
+            release: crate::cluster::Version::new(3, 7, 1),
+            min_lease_ttl: 2,
+            max_learners: 1,
+            persist_lease_checkpoints: false,
+            quota_bytes: None,
+        };
+        super::Core::open(Arc::new(crate::storage::MemStorage::new()), settings).expect("an empty store opens").view()
+    }
+}
+
+/// Contains the newest published view. Readers take no lock.
+#[derive(Clone)]
+pub struct ViewCell {
+    current: Arc<ArcSwap<View>>,
+    subscribers: Arc<Subscribers>,
+    /// Wakes the tasks that wait for changes of v2 keys.
+    v2_changed: Arc<Notify>,
+    /// The revisions after recent entries, including those between two views.
+    pub revisions: Arc<RevisionMarks>,
+}
+
+/// The tasks that wait for a new view.
+#[derive(Default)]
+struct Subscribers {
+    count: std::sync::atomic::AtomicUsize,
+    notify: Notify,
+}
+
+impl ViewCell {
+    pub fn new(view: View) -> Self {
+        let revisions = Arc::<RevisionMarks>::default();
+        revisions.add(view.applied_index, view.kv.revision);
+        let current = Arc::new(ArcSwap::from_pointee(view));
+        Self { current, subscribers: Arc::default(), v2_changed: Arc::default(), revisions }
+    }
+
+    pub fn load(&self) -> arc_swap::Guard<Arc<View>> {
+        self.current.load()
+    }
+
+    pub fn load_full(&self) -> Arc<View> {
+        self.current.load_full()
+    }
+
+    pub fn publish(&self, view: Arc<View>) {
+        let old = self.current.load();
+        assert_not_older(&old, &view);
+        let has_v2_changes = !Arc::ptr_eq(&old.v2, &view.v2);
+        self.current.store(view);
+        if has_v2_changes {
+            self.v2_changed.notify_waiters();
+        }
+        if self.subscribers.count.load(std::sync::atomic::Ordering::SeqCst) > 0 {
+            self.subscribers.notify.notify_waiters();
+        }
+    }
+
+    /// Returns the current view if `condition` returns true for it. Otherwise waits until a view that meets the
+    /// condition is published, and returns this view.
+    pub async fn until(&self, condition: impl FnMut(&View) -> bool) -> Arc<View> {
+        use std::sync::atomic::Ordering::SeqCst;
+        struct Subscription<'a>(&'a Subscribers);
+        impl Drop for Subscription<'_> {
+            fn drop(&mut self) {
+                self.0.count.fetch_sub(1, SeqCst);
+            }
+        }
+        self.subscribers.count.fetch_add(1, SeqCst);
+        let _subscription = Subscription(&self.subscribers);
+        self.wait(&self.subscribers.notify, condition).await
+    }
+
+    /// Like [`Self::until`], but new views are only checked if v2 keys have changed.
+    pub async fn until_v2_keys_match(&self, condition: impl FnMut(&View) -> bool) -> Arc<View> {
+        self.wait(&self.v2_changed, condition).await
+    }
+
+    /// Waits for the next event of a watch on v2 keys. Fails if the watch is so far behind that its next event was
+    /// already deleted from the history.
+    pub async fn next_v2_event(&self, watch: &mut v2::Watch) -> Result<Arc<v2::Event>, v2::Error> {
+        let mut found = Ok(None);
+        self.until_v2_keys_match(|view| {
+            found = watch.next(&view.v2);
+            !matches!(found, Ok(None))
+        })
+        .await;
+        found.map(|event| event.expect("the loop ends with an event or an error"))
+    }
+
+    async fn wait(&self, notify: &Notify, mut condition: impl FnMut(&View) -> bool) -> Arc<View> {
+        loop {
+            // Register before the check, so that a view is not missed if it is published during the check.
+            let published = notify.notified();
+            tokio::pin!(published);
+            published.as_mut().enable();
+            let view = self.load_full();
+            if condition(&view) {
+                return view;
+            }
+            published.await;
+        }
+    }
+}
+
+/// Checks that the new view is not older than the previous one, so that readers never go back to an older state.
+fn assert_not_older(old_view: &View, new_view: &View) {
+    let position = |view: &View| (view.applied_index, view.kv.revision, view.kv.compact_revision);
+    let (old, new) = (position(old_view), position(new_view));
+    assert!(new.0 >= old.0, "the applied index of a new view goes back from {} to {}", old.0, new.0);
+    assert!(new.1 >= old.1, "the revision of a new view goes back from {} to {}", old.1, new.1);
+    assert!(new.2 >= old.2, "the compact revision of a new view goes back from {} to {}", old.2, new.2);
+}
+
+/// A new view, and the changes since the previous view. The applier sends both to the watch hubs.
+#[derive(Clone, Debug)]
+pub struct PublishedView {
+    pub view: Arc<mvcc::View>,
+    /// The changes in the order of their revisions.
+    pub changes: Arc<[mvcc::change::Change]>,
+    /// Term of the last applied entry. Watch responses contain it in their headers.
+    pub raft_term: u64,
+}
+
+impl PublishedView {
+    /// Iterates over the changes in groups. Each group contains all changes of one revision.
+    pub fn changes_by_revision(&self) -> impl Iterator<Item = &[mvcc::change::Change]> {
+        self.changes.chunk_by(|a, b| a.revision.main == b.revision.main)
+    }
+}

@@ -1,0 +1,474 @@
+//! The lease actor renews leases without a log entry, and proposes to revoke expired leases.
+//!
+//! The actor owns the [`Expirer`]. The control lane of its inbox receives notices from the applier. The data lane receives
+//! requests from API handlers, which retry if the lane is full. After a renewal, the handler must check that the current
+//! view still contains the lease, because the lease may have been revoked during the renewal.
+//!
+//! The actor expires leases while this member leads and has applied all entries of earlier terms (L-25). It checks the
+//! deadlines after each turn, and wakes regularly for this and to notice stalls.
+
+use std::time::{Duration, Instant};
+
+use actd_client::pb::etcdserverpb::LeaseCheckpoint;
+use actd_kit::{
+    actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
+    logs::LogRateLimiter,
+    sim::{self, Bug, HashMap},
+};
+use futures_util::future::LocalBoxFuture;
+use tokio::sync::oneshot;
+
+use super::{Backlog, Expirer, LeaseNotice, LeaseSet, REVOKING_MAX, Renewal, stalls::Stalls};
+
+#[derive(Debug)]
+pub enum LeaseMessage {
+    /// Renews a lease. If the lease has already expired, the answer is sent after the lease was revoked.
+    Renew { id: i64, answer: oneshot::Sender<RenewalAnswer> },
+    /// Returns the remaining time in milliseconds, or `None` if this actor has no deadline for the lease.
+    Remaining { id: i64, answer: oneshot::Sender<Option<i64>> },
+    /// Returns the ids of all leases, ordered by remaining time. The list is empty if this member is not the leader.
+    List { answer: oneshot::Sender<Vec<i64>> },
+    /// The result of [`Host::leading_term`] has changed.
+    LeadershipChanged,
+    /// A [`Revoke`] has ended. The actor learns its results as notices.
+    RevokeEnded,
+}
+
+/// The answer to a request to renew a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RenewalAnswer {
+    /// The lease was renewed for `ttl` seconds. If `clear_checkpoint` is set, the replicated checkpoint of the lease is
+    /// outdated. The handler must then remove this checkpoint before it answers the client.
+    Ttl {
+        ttl: i64,
+        clear_checkpoint: bool,
+    },
+    /// The lease had already expired, and is now revoked.
+    Revoked,
+    /// The actor has no deadline for the lease. If the current view contains the lease, it was granted a moment ago,
+    /// and the handler must retry.
+    Unknown,
+    NotLeader,
+}
+
+impl Message for LeaseMessage {
+    const KINDS: &'static [&'static str] = &["renew", "remaining", "list", "leadership_changed", "revoke_ended"];
+
+    fn kind(&self) -> usize {
+        match self {
+            LeaseMessage::Renew { .. } => 0,
+            LeaseMessage::Remaining { .. } => 1,
+            LeaseMessage::List { .. } => 2,
+            LeaseMessage::LeadershipChanged => 3,
+            LeaseMessage::RevokeEnded => 4,
+        }
+    }
+}
+
+pub enum Control {
+    /// Leases that the applier has granted or revoked.
+    Notices(Vec<LeaseNotice>),
+    Stop,
+}
+
+pub type LeaseSender = Sender<LeaseMessage, Control>;
+pub type LeaseInbox = Inbox<LeaseMessage, Control>;
+
+/// Maximum number of requests in the inbox. API handlers retry if the inbox is full.
+const REQUESTS_MAX: usize = 10_000;
+/// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// While the next deadline is further away than this, a short stall costs no lease. The actor then wakes only once a second.
+const NEAR_DEADLINE_MS: u64 = 3_000;
+/// Proposals have a shorter timeout of their own, unless the election timeout is very long.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Creates the inbox of the lease actor. The inbox must exist before the actor: the `Node` sends requests to this
+/// inbox, and the actor needs the `Node` for its proposals.
+pub fn inbox() -> (LeaseSender, LeaseInbox) {
+    Inbox::new("lease_expirer", REQUESTS_MAX, usize::MAX)
+}
+
+/// Returns the milliseconds from `start` to `now`. The result is rounded up. Otherwise a new lease could expire a
+/// fraction of a millisecond too early.
+pub fn elapsed_ms_rounded_up(start: Instant, now: Instant) -> u64 {
+    now.saturating_duration_since(start).as_micros().div_ceil(1000) as u64
+}
+
+/// The effect that proposes to revoke leases. It does nothing if this member is no longer the leader of `term`.
+pub struct Revoke {
+    pub ids: Vec<i64>,
+    pub term: u64,
+}
+
+/// The member on which the lease actor runs. No function blocks.
+pub trait Host: Unpin + 'static {
+    /// Returns the leases of the current view.
+    fn leases(&self) -> LeaseSet;
+    /// Returns `None` unless renewals depend on committed entries that are not applied yet.
+    fn backlog(&self) -> Option<Backlog>;
+    /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
+    fn leading_term(&self) -> Option<u64>;
+    /// Waits until [`Self::leading_term`] differs from `known`.
+    fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()>;
+    /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
+    /// `term`. This is no effect, because a renewal after this call clears the checkpoint, and must come later in the log.
+    fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
+    /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
+    fn record_revocation_delay(&mut self, _delay: Duration) {}
+    /// Whether stalls extend leases. The simulation also runs without this, because it hides what a former leader does
+    /// after a pause.
+    fn extends_leases_after_stalls(&self) -> bool {
+        true
+    }
+}
+
+pub struct LeaseActor<H> {
+    expirer: Expirer,
+    /// The last result of [`Host::leading_term`].
+    term: Option<u64>,
+    host: H,
+    /// The expirer gets all times in milliseconds since this moment.
+    start: Instant,
+    /// Clients that tried to renew an expired lease, by lease id. They get an answer when the lease is revoked.
+    pending_renewals: HashMap<i64, Vec<oneshot::Sender<RenewalAnswer>>>,
+    stalls: Stalls,
+    /// The time of the next check for stalls.
+    check_at: Instant,
+    stall_log_limiter: LogRateLimiter,
+}
+
+impl<H: Host> LeaseActor<H> {
+    /// All deadlines are in milliseconds since `start`.
+    pub fn new(expirer: Expirer, host: H, start: Instant) -> Self {
+        Self {
+            expirer,
+            term: None,
+            host,
+            start,
+            pending_renewals: HashMap::default(),
+            stalls: Stalls::default(),
+            check_at: start,
+            stall_log_limiter: LogRateLimiter::default(),
+        }
+    }
+
+    fn follow_leadership(&mut self, turn: &mut Turn<Self>) {
+        let term = self.host.leading_term();
+        if std::mem::replace(&mut self.term, term) != term {
+            self.expirer.on_demoted();
+            for answer in self.pending_renewals.drain().flat_map(|(_, answers)| answers) {
+                let _ = answer.send(RenewalAnswer::NotLeader);
+            }
+            if term.is_some() {
+                // IMPORTANT: read the leases here and not earlier. If a lease is granted at the same time, either this
+                // set contains it, or the actor receives the notice about it after this message.
+                self.expirer.on_became_leader(self.elapsed_ms_rounded_up(turn.now), &self.host.leases());
+            }
+        }
+        turn.when(self.host.leadership_change(term), LeaseMessage::LeadershipChanged);
+    }
+
+    /// Extends all leases after a stall. Must run before each message, so that no lease expires before that.
+    fn extend_after_stall(&mut self, now: Instant) {
+        let now = self.elapsed_ms(now);
+        let stalled_ms = self.stalls.take(now);
+        if stalled_ms > 0 && !self.expirer.is_empty() && self.host.extends_leases_after_stalls() {
+            if let Some(suppressed) = self.stall_log_limiter.admit() {
+                tracing::warn!(
+                    stalled_ms,
+                    suppressed,
+                    "this member could not answer renewals, so it extends all leases by this time"
+                );
+            }
+            self.expirer.on_stalled(stalled_ms, now);
+        }
+    }
+
+    fn elapsed_ms(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.start).as_millis() as u64
+    }
+
+    fn elapsed_ms_rounded_up(&self, now: Instant) -> u64 {
+        elapsed_ms_rounded_up(self.start, now)
+    }
+
+    fn on_revoked(&mut self, id: i64, now: u64) {
+        if let Some(late) = self.expirer.remaining_ms(id, now).filter(|left| *left < 0) {
+            self.host.record_revocation_delay(Duration::from_millis(late.unsigned_abs()));
+        }
+        self.expirer.on_revoked(id);
+        for answer in self.pending_renewals.remove(&id).unwrap_or_default() {
+            let _ = answer.send(RenewalAnswer::Revoked);
+        }
+    }
+
+    /// Removes the pending renewals of clients that have disconnected. The renewal of an expired lease waits until the
+    /// lease is revoked. While revocations fail, clients time out and retry, so their old renewals would use more and
+    /// more memory.
+    fn remove_renewals_of_disconnected_clients(&mut self) {
+        self.pending_renewals.retain(|_, answers| {
+            answers.retain(|answer| !answer.is_closed());
+            !answers.is_empty()
+        });
+    }
+
+    fn propose_revocations_and_checkpoints(&mut self, turn: &mut Turn<Self>) {
+        let Some(term) = self.term else { return };
+        let now = self.elapsed_ms(turn.now);
+        let ids = self.expirer.tick(now);
+        if !ids.is_empty() {
+            turn.run(Revoke { ids, term }, REVOKE_TIMEOUT, LeaseMessage::RevokeEnded);
+        }
+        loop {
+            let checkpoints = self.expirer.next_checkpoints(now);
+            if checkpoints.is_empty() {
+                break;
+            }
+            self.host.checkpoint(checkpoints, term);
+        }
+    }
+}
+
+impl<H: Host> Actor for LeaseActor<H> {
+    type Message = LeaseMessage;
+    type Control = Control;
+    type Effect = Revoke;
+
+    /// The expirer limits the revocations in flight, and each effect may have only one.
+    const EFFECTS_MAX: usize = REVOKING_MAX;
+
+    fn on_start(&mut self, turn: &mut Turn<Self>) {
+        self.follow_leadership(turn);
+    }
+
+    fn on_message(&mut self, request: LeaseMessage, turn: &mut Turn<Self>) {
+        self.extend_after_stall(turn.now);
+        match request {
+            LeaseMessage::Renew { id, answer } => {
+                let renewed = match self.expirer.on_renew(id, self.elapsed_ms_rounded_up(turn.now)) {
+                    Renewal::Renewed { ttl, clear_checkpoint } => {
+                        // If the view still contains a checkpoint, clear it again, because an earlier request to clear
+                        // it may have failed.
+                        let leases = self.host.leases();
+                        let has_checkpoint = leases.remaining_at_checkpoint(id).is_some_and(|remaining| remaining > 0);
+                        let clear_checkpoint =
+                            (clear_checkpoint || has_checkpoint) && !sim::has(Bug::RenewalKeepsCheckpoint);
+                        if let Some(deadline) = leases.deadline(id).filter(|_| !clear_checkpoint) {
+                            self.expirer.let_handlers_renew(id, deadline);
+                        }
+                        RenewalAnswer::Ttl { ttl, clear_checkpoint }
+                    }
+                    Renewal::Expired => {
+                        self.pending_renewals.entry(id).or_default().push(answer);
+                        return;
+                    }
+                    Renewal::Unknown => RenewalAnswer::Unknown,
+                    Renewal::NotLeader => RenewalAnswer::NotLeader,
+                };
+                let _ = answer.send(renewed);
+            }
+            LeaseMessage::Remaining { id, answer } => {
+                // Adds 1 ms to the current time, so that the remaining time is always less than the full TTL, as in
+                // etcd.
+                let _ = answer.send(self.expirer.remaining_ms(id, self.elapsed_ms_rounded_up(turn.now) + 1));
+            }
+            LeaseMessage::List { answer } => {
+                let _ = answer.send(self.expirer.ids_by_remaining_time());
+            }
+            LeaseMessage::LeadershipChanged => self.follow_leadership(turn),
+            LeaseMessage::RevokeEnded => {}
+        }
+    }
+
+    fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
+        self.extend_after_stall(turn.now);
+        match message {
+            Control::Notices(notices) => {
+                let now = self.elapsed_ms_rounded_up(turn.now);
+                for notice in notices {
+                    match notice {
+                        LeaseNotice::Granted { id, ttl } => self.expirer.on_granted(id, ttl, now),
+                        LeaseNotice::Revoked { id } => self.on_revoked(id, now),
+                    }
+                }
+            }
+            Control::Stop => return Flow::Stop,
+        }
+        Flow::Continue
+    }
+
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let (now, is_check_due) = (self.elapsed_ms(turn.now), turn.now >= self.check_at);
+        let backlog = if is_check_due { self.host.backlog() } else { None };
+        if is_check_due {
+            self.stalls.check(now, backlog);
+            self.remove_renewals_of_disconnected_clients();
+        }
+        self.extend_after_stall(turn.now);
+        self.propose_revocations_and_checkpoints(turn);
+        let is_deadline_near = self.expirer.next_tick_at().is_some_and(|at| at < now + NEAR_DEADLINE_MS);
+        if !is_check_due {
+            if is_deadline_near && self.stalls.expected_pause_ms > 0 {
+                self.check_at = turn.now;
+            }
+        } else if is_deadline_near || backlog.is_some() {
+            self.check_at = turn.now + CHECK_INTERVAL;
+        } else {
+            self.stalls.expected_pause_ms = QUIET_INTERVAL.as_millis() as u64;
+            self.check_at = turn.next_tick(QUIET_INTERVAL);
+        }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        Some(self.check_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_kit::actor::turn::Request;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::{lease::Leases, storage::WriteBatch};
+
+    struct TestHost {
+        leases: Leases,
+        term: Option<u64>,
+    }
+
+    impl Host for TestHost {
+        fn leases(&self) -> LeaseSet {
+            self.leases.current_set().clone()
+        }
+        fn backlog(&self) -> Option<Backlog> {
+            None
+        }
+        fn leading_term(&self) -> Option<u64> {
+            self.term
+        }
+        fn leadership_change(&self, _: Option<u64>) -> LocalBoxFuture<'static, ()> {
+            std::future::pending().boxed_local()
+        }
+        fn checkpoint(&mut self, _: Vec<LeaseCheckpoint>, _: u64) {}
+    }
+
+    type TestActor = LeaseActor<TestHost>;
+
+    /// Returns the actor of a follower whose view has the lease 7.
+    fn actor_with_lease(ttl: i64) -> TestActor {
+        let mut leases = Leases::new(1);
+        leases.grant(7, ttl, &mut WriteBatch::default()).expect("the lease is granted");
+        LeaseActor::new(Expirer::new(100, 7_000, None), TestHost { leases, term: None }, Instant::now())
+    }
+
+    /// Runs a turn at the time `ms` since the start.
+    fn run_turn(actor: &mut TestActor, ms: u64, message: Option<LeaseMessage>) -> Vec<Request<TestActor>> {
+        let mut turn = Turn::new(actor.start + Duration::from_millis(ms));
+        if let Some(message) = message {
+            actor.on_message(message, &mut turn);
+        }
+        actor.on_turn_end(&mut turn);
+        turn.requests
+    }
+
+    fn set_term(actor: &mut TestActor, ms: u64, term: Option<u64>) {
+        actor.host.term = term;
+        run_turn(actor, ms, Some(LeaseMessage::LeadershipChanged));
+    }
+
+    fn renew(actor: &mut TestActor, ms: u64) -> oneshot::Receiver<RenewalAnswer> {
+        let (answer, renewed) = oneshot::channel();
+        run_turn(actor, ms, Some(LeaseMessage::Renew { id: 7, answer }));
+        renewed
+    }
+
+    /// Wakes the actor whenever it asks for this, until it revokes the lease. Returns the times of these turns.
+    fn wake_until_revocation(actor: &mut TestActor) -> Vec<u64> {
+        let mut times = Vec::new();
+        loop {
+            let ms = actor.elapsed_ms(actor.check_at);
+            times.push(ms);
+            if let [Request::Effect { effect: Revoke { ids, term }, .. }] = &run_turn(actor, ms, None)[..] {
+                assert_eq!((&ids[..], *term), (&[7][..], 2));
+                return times;
+            }
+        }
+    }
+
+    #[test]
+    fn the_actor_wakes_often_only_near_a_deadline() {
+        let mut actor = actor_with_lease(5);
+        set_term(&mut actor, 0, Some(2));
+        let times = wake_until_revocation(&mut actor);
+        assert_eq!((&times[..4], times.last()), (&[1_000, 2_000, 3_000, 3_050][..], Some(&5_100)));
+        let mut renewed = renew(&mut actor, 5_100);
+        set_term(&mut actor, 5_100, None);
+        assert_eq!(renewed.try_recv(), Ok(RenewalAnswer::NotLeader));
+    }
+
+    #[test]
+    fn renewals_of_disconnected_clients_are_removed_while_revocations_fail() {
+        let mut actor = actor_with_lease(1);
+        set_term(&mut actor, 0, Some(2));
+        wake_until_revocation(&mut actor);
+        let mut connected = renew(&mut actor, 1_100);
+        for _ in 0..1_000 {
+            drop(renew(&mut actor, 1_100));
+        }
+        run_turn(&mut actor, 2_100, None);
+        assert_eq!(actor.pending_renewals[&7].len(), 1);
+        actor.on_control(Control::Notices(vec![LeaseNotice::Revoked { id: 7 }]), &mut Turn::new(actor.check_at));
+        assert_eq!(connected.try_recv(), Ok(RenewalAnswer::Revoked));
+        drop(renew(&mut actor, 3_100));
+        assert!(actor.pending_renewals.is_empty());
+    }
+
+    #[test]
+    fn a_client_keeps_its_lease_if_the_process_stood_still() {
+        let mut actor = actor_with_lease(5);
+        set_term(&mut actor, 1, Some(2));
+        let mut remaining = |ms, message| {
+            run_turn(&mut actor, ms, message);
+            actor.expirer.remaining_ms(7, ms)
+        };
+        assert_eq!(remaining(101, None), Some(5_000));
+        assert_eq!(remaining(10_101, None), Some(5_000));
+        assert_eq!(remaining(20_101, Some(LeaseMessage::RevokeEnded)), Some(5_000), "a message came before the timer");
+        assert_eq!(remaining(20_201, None), Some(4_900), "a stall counts once");
+        assert_eq!(remaining(3_620_201, None), Some(4_900 + 60_000 - 3_600_000), "only a minute counts");
+    }
+
+    #[test]
+    fn each_renewal_asks_to_clear_the_checkpoint_until_it_is_gone() {
+        // Reference: semantics.md L-31 in `tests/data/reference/semantics.md`
+        let mut actor = actor_with_lease(60);
+        let checkpoint = |actor: &mut TestActor, remaining| {
+            actor
+                .host
+                .leases
+                .checkpoint(7, remaining, false, &mut WriteBatch::default())
+                .expect("the lease is granted");
+        };
+        let renewal_clears_checkpoint = |actor: &mut TestActor| {
+            renew(actor, 0).try_recv() == Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: true })
+        };
+        checkpoint(&mut actor, 20);
+        set_term(&mut actor, 0, Some(2));
+        assert!(renewal_clears_checkpoint(&mut actor));
+        assert!(renewal_clears_checkpoint(&mut actor), "the first request may have failed");
+        checkpoint(&mut actor, 0);
+        assert!(!renewal_clears_checkpoint(&mut actor));
+    }
+
+    #[test]
+    fn new_leader_sets_a_deadline_for_a_lease_that_was_just_granted() {
+        // Reference: semantics.md H-38. The notice about the lease arrives before the actor knows that this member is
+        // the leader.
+        let mut actor = actor_with_lease(60);
+        actor.on_control(Control::Notices(vec![LeaseNotice::Granted { id: 7, ttl: 60 }]), &mut Turn::new(actor.start));
+        set_term(&mut actor, 0, Some(2));
+        assert_eq!(renew(&mut actor, 0).try_recv(), Ok(RenewalAnswer::Ttl { ttl: 60, clear_checkpoint: false }));
+    }
+}

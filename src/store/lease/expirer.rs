@@ -1,0 +1,349 @@
+//! Manages the deadlines of all leases on the leader. This module reads no clock: the caller passes the current time in
+//! milliseconds.
+//!
+//! The deadlines are not replicated, and only the leader has them. The caller must report all grants and revocations in
+//! the order of the log. It must call [`Expirer::tick`] at [`Expirer::next_tick_at`] and after each revocation. Before
+//! it proposes a revocation, it must confirm with a quorum that this member is still the leader.
+//!
+//! Invariants:
+//! 1. [`Expirer::tick`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
+//!    grant or renewal.
+//! 2. Each lease has exactly one entry, either in `queue` or in `revoking`. So renewals need no additional memory.
+//! 3. `revoking` contains at most `revoking_max` leases.
+//!
+//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::tick`] returns no
+//! leases while more than half of `revoking_max` revocations are in flight.
+
+use std::collections::BTreeSet;
+
+use actd_client::pb::etcdserverpb::LeaseCheckpoint;
+use actd_kit::sim::{self, Bug, HashMap};
+
+use super::{Deadline, LeaseSet, TTL_MAX, checkpoints::Checkpoints};
+
+/// Maximum number of revocations in flight. The server rejects proposals if 5,000 committed entries are not applied
+/// yet. At most a fifth of these entries may be revocations, so that other requests still succeed when many leases
+/// expire.
+pub const REVOKING_MAX: usize = 1_000;
+/// If there are at least this many leases, a new leader spreads their deadlines over time.
+const SPREAD_LEASES_MIN: usize = 1_000;
+/// When deadlines are spread over time, at most this many leases expire in any one second.
+const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
+
+#[derive(Debug)]
+pub struct Expirer {
+    is_leader: bool,
+    timers: HashMap<i64, Timer>,
+    /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `tick` checks whether the
+    /// lease has expired. If the lease was renewed since it was queued, `tick` queues it again with its new deadline.
+    queue: BTreeSet<(u64, i64)>,
+    /// The leases that are being revoked, as `(proposed_at, id)`.
+    revoking: BTreeSet<(u64, i64)>,
+    revoking_max: usize,
+    checkpoints: Checkpoints,
+    election_timeout_ms: u64,
+    request_timeout_ms: u64,
+}
+
+#[derive(Debug)]
+struct Timer {
+    deadline: u64,
+    /// A second deadline, which API handlers can extend directly. `None` if only the expirer can renew the lease. The
+    /// later of the two deadlines is valid.
+    shared_deadline: Option<Deadline>,
+    ttl: i64,
+    state: TimerState,
+}
+
+impl Timer {
+    fn new(deadline: u64, ttl: i64) -> Self {
+        Self { deadline, shared_deadline: None, ttl, state: TimerState::Queued(deadline) }
+    }
+
+    fn deadline(&self) -> u64 {
+        self.shared_deadline.as_ref().map_or(0, Deadline::get).max(self.deadline)
+    }
+
+    /// Returns whether the deadline of the lease has passed. If so, also prevents API handlers from renewing the lease.
+    fn disable_renewals_if_expired(&mut self, now: u64) -> bool {
+        self.deadline <= now
+            && self
+                .shared_deadline
+                .as_ref()
+                .is_none_or(|shared_deadline| shared_deadline.disable_renewals_if_expired(now))
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        if let Some(shared_deadline) = &self.shared_deadline {
+            shared_deadline.disable_renewals();
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum TimerState {
+    /// The lease waits in `queue`. The number is its `check_at`.
+    Queued(u64),
+    /// The lease is in `revoking`. The number is its `proposed_at`.
+    Revoking(u64),
+}
+
+/// The result of an attempt to renew a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewal {
+    /// The lease was renewed for its full TTL. If `clear_checkpoint` is set, the caller must remove the replicated
+    /// checkpoint before it answers the client. Otherwise a new leader would use the old remaining time, and the lease
+    /// would expire too early.
+    Renewed {
+        ttl: i64,
+        clear_checkpoint: bool,
+    },
+    /// The lease has expired and cannot be renewed. The caller must wait until the lease is revoked, and then answer
+    /// with a TTL of 0.
+    Expired,
+    /// The expirer has no deadline for this lease. If the current view contains the lease, it was granted a moment ago,
+    /// and the expirer does not know about the grant yet.
+    Unknown,
+    NotLeader,
+}
+
+impl Expirer {
+    /// `checkpoint_interval_ms` is the time between two checkpoints of a lease. `None` disables checkpoints.
+    pub fn new(election_timeout_ms: u64, request_timeout_ms: u64, checkpoint_interval_ms: Option<u64>) -> Self {
+        Self {
+            is_leader: false,
+            timers: HashMap::default(),
+            queue: BTreeSet::new(),
+            revoking: BTreeSet::new(),
+            revoking_max: REVOKING_MAX,
+            checkpoints: Checkpoints::new(checkpoint_interval_ms),
+            election_timeout_ms,
+            request_timeout_ms,
+        }
+    }
+
+    /// Sets the maximum number of revocations in flight. The minimum is 1.
+    #[cfg(test)]
+    pub fn set_revoking_max(&mut self, max: usize) {
+        self.revoking_max = max.max(1);
+    }
+
+    /// Must be called when this member is the leader and has applied all entries of earlier terms. Gives each lease its
+    /// full TTL again. But a lease with a checkpoint gets only the remaining time that the checkpoint contains.
+    pub fn on_became_leader(&mut self, now: u64, leases: &LeaseSet) {
+        self.on_demoted();
+        self.is_leader = true;
+        let mut deadlines: Vec<(u64, i64)> = Vec::with_capacity(leases.len());
+        self.timers.reserve(leases.len());
+        for (id, ttl, remaining) in leases.iter() {
+            let seconds_left = if remaining > 0 && !sim::has(Bug::IgnoredLeaseCheckpoint) { remaining } else { ttl };
+            deadlines.push((now + secs_to_ms(seconds_left) + self.election_timeout_ms, id));
+            self.timers.insert(id, Timer::new(0, ttl));
+            self.checkpoints.insert(id, secs_to_ms(ttl), remaining > 0, now);
+        }
+        if deadlines.len() >= SPREAD_LEASES_MIN {
+            spread_deadlines(&mut deadlines);
+        }
+        for (deadline, id) in &deadlines {
+            let timer = self.timers.get_mut(id).expect("inserted above");
+            timer.deadline = *deadline;
+            timer.state = TimerState::Queued(*deadline);
+        }
+        self.queue = deadlines.into_iter().collect();
+    }
+
+    /// Must be called when this member is no longer the leader. Removes all deadlines.
+    pub fn on_demoted(&mut self) {
+        self.is_leader = false;
+        self.timers = HashMap::default();
+        self.queue.clear();
+        self.revoking.clear();
+        self.checkpoints.clear();
+    }
+
+    /// Must be called when the applier has granted a lease.
+    pub fn on_granted(&mut self, id: i64, ttl: i64, now: u64) {
+        // `on_became_leader` has already set a deadline for each lease that was in the view at that time. Keep that
+        // deadline: it includes the election timeout, so a new one could be earlier.
+        if !self.is_leader || self.timers.contains_key(&id) {
+            return;
+        }
+        let deadline = now + secs_to_ms(ttl);
+        self.timers.insert(id, Timer::new(deadline, ttl));
+        self.queue.insert((deadline, id));
+        self.checkpoints.insert(id, secs_to_ms(ttl), false, now);
+    }
+
+    /// Must be called when a lease was revoked, or when its revocation has failed because the lease does not exist.
+    pub fn on_revoked(&mut self, id: i64) {
+        self.remove(id);
+    }
+
+    /// Renews a lease for a client.
+    pub fn on_renew(&mut self, id: i64, now: u64) -> Renewal {
+        if !self.is_leader {
+            return Renewal::NotLeader;
+        }
+        let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Unknown };
+        let TimerState::Queued(check_at) = timer.state else { return Renewal::Expired };
+        if timer.deadline() <= now {
+            return Renewal::Expired;
+        }
+        timer.deadline = now + secs_to_ms(timer.ttl);
+        // The old deadline can include the election timeout, which `on_became_leader` adds. So the new deadline can be
+        // earlier than the old one. Then the lease must get an earlier place in the queue.
+        if timer.deadline < check_at {
+            self.queue.remove(&(check_at, id));
+            self.queue.insert((timer.deadline, id));
+            timer.state = TimerState::Queued(timer.deadline);
+        }
+        Renewal::Renewed { ttl: timer.ttl, clear_checkpoint: self.checkpoints.on_renewed(id, now) }
+    }
+
+    /// Allows API handlers to renew a lease without calling the expirer. They change `shared_deadline`, which is part
+    /// of the lease in the view.
+    pub fn let_handlers_renew(&mut self, id: i64, shared_deadline: Deadline) {
+        // Leases with a checkpoint schedule are excluded. Each renewal delays their next checkpoint, so the expirer
+        // must handle their renewals.
+        if let Some(timer) = self.timers.get_mut(&id).filter(|_| !self.checkpoints.has_schedule(id)) {
+            shared_deadline.enable_renewals(timer.deadline);
+            timer.shared_deadline = Some(shared_deadline);
+        }
+    }
+
+    /// Extends all leases that have not been revoked yet. Must be called when this leader could not answer renewals for
+    /// `stalled_ms`, so that clients do not lose leases that they could not renew. No lease gets more than its full TTL.
+    pub fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
+        for timer in self.timers.values_mut().filter(|timer| matches!(timer.state, TimerState::Queued(_))) {
+            let deadline = timer.deadline();
+            let extended = deadline + stalled_ms;
+            timer.deadline = extended.min(now + secs_to_ms(timer.ttl)).max(deadline);
+            if let Some(shared_deadline) = &timer.shared_deadline {
+                shared_deadline.enable_renewals(timer.deadline);
+            }
+        }
+    }
+
+    /// Returns the remaining time of a lease in milliseconds. It is 0 or negative if the lease has expired. Returns
+    /// `None` if the lease is unknown or this member is not the leader.
+    pub fn remaining_ms(&self, id: i64, now: u64) -> Option<i64> {
+        self.timers.get(&id).map(|timer| timer.deadline() as i64 - now as i64)
+    }
+
+    /// Returns the ids of all leases, sorted by remaining time. The list is empty if this member is not the leader.
+    pub fn ids_by_remaining_time(&self) -> Vec<i64> {
+        let mut leases: Vec<(u64, i64)> = self.timers.iter().map(|(id, timer)| (timer.deadline(), *id)).collect();
+        leases.sort_unstable();
+        leases.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Returns the leases that must be revoked now. Those with the earliest deadlines come first. If a revocation is
+    /// not applied within the request timeout, the lease is returned again, after the other expired leases.
+    pub fn tick(&mut self, now: u64) -> Vec<i64> {
+        while let Some(&(proposed_at, id)) = self.revoking.first()
+            && proposed_at + self.request_timeout_ms <= now
+        {
+            self.revoking.pop_first();
+            self.queue_lease(id, now);
+        }
+        let mut to_revoke = Vec::new();
+        let can_revoke = self.can_revoke();
+        while can_revoke
+            && self.revoking.len() < self.revoking_max
+            && let Some(&(check_at, id)) = self.queue.first()
+            && check_at <= now
+        {
+            self.queue.pop_first();
+            let timer = self.timers.get_mut(&id).expect("every lease in `queue` has a timer");
+            if timer.disable_renewals_if_expired(now) {
+                timer.state = TimerState::Revoking(now);
+                self.revoking.insert((now, id));
+                to_revoke.push(id);
+            } else {
+                let deadline = timer.deadline();
+                self.queue_lease(id, deadline);
+            }
+        }
+        to_revoke
+    }
+
+    /// Returns the checkpoints for the next proposal. Their remaining times are in seconds and rounded up. The list is
+    /// empty if no checkpoints are due.
+    pub fn next_checkpoints(&mut self, now: u64) -> Vec<LeaseCheckpoint> {
+        let timers = &self.timers;
+        let remaining = |id: i64| {
+            let timer = timers.get(&id)?;
+            let seconds = timer.deadline().saturating_sub(now).div_ceil(1000) as i64;
+            (0 < seconds && seconds < timer.ttl).then_some(seconds)
+        };
+        let batch = self.checkpoints.next_batch(now, remaining);
+        batch.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect()
+    }
+
+    /// Returns the time at which [`Expirer::tick`] and [`Expirer::next_checkpoints`] must be called again.
+    pub fn next_tick_at(&self) -> Option<u64> {
+        let retry_at = self.revoking.first().map(|(proposed_at, _)| proposed_at + self.request_timeout_ms);
+        let check_at = self.queue.first().map(|(check_at, _)| *check_at);
+        let check_at = check_at.filter(|_| self.can_revoke());
+        [retry_at, check_at, self.checkpoints.next_tick_at()].into_iter().flatten().min()
+    }
+
+    /// Whether there is room for a new batch of revocations.
+    fn can_revoke(&self) -> bool {
+        self.revoking.len() <= self.revoking_max / 2
+    }
+
+    /// Returns the number of revocations in flight.
+    pub fn revoking_count(&self) -> usize {
+        self.revoking.len()
+    }
+
+    pub fn len(&self) -> usize {
+        self.timers.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.timers.is_empty()
+    }
+
+    #[cfg(test)]
+    pub(super) fn timer_and_queue_len(&self) -> (usize, usize) {
+        (self.timers.len(), self.queue.len() + self.revoking.len())
+    }
+
+    fn queue_lease(&mut self, id: i64, check_at: u64) {
+        self.timers.get_mut(&id).expect("the caller has removed this lease from a queue").state =
+            TimerState::Queued(check_at);
+        self.queue.insert((check_at, id));
+    }
+
+    fn remove(&mut self, id: i64) {
+        if let Some(timer) = self.timers.remove(&id) {
+            match timer.state {
+                TimerState::Queued(check_at) => self.queue.remove(&(check_at, id)),
+                TimerState::Revoking(proposed_at) => self.revoking.remove(&(proposed_at, id)),
+            };
+            self.checkpoints.remove(id);
+        }
+    }
+}
+
+/// Converts seconds to milliseconds. Stored rows and log entries may contain any number. So the value is limited, and
+/// the result can be added to a time without an overflow.
+pub(super) fn secs_to_ms(seconds: i64) -> u64 {
+    seconds.clamp(0, TTL_MAX).unsigned_abs() * 1000
+}
+
+/// Delays some deadlines so that at most [`SPREAD_LEASES_PER_SECOND_MAX`] leases expire in the same second. No deadline
+/// becomes earlier.
+fn spread_deadlines(deadlines: &mut [(u64, i64)]) {
+    deadlines.sort_unstable();
+    let mut free_at_us = 0;
+    for (deadline, _) in deadlines {
+        let at_us = free_at_us.max(*deadline * 1000);
+        *deadline = at_us.div_ceil(1000);
+        free_at_us = at_us + 1_000_000_u64.div_ceil(SPREAD_LEASES_PER_SECOND_MAX);
+    }
+}

@@ -1,0 +1,113 @@
+//! Notices stalls, in which renewals are not answered: when the lease actor stands still, for example because its machine
+//! was suspended, and when renewals time out because the applier is late. A slow applier alone is no stall. All times are in
+//! milliseconds since the start.
+//!
+//! - **Renewals cannot be answered**, because the process stands still, or because they need the applier and it is more
+//!   than a second late. The lease expirer notices this by its timer, and extends all leases by this time, up to a
+//!   minute for each stall and to their full time. A slow disk alone extends nothing: with the default
+//!   FastLeaseKeepAlive, known leases are renewed without an applier that is half a second late.
+
+use std::{collections::VecDeque, time::Duration};
+
+/// If the process stood still for at least this time, leases are extended by it. Shorter pauses are normal.
+const STALL_MS_MIN: u64 = 500;
+/// How long a call about a lease waits for the leader to apply committed entries.
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time by which one stall extends leases.
+const STALL_MS_MAX: u64 = 60_000;
+
+/// The committed entries that the applier has not applied yet: those after `applied`, up to `commit`.
+#[derive(Clone, Copy, Debug)]
+pub struct Backlog {
+    pub applied: u64,
+    pub commit: u64,
+}
+
+#[derive(Default)]
+pub struct Stalls {
+    /// The time up to which stalls are counted. 0 before the first check.
+    checked_at: u64,
+    /// The length of a stall that the actor has not taken yet.
+    unreported_ms: u64,
+    /// The counted part of the current stall.
+    counted_ms: u64,
+    /// The time from the last check to the next one, if that is longer than usual.
+    pub expected_pause_ms: u64,
+    /// The times at which checks have first seen commit indexes that are not applied yet, and these indexes.
+    commits: VecDeque<(u64, u64)>,
+}
+
+impl Stalls {
+    /// Must be called regularly. A call that comes late shows a stall.
+    pub fn check(&mut self, now: u64, backlog: Option<Backlog>) {
+        self.count_late_check(now);
+        self.expected_pause_ms = 0;
+        if self.is_applier_late(now, backlog) {
+            self.count_until(now);
+        } else {
+            (self.checked_at, self.counted_ms) = (now.max(1), 0);
+        }
+    }
+
+    /// Returns how long this member has stood still, or 0 if there was no stall since the last call.
+    pub fn take(&mut self, now: u64) -> u64 {
+        self.count_late_check(now);
+        std::mem::take(&mut self.unreported_ms)
+    }
+
+    fn count_late_check(&mut self, now: u64) {
+        if self.checked_at > 0 && now.saturating_sub(self.checked_at) >= self.expected_pause_ms + STALL_MS_MIN {
+            self.count_until(now);
+        }
+    }
+
+    /// Counts the time since the last check as a stall.
+    fn count_until(&mut self, now: u64) {
+        let counted = now.saturating_sub(self.checked_at).min(STALL_MS_MAX - self.counted_ms);
+        self.counted_ms += counted;
+        self.unreported_ms += counted;
+        self.checked_at = now;
+    }
+
+    /// Returns whether a renewal that has waited for the applier would time out now.
+    fn is_applier_late(&mut self, now: u64, backlog: Option<Backlog>) -> bool {
+        let Some(Backlog { applied, commit }) = backlog else {
+            self.commits.clear();
+            return false;
+        };
+        self.commits.retain(|(_, index)| *index > applied);
+        if self.commits.back().is_none_or(|(_, index)| *index < commit) {
+            self.commits.push_back((now, commit));
+        }
+        let is_overdue = |(seen_at, _): &(u64, u64)| now - seen_at > APPLY_TIMEOUT.as_millis() as u64;
+        // The newest overdue index is applied last, so the older ones are not needed.
+        while self.commits.get(1).is_some_and(is_overdue) {
+            self.commits.pop_front();
+        }
+        self.commits.front().is_some_and(is_overdue)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_applier_counts_while_renewals_time_out_for_up_to_a_minute() {
+        let (mut stalls, mut now) = (Stalls::default(), 0);
+        // An entry is committed each millisecond. `applied` returns the applied index at a given time.
+        let mut extension = |ms: u64, applied: fn(u64) -> u64| {
+            for _ in 0..ms / 50 {
+                now += 50;
+                stalls.check(now, (applied(now) < now).then(|| Backlog { applied: applied(now), commit: now }));
+            }
+            stalls.take(now)
+        };
+        assert_eq!(extension(1_000, |now| now), 0);
+        assert_eq!(extension(9_000, |now| now / 900 * 900), 0, "slow syncs, but renewals are answered");
+        assert_eq!(extension(10_000, |_| 10_000), 8_950, "the applier stands still");
+        assert_eq!(extension(10_000, |now| now - 3_000), 10_000, "it works, but is always late");
+        assert_eq!([extension(100_000, |_| 27_000), extension(50, |now| now)], [41_050, 0]);
+        assert_eq!(extension(3_000, |_| 130_050), 1_950);
+    }
+}

@@ -1,0 +1,22 @@
+//! The replicated state of a member, and the applier that changes it. It knows no raft and no sockets.
+//!
+//! - [`apply`] executes committed entries and publishes a [view](apply::View) of all state. Begin here.
+//! - [`request`] lists what an entry can contain, and how it is encoded.
+//! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the old API.
+//! - [`cluster`] has the members, and the rules for creating and repairing a cluster.
+//! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall.
+//! - [`watch`] sends changes to watchers.
+
+pub mod apply;
+pub mod auth;
+pub mod cluster;
+pub mod lease;
+pub mod metrics;
+pub mod mvcc;
+pub mod request;
+pub mod storage;
+pub mod text;
+pub mod v2;
+pub mod watch;
+
+actd_kit::use_small_limits_in_tests!();

@@ -1,0 +1,238 @@
+//! Hashes that detect corrupted data.
+//!
+//! Members compare the hashes of their key spaces. These hashes are computed after compactions and on request. Clients
+//! can also request a hash of all buckets ([`hash_all_buckets`]), which members do not compare.
+
+use std::sync::Arc;
+
+use super::{KeyRange, Revision, error::Error, index::Index, store::newest_compaction, view::View};
+use crate::storage::{self, Bucket, RowVisitor, Snapshot, Storage};
+
+/// A hash of the key space, as the API call `HashKV` reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashKv {
+    pub hash: u32,
+    /// The revision of the newest compaction, or -1 if there was none.
+    pub compact_revision: i64,
+    /// The hash covers the rows up to this revision.
+    pub hash_revision: i64,
+}
+
+/// Maximum number of compactions whose hashes are stored.
+const HASHES_MAX: usize = 10;
+
+/// The hashes of the newest compactions, in ascending order of their revisions. They exist only in memory, so a restart
+/// deletes them.
+#[derive(Clone, Debug, Default)]
+pub struct CompactionHashes(Arc<[HashKv]>);
+
+impl CompactionHashes {
+    /// Returns the hash of the compaction at `revision`.
+    pub fn find_by_revision(&self, revision: i64) -> Option<HashKv> {
+        self.0.iter().find(|hash| hash.hash_revision == revision).copied()
+    }
+
+    pub fn newest_first(&self) -> impl Iterator<Item = HashKv> + '_ {
+        self.0.iter().rev().copied()
+    }
+
+    pub fn add(&mut self, hash: HashKv) {
+        let mut all = self.0.to_vec();
+        all.push(hash);
+        all.sort_unstable_by_key(|hash| hash.hash_revision);
+        self.0 = all[all.len().saturating_sub(HASHES_MAX)..].into();
+    }
+}
+
+/// Computes the hash of a compaction. The store keeps this hash for later requests. The hash covers all rows written
+/// since the previous compaction, even those that this compaction removes, and the older rows that this compaction
+/// keeps. The job has its own storage snapshot, because some of these rows will be deleted soon.
+pub struct CompactionHashJob {
+    pub(super) index: Index,
+    pub(super) rows: Box<dyn Snapshot>,
+    /// Revisions of the rows that earlier compactions have removed from the index, but that are still in `rows`.
+    pub(super) removed_earlier: Vec<Revision>,
+    /// The revision of the compaction.
+    pub(super) compaction_revision: i64,
+    /// The revision of the previous compaction, or -1 if there was none.
+    pub(super) previous_compaction_revision: i64,
+}
+
+impl CompactionHashJob {
+    /// Computes the hash. This function reads all rows, so do not call it from a thread that serves requests. It calls
+    /// `after_row` for each row.
+    ///
+    /// As in etcd, the result differs from that of [`compute_hash_kv`] if no key exists at the revision of the
+    /// compaction.
+    pub fn run(self, mut after_row: impl FnMut()) -> Result<HashKv, Error> {
+        let mut obsolete_revisions =
+            self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
+        if !self.removed_earlier.is_empty() {
+            obsolete_revisions.extend(self.removed_earlier);
+            obsolete_revisions.sort_unstable();
+        }
+        let mut obsolete_revisions = obsolete_revisions.into_iter().peekable();
+        let scan = |visit: RowVisitor<'_>| self.rows.scan(Bucket::Key, &[], &[], visit);
+        let hash = hash_rows(scan, self.compaction_revision, |rev, _| {
+            after_row();
+            while obsolete_revisions.next_if(|revision| *revision < rev).is_some() {}
+            obsolete_revisions.peek() != Some(&rev)
+        })?;
+        Ok(HashKv {
+            hash,
+            compact_revision: self.previous_compaction_revision,
+            hash_revision: self.compaction_revision,
+        })
+    }
+}
+
+/// Returns the hash that the API call `HashKV` reports for `revision`. If the hash of a compaction at this revision is
+/// stored, returns the stored hash. Otherwise [`compute_hash_kv`] computes a hash. Revision 0 means the current
+/// revision, unless the hash of a compaction at revision 0 is stored.
+pub fn hash_kv(view: &View, storage: &dyn Storage, revision: i64) -> Result<HashKv, Error> {
+    match view.hashes.find_by_revision(revision) {
+        Some(stored) => Ok(stored),
+        None => compute_hash_kv(view, storage, revision),
+    }
+}
+
+/// Computes the hash of all rows up to `revision`, except those that the newest compaction has made obsolete. The
+/// result does not depend on whether these rows are already deleted. A `revision` of 0 means the current revision.
+///
+/// This function reads all rows, so do not call it from a thread that serves requests.
+pub fn compute_hash_kv(view: &View, storage: &dyn Storage, revision: i64) -> Result<HashKv, Error> {
+    compute_hash_kv_in_pieces(view, storage, revision, &mut || ())
+}
+
+/// Like [`compute_hash_kv`], but calls `after_piece` after each piece of about `piece_bytes()`. Between two pieces, the
+/// storage engine can free memory and disk space.
+pub fn compute_hash_kv_in_pieces(
+    view: &View,
+    storage: &dyn Storage,
+    revision: i64,
+    after_piece: &mut dyn FnMut(),
+) -> Result<HashKv, Error> {
+    if revision > 0 && revision < view.compact_revision {
+        return Err(Error::Compacted);
+    }
+    if revision > view.revision {
+        return Err(Error::FutureRev);
+    }
+    let hash_revision = if revision == 0 { view.revision } else { revision };
+    let compact_revision = view.compact_revision;
+
+    let mut revisions_in_hash = view.index.revisions_in_hash(hash_revision);
+    if revisions_in_hash.is_empty() {
+        // As in etcd, if the index selects no rows, the hash covers all rows that the newest compaction keeps.
+        view.index.visit(KeyRange::ALL, compact_revision, &mut |_, meta| {
+            revisions_in_hash.push(meta.modified);
+            true
+        });
+        revisions_in_hash.sort_unstable();
+    }
+    let mut revisions_in_hash = revisions_in_hash.into_iter().peekable();
+    let hash = hash_rows(
+        |visit| scan_in_pieces(storage, after_piece, visit),
+        hash_revision,
+        |rev, tombstone| {
+            while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
+            rev.main > compact_revision
+                || revisions_in_hash.peek() == Some(&rev) && !(tombstone && rev.main == compact_revision)
+        },
+    )?;
+    // A compaction newer than the view may have deleted rows during the scan. Every compaction stores its revision
+    // before it deletes rows, so this check detects it.
+    if newest_compaction(storage)? > compact_revision {
+        return Err(Error::ViewOutdated);
+    }
+    Ok(HashKv { hash, compact_revision, hash_revision })
+}
+
+/// Size at which a piece of `scan_in_pieces` ends: the total size of its values, plus 1 KiB for each row.
+fn piece_bytes() -> usize {
+    actd_kit::limit!(1 << 20, in_tests: 3 << 10)
+}
+
+/// Visits all rows of the key space, and calls `after_piece` after each piece. Each piece is a scan of its own. So the
+/// visitor also sees rows that were written after the start, and misses rows that were deleted meanwhile.
+fn scan_in_pieces(
+    storage: &dyn Storage,
+    after_piece: &mut dyn FnMut(),
+    visit: RowVisitor<'_>,
+) -> Result<(), storage::Error> {
+    let mut next_piece = Some(Vec::new());
+    while let Some(from) = next_piece.take() {
+        let mut bytes = 0;
+        storage.scan(Bucket::Key, &from, &[], &mut |key, value| {
+            if bytes >= piece_bytes() {
+                next_piece = Some(key.to_vec());
+                return false;
+            }
+            bytes += value.len() + 1024;
+            visit(key, value)
+        })?;
+        after_piece();
+    }
+    Ok(())
+}
+
+/// Hashes all rows up to `hash_revision`. Skips a row if `is_included(revision, is_tombstone)` returns false.
+fn hash_rows(
+    scan: impl FnOnce(RowVisitor<'_>) -> Result<(), storage::Error>,
+    hash_revision: i64,
+    mut is_included: impl FnMut(Revision, bool) -> bool,
+) -> Result<u32, Error> {
+    let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
+    let mut damaged = false;
+    scan(&mut |key, value| {
+        let Some((rev, tombstone)) = Revision::from_row_key(key) else {
+            damaged = true;
+            return false;
+        };
+        if rev.main > hash_revision {
+            return false;
+        }
+        if !is_included(rev, tombstone) {
+            return true;
+        }
+        hash = crc32c::crc32c_append(hash, key);
+        hash = crc32c::crc32c_append(hash, &value);
+        true
+    })?;
+    if damaged {
+        return Err(Error::damaged("a row key is invalid"));
+    }
+    Ok(hash)
+}
+
+/// Keys of `Bucket::Meta` that etcd does not know. `apply::epochs` describes them.
+pub const EPOCH_KEY: &[u8] = b"epoch";
+pub const EPOCH_LINKS_KEY: &[u8] = b"epoch_links";
+/// Keys of `Bucket::Meta` whose values may differ between members with the same state.
+const LOCAL_META_KEYS: [&[u8]; 5] = [b"term", b"consistent_index", b"storageVersion", EPOCH_KEY, EPOCH_LINKS_KEY];
+
+/// Computes a hash of all rows in storage. Members with the same data may have different hashes, because they delete
+/// obsolete rows at different times.
+pub fn hash_all_buckets(storage: &dyn Storage) -> Result<u32, storage::Error> {
+    let mut hash = 0;
+    for bucket in Bucket::ALL {
+        let mut is_empty = true;
+        storage.scan(bucket, &[], &[], &mut |_, _| {
+            is_empty = false;
+            false
+        })?;
+        // An empty v2 bucket is skipped. The hash then covers the same buckets as the hash of etcd.
+        if bucket == Bucket::V2 && is_empty {
+            continue;
+        }
+        hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
+        storage.scan(bucket, &[], &[], &mut |key, value| {
+            if bucket != Bucket::Meta || !LOCAL_META_KEYS.contains(&key) {
+                hash = crc32c::crc32c_append(hash, key);
+                hash = crc32c::crc32c_append(hash, &value);
+            }
+            true
+        })?;
+    }
+    Ok(hash)
+}

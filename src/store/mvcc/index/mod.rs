@@ -1,0 +1,258 @@
+//! The key index: an in-memory map from keys to their revisions. A clone is a snapshot of the index. Cloning copies
+//! only one pointer and some totals.
+//!
+//! The index is a B-tree whose leaves store their keys in one buffer ([`node`]). For each sub-tree, the index stores
+//! how many keys and rows it has, their size, and the revision of its newest change. A change never affects clones. The
+//! index stores no values. It does not know the compact revision, so callers must reject reads at compacted revisions.
+
+mod builder;
+mod keys;
+mod node;
+#[cfg(test)]
+mod tests;
+
+pub use builder::IndexBuilder;
+pub use node::Summary;
+use node::{CompactionSlice, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
+
+use super::{KeyRange, Revision};
+use crate::mvcc::key_revisions::{History, Row};
+
+/// The state of a key at one revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyMeta {
+    /// Revision of the newest change of the key.
+    pub modified: Revision,
+    /// Main revision of the put that created the key.
+    pub created: i64,
+    /// Number of puts since the key was created. The first put counts as 1.
+    pub version: i64,
+    /// Size of the row that `modified` refers to: its row key and its value.
+    pub row_bytes: u32,
+}
+
+#[derive(Clone, Default)]
+pub struct Index {
+    root: SubTree,
+}
+
+impl Index {
+    /// Number of keys in the index. Deleted keys count as long as they still have rows.
+    pub fn len(&self) -> usize {
+        self.root.sum.keys
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Estimates how much memory the index uses.
+    pub fn memory_bytes(&self) -> usize {
+        let sum = &self.root.sum;
+        // If each key has only one row, the histories store all rows inline. Otherwise this estimate assumes that all
+        // rows are in lists.
+        let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
+        sum.key_bytes + sum.keys * (keys::SLOT_BYTES + size_of::<History>()) + listed_rows * size_of::<Row>()
+    }
+
+    /// Returns the state of `key` at main revision `revision`, or `None` if the key did not exist at this revision.
+    pub fn get(&self, key: &[u8], revision: i64) -> Option<KeyMeta> {
+        self.root.find(key)?.row_at(revision).filter(|row| !row.tombstone).map(meta)
+    }
+
+    /// Counts the keys in `range` that existed at `revision`. Takes O(log n) for the current revision. For an older
+    /// revision, sub-trees with newer changes must be searched, too.
+    pub fn count(&self, range: KeyRange<'_>, revision: i64) -> usize {
+        if range.is_single() {
+            return usize::from(self.get(range.key, revision).is_some());
+        }
+        span(range).map_or(0, |span| self.root.count(span, revision))
+    }
+
+    /// Returns the totals of the keys in `range`. Takes O(log n).
+    pub fn summary(&self, range: KeyRange<'_>) -> Summary {
+        if range.is_single() {
+            let history = self.root.find(range.key);
+            return history.map_or(Summary::default(), |history| Summary::of_key(range.key, history));
+        }
+        span(range).map_or(Summary::default(), |span| self.root.summary(span))
+    }
+
+    /// Returns the first key in `range`, which must not be a single key. The key may be deleted.
+    pub fn first_key<'a>(&'a self, range: KeyRange<'a>) -> Option<&'a [u8]> {
+        self.root.first_key(span(range)?)
+    }
+
+    /// Returns the last key in `range`, which must not be a single key. The key may be deleted.
+    pub fn last_key<'a>(&'a self, range: KeyRange<'a>) -> Option<&'a [u8]> {
+        self.root.last_key(span(range)?)
+    }
+
+    /// Imagines that the rows of all keys are stored one after another, in the order of the keys. Returns the key whose
+    /// rows contain the byte at `position`.
+    pub fn key_at_byte(&self, position: u64) -> Option<&[u8]> {
+        self.root.key_at_byte(position)
+    }
+
+    /// Calls `visit` for each key in `range` that existed at `revision`, in ascending order, until `visit` returns
+    /// false.
+    pub fn visit(&self, range: KeyRange<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool) {
+        if range.is_single() {
+            if let Some(meta) = self.get(range.key, revision) {
+                visit(range.key, meta);
+            }
+        } else if let Some(span) = span(range) {
+            self.root.visit(span, revision, &mut |key, row| visit(key, meta(row)));
+        }
+    }
+
+    /// Calls `visit` for each key and its history, in ascending order of the keys.
+    pub fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
+        self.root.for_each(visit);
+    }
+
+    /// Returns all changes in `range` with a main revision from `first_revision` to `last_revision`, in ascending
+    /// order. The boolean is true if the change is a delete. Skips sub-trees without a change since `first_revision`.
+    pub fn changes(
+        &self,
+        range: KeyRange<'_>,
+        first_revision: i64,
+        last_revision: i64,
+    ) -> Vec<(Revision, bool, bytes::Bytes)> {
+        let mut found = Vec::new();
+        if range.is_single() {
+            let rows = self.root.find(range.key).into_iter().flat_map(|history| history.rows_up_to(last_revision));
+            let rows = rows.take_while(|row| row.revision.main >= first_revision);
+            let key = bytes::Bytes::copy_from_slice(range.key);
+            found.extend(rows.map(|row| (row.revision, row.tombstone, key.clone())));
+        } else if let Some(span) = span(range) {
+            self.root.changes(span, first_revision, last_revision, &mut found);
+        }
+        found.sort_unstable_by_key(|(revision, ..)| *revision);
+        found
+    }
+
+    /// Adds a put at revision `rev`, which must be higher than all earlier revisions.
+    pub fn put(&mut self, key: &[u8], rev: Revision, row_bytes: u32) -> KeyMeta {
+        meta(self.add_newest_row(key, rev, |newest| Row::put_after(newest, rev, row_bytes)).after)
+    }
+
+    /// Adds a tombstone for `key` at revision `rev`. Returns the state of the key before the deletion. If the key does
+    /// not exist, adds nothing and returns `None`.
+    pub fn delete(&mut self, key: &[u8], rev: Revision, row_bytes: u32) -> Option<KeyMeta> {
+        // `add_newest_row` copies nodes even if the key does not exist. So check first whether the key exists.
+        if !self.root.find(key).is_some_and(History::is_alive) {
+            return None;
+        }
+        self.add_newest_row(key, rev, |_| Row::tombstone(rev, row_bytes)).before.map(meta)
+    }
+
+    /// Adds a row from storage when the index is built at startup. The rows of a key must be added in ascending order,
+    /// but keys can be added in any order.
+    pub fn load_row(&mut self, key: &[u8], row: Row) {
+        self.add_row(key, |_| row);
+    }
+
+    /// Removes rows that the compaction at `compact_revision` has made obsolete. Visits up to `keys_max` keys, starting
+    /// at `cursor`; an empty cursor means the first key. Appends the revision, the tombstone flag and the size of each
+    /// removed row to `removed`. Returns the next cursor, or `None` when the clean-up is complete.
+    ///
+    /// All rows above `compact_revision` are kept. Of the other rows of a key, the newest one is kept if it is a put. A
+    /// tombstone is kept only if its revision is `compact_revision`.
+    ///
+    /// Each removed row counts towards `keys_max`, like a visited key. Keys in sub-trees without obsolete rows are not
+    /// visited. `cursor` need not be an existing key, because keys can be added and removed between two calls.
+    pub fn remove_obsolete_rows(
+        &mut self,
+        compact_revision: i64,
+        cursor: &[u8],
+        keys_max: usize,
+        removed: &mut Vec<(Revision, bool, u32)>,
+    ) -> Option<bytes::Bytes> {
+        let mut slice = CompactionSlice { compact_revision, visits_left: keys_max.max(1), removed };
+        let mut cursor = cursor.to_vec();
+        loop {
+            // `compact_leaf` copies the leaf that it changes. So first find a leaf with obsolete rows.
+            let found = match self.root.find_obsolete_key(Some(&cursor), compact_revision, &mut slice.visits_left) {
+                ObsoleteKeySearch::NotFound => return None,
+                ObsoleteKeySearch::LimitReached(next) => return Some(next.into()),
+                ObsoleteKeySearch::Found(key) => key,
+            };
+            let next = self.root.compact_leaf(&found, &mut slice);
+            self.root.remove_unneeded_levels();
+            if slice.visits_left == 0 {
+                // Return a cursor even if no keys are left, so that the caller pauses after every call that reaches the
+                // limit.
+                let after_found = [&found[..], &[0]].concat();
+                return Some(next.unwrap_or(after_found).into());
+            }
+            cursor = next?;
+        }
+    }
+
+    /// Returns the revisions of the rows up to `last_revision` that a compaction at `compact_revision` makes obsolete,
+    /// in ascending order. Skips sub-trees without obsolete rows.
+    pub fn obsolete_revisions(&self, compact_revision: i64, last_revision: i64) -> Vec<Revision> {
+        let mut found = Vec::new();
+        self.root.obsolete_revisions(compact_revision, last_revision, &mut found);
+        found.sort_unstable();
+        found
+    }
+
+    /// Selects at most one row per key, and returns the revisions of these rows in ascending order. The hash at
+    /// `revision` always covers these rows. It covers other rows only if they are above the compact revision. The
+    /// function `Keep` of etcd's key index selects the same rows.
+    ///
+    /// A lifetime of a key lasts from its creation to its tombstone. For each key, this function selects the first
+    /// lifetime that ended at `revision` or later. If there is none, it selects the current lifetime. It returns the
+    /// newest row up to `revision` in this lifetime, unless this row is the tombstone.
+    pub fn revisions_in_hash(&self, revision: i64) -> Vec<Revision> {
+        let mut revisions = Vec::new();
+        self.root.for_each(&mut |_, history| revisions.extend(history.revision_in_hash(revision)));
+        revisions.sort_unstable();
+        revisions
+    }
+
+    fn add_newest_row(&mut self, key: &[u8], rev: Revision, new_row: impl FnOnce(Option<Row>) -> Row) -> RowChange {
+        assert!(rev.main >= self.root.sum.newest_revision, "changes must be in ascending order");
+        self.add_row(key, new_row)
+    }
+
+    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> RowChange {
+        let (row_change, split) = self.root.add_row(key, new_row);
+        if let Some(split) = split {
+            self.root.add_level(split);
+        }
+        row_change
+    }
+}
+
+impl std::fmt::Debug for Index {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.root.sum.fmt(f)
+    }
+}
+
+fn meta(row: Row) -> KeyMeta {
+    KeyMeta { modified: row.revision, created: row.created, version: row.version, row_bytes: row.bytes }
+}
+
+/// Converts a range of several keys to a span of the tree. Returns `None` if the range is empty.
+fn span(range: KeyRange<'_>) -> Option<KeySpan<'_>> {
+    let end = (!range.is_open_ended()).then_some(range.end);
+    (!range.is_empty()).then_some(KeySpan { start: Some(range.key), end })
+}
+
+/// Number of elements by which the buffers of a node grow when they are full. It is small to save memory: each node can
+/// have this many unused elements. A copy of a node has none.
+fn spare_elements() -> usize {
+    actd_kit::limit!(8, in_tests: 2)
+}
+
+/// Like [`Vec::insert`], but a full vector grows only by [`spare_elements`] elements.
+fn insert_with_small_growth<T>(items: &mut Vec<T>, i: usize, item: T) {
+    if items.len() == items.capacity() {
+        items.reserve_exact(spare_elements());
+    }
+    items.insert(i, item);
+}

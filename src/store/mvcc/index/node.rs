@@ -1,0 +1,612 @@
+//! Nodes of the key index. Leaves contain keys and their histories, inner nodes contain children.
+//!
+//! Clones of the index share nodes. [`Arc::make_mut`] copies a shared node before the first write to it. So the first
+//! write after a clone copies the path from the root to one leaf. Later writes to this leaf change it in place. All
+//! leaves have the same depth.
+//!
+//! A node that gets too large is split. Only the clean-up after compactions removes keys. It removes nodes that become
+//! empty, and merges a node with a neighbour if both together fill at most three quarters of a node.
+
+use std::sync::Arc;
+
+use actd_kit::sim;
+use bytes::Bytes;
+
+use super::keys::{KeyBuffer, common_prefix_len};
+use crate::mvcc::{
+    Revision,
+    key_revisions::{History, Row},
+    view::Sizes,
+};
+
+/// Maximum number of keys in a leaf. The number is small, because a put copies the whole leaf if a view shares it. A
+/// leaf has about 3 KiB on average.
+pub(super) fn leaf_keys_max() -> usize {
+    actd_kit::limit!(32, in_tests: 8)
+}
+
+/// Maximum total length of the keys in a leaf, unless the leaf has only one key. Limits the cost of copying a leaf with
+/// long keys.
+pub(super) fn leaf_key_bytes_max() -> usize {
+    actd_kit::limit!(8 << 10, in_tests: 200)
+}
+
+/// Maximum number of children of an inner node. The number is small, because copying a node changes the reference count
+/// of each child, and each of these changes is a cache miss.
+pub(super) fn inner_children_max() -> usize {
+    actd_kit::limit!(16, in_tests: 4)
+}
+
+/// Totals of a sub-tree or of a range of keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Number of keys. Deleted keys count as long as they still have rows.
+    pub keys: usize,
+    /// Number of keys that are not deleted. The newest row of such a key is a put.
+    pub live_keys: usize,
+    pub rows: usize,
+    /// Total size of the rows.
+    pub row_bytes: u64,
+    /// Total length of the keys.
+    pub key_bytes: usize,
+    /// Main revision of the newest change, or 0 if there are no keys.
+    pub newest_revision: i64,
+}
+
+impl Summary {
+    pub(super) fn of_key(key: &[u8], history: &History) -> Self {
+        Self {
+            keys: 1,
+            live_keys: usize::from(history.is_alive()),
+            rows: history.row_count(),
+            row_bytes: history.row_bytes(),
+            key_bytes: key.len(),
+            newest_revision: history.newest().revision.main,
+        }
+    }
+
+    /// Returns how much the rows add to the [size of the key space](Sizes).
+    pub fn stored_bytes(&self) -> u64 {
+        self.row_bytes + self.rows as u64 * Sizes::ROW_OVERHEAD
+    }
+
+    fn add(&mut self, other: &Summary) {
+        self.keys += other.keys;
+        self.live_keys += other.live_keys;
+        self.rows += other.rows;
+        self.row_bytes += other.row_bytes;
+        self.key_bytes += other.key_bytes;
+        self.newest_revision = self.newest_revision.max(other.newest_revision);
+    }
+
+    /// Returns true if no key is deleted and every key has only one row. A compaction then finds no obsolete rows.
+    fn has_only_current_rows(&self) -> bool {
+        self.rows == self.live_keys
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct SubTree {
+    pub node: Arc<Node>,
+    pub sum: Summary,
+}
+
+#[derive(Clone)]
+pub(super) enum Node {
+    Leaf(Leaf),
+    Inner(Inner),
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Leaf {
+    /// The keys of the leaf in ascending order.
+    pub keys: KeyBuffer,
+    pub histories: Vec<History>,
+}
+
+#[derive(Clone)]
+pub(super) struct Inner {
+    /// The keys that separate the children. Child `i` has the keys from `bounds[i - 1]` up to, but not including,
+    /// `bounds[i]`. To save memory, a bound is not a complete key, but the shortest prefix that separates two children.
+    pub bounds: KeyBuffer,
+    pub children: Vec<SubTree>,
+}
+
+/// A range of keys within a sub-tree. It contains the key `start`, but not the key `end`. `None` means that the range
+/// has no limit on this side.
+#[derive(Clone, Copy)]
+pub(super) struct KeySpan<'a> {
+    pub start: Option<&'a [u8]>,
+    pub end: Option<&'a [u8]>,
+}
+
+/// The right half of a node that was split. The left half stays in the old node.
+pub(super) struct Split {
+    /// Separates the keys of both halves, see [`Inner::bounds`].
+    bound: Vec<u8>,
+    right: SubTree,
+}
+
+/// The newest row of a key before and after a put or delete.
+pub(super) struct RowChange {
+    pub before: Option<Row>,
+    pub after: Row,
+}
+
+/// The result of a search for obsolete rows.
+pub(super) enum ObsoleteKeySearch {
+    /// No obsolete rows were found.
+    NotFound,
+    /// The search has visited the maximum number of keys. The next search must start at this key.
+    LimitReached(Vec<u8>),
+    /// This key has obsolete rows.
+    Found(Vec<u8>),
+}
+
+/// The parameters and the progress of one call of [`super::Index::remove_obsolete_rows`].
+pub(super) struct CompactionSlice<'a> {
+    pub compact_revision: i64,
+    /// Number of keys that this call may still visit. Each removed row counts like a visited key.
+    pub visits_left: usize,
+    /// The removed rows: revision, whether the row is a tombstone, and size.
+    pub removed: &'a mut Vec<(Revision, bool, u32)>,
+}
+
+impl Default for SubTree {
+    fn default() -> Self {
+        Self::new(Node::Leaf(Leaf::default()))
+    }
+}
+
+impl SubTree {
+    pub fn new(node: Node) -> Self {
+        let sum = node.summary();
+        Self { node: Arc::new(node), sum }
+    }
+
+    pub fn find(&self, key: &[u8]) -> Option<&History> {
+        let mut node = &*self.node;
+        loop {
+            match node {
+                Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|i| &leaf.histories[i]),
+                Node::Inner(inner) => node = &inner.children[inner.bounds.count_at_or_below(key)].node,
+            }
+        }
+    }
+
+    pub fn count(&self, span: KeySpan<'_>, revision: i64) -> usize {
+        if span.is_unbounded() && self.sum.newest_revision <= revision {
+            return self.sum.live_keys;
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                leaf.histories[leaf.positions(span)].iter().filter(|history| existed_at(history, revision)).count()
+            }
+            Node::Inner(inner) => inner.children_in(span).map(|(child, span)| child.count(span, revision)).sum(),
+        }
+    }
+
+    pub fn summary(&self, span: KeySpan<'_>) -> Summary {
+        if span.is_unbounded() {
+            return self.sum;
+        }
+        let mut sum = Summary::default();
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                leaf.positions(span).for_each(|i| sum.add(&Summary::of_key(leaf.keys.get(i), &leaf.histories[i])));
+            }
+            Node::Inner(inner) => inner.children_in(span).for_each(|(child, span)| sum.add(&child.summary(span))),
+        }
+        sum
+    }
+
+    pub fn first_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.positions(span).next().map(|i| leaf.keys.get(i)),
+            Node::Inner(inner) => inner.children_in(span).find_map(|(child, span)| child.first_key(span)),
+        }
+    }
+
+    pub fn last_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.positions(span).next_back().map(|i| leaf.keys.get(i)),
+            Node::Inner(inner) => inner.children_in(span).rev().find_map(|(child, span)| child.last_key(span)),
+        }
+    }
+
+    pub fn key_at_byte(&self, mut position: u64) -> Option<&[u8]> {
+        let mut contains_position = |sum: Summary| {
+            let is_inside = position < sum.stored_bytes();
+            position -= if is_inside { 0 } else { sum.stored_bytes() };
+            is_inside
+        };
+        match &*self.node {
+            Node::Leaf(leaf) => leaf
+                .keys
+                .iter()
+                .zip(&leaf.histories)
+                .find(|(key, history)| contains_position(Summary::of_key(key, history)))
+                .map(|(key, _)| key),
+            Node::Inner(inner) => {
+                let child = inner.children.iter().find(|child| contains_position(child.sum));
+                child.and_then(|child| child.key_at_byte(position))
+            }
+        }
+    }
+
+    /// Calls `visit` for each key in `span` that existed at `revision`, until `visit` returns false. Returns false if
+    /// `visit` has stopped the search.
+    pub fn visit(&self, span: KeySpan<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], Row) -> bool) -> bool {
+        if self.sum.live_keys == 0 && self.sum.newest_revision <= revision {
+            return true;
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.positions(span).all(|i| match leaf.histories[i].row_at(revision) {
+                Some(row) if !row.tombstone => visit(leaf.keys.get(i), row),
+                _ => true,
+            }),
+            Node::Inner(inner) => inner.children_in(span).all(|(child, span)| child.visit(span, revision, visit)),
+        }
+    }
+
+    /// Adds to `found` all changes in `span` with a main revision from `first_revision` to `last_revision`.
+    pub fn changes(
+        &self,
+        span: KeySpan<'_>,
+        first_revision: i64,
+        last_revision: i64,
+        found: &mut Vec<(Revision, bool, Bytes)>,
+    ) {
+        if self.sum.newest_revision < first_revision {
+            return;
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                sim::count_branch("a leaf of the key index was searched for changes");
+                for i in leaf.positions(span) {
+                    let mut key = None;
+                    let rows = leaf.histories[i].rows_up_to(last_revision);
+                    for row in rows.take_while(|row| row.revision.main >= first_revision) {
+                        let key = key.get_or_insert_with(|| Bytes::copy_from_slice(leaf.keys.get(i)));
+                        found.push((row.revision, row.tombstone, key.clone()));
+                    }
+                }
+            }
+            Node::Inner(inner) => {
+                for (child, span) in inner.children_in(span) {
+                    child.changes(span, first_revision, last_revision, found);
+                }
+            }
+        }
+    }
+
+    pub fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
+        match &*self.node {
+            Node::Leaf(leaf) => leaf.keys.iter().zip(&leaf.histories).for_each(|(key, history)| visit(key, history)),
+            Node::Inner(inner) => inner.children.iter().for_each(|child| child.for_each(visit)),
+        }
+    }
+
+    /// Adds a row to `key`. The function `new_row` creates the new row from the newest row of the key.
+    pub fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+        let node = Arc::make_mut(&mut self.node);
+        let (row_change, split) = match node {
+            Node::Leaf(leaf) => leaf.add_row(key, new_row),
+            Node::Inner(inner) => inner.add_row(key, new_row),
+        };
+        if split.is_some() {
+            self.sum = node.summary();
+        } else {
+            let RowChange { before, after } = &row_change;
+            if before.is_none() {
+                self.sum.keys += 1;
+                self.sum.key_bytes += key.len();
+            }
+            self.sum.rows += 1;
+            self.sum.row_bytes += u64::from(after.bytes);
+            self.sum.live_keys += usize::from(!after.tombstone);
+            self.sum.live_keys -= usize::from(before.is_some_and(|row| !row.tombstone));
+            self.sum.newest_revision = self.sum.newest_revision.max(after.revision.main);
+        }
+        (row_change, split)
+    }
+
+    /// Adds a new root above the old one, which was split into two nodes.
+    pub fn add_level(&mut self, split: Split) {
+        let bounds = KeyBuffer::new([&split.bound[..]]);
+        let children = vec![std::mem::take(self), split.right];
+        *self = Self::new(Node::Inner(Inner { bounds, children }));
+    }
+
+    /// Removes inner nodes at the top that have only one child. Such nodes remain when keys are removed.
+    pub fn remove_unneeded_levels(&mut self) {
+        if self.sum.keys == 0 {
+            *self = Self::default();
+        }
+        while let Node::Inner(inner) = &*self.node
+            && let [only] = &inner.children[..]
+        {
+            *self = only.clone();
+        }
+    }
+
+    /// Adds to `found` the revisions of the rows up to `last_revision` that a compaction at `compact_revision` makes
+    /// obsolete.
+    pub fn obsolete_revisions(&self, compact_revision: i64, last_revision: i64, found: &mut Vec<Revision>) {
+        if self.sum.has_only_current_rows() {
+            return;
+        }
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                for history in &leaf.histories {
+                    let revisions = history.obsolete_revisions(compact_revision);
+                    found.extend(revisions.filter(|revision| revision.main <= last_revision));
+                }
+            }
+            Node::Inner(inner) => {
+                for child in &inner.children {
+                    child.obsolete_revisions(compact_revision, last_revision, found);
+                }
+            }
+        }
+    }
+
+    /// Searches for a key with obsolete rows, starting at the key `start`. Visits at most `visits_left` keys.
+    pub fn find_obsolete_key(
+        &self,
+        start: Option<&[u8]>,
+        compact_revision: i64,
+        visits_left: &mut usize,
+    ) -> ObsoleteKeySearch {
+        if self.sum.has_only_current_rows() {
+            return ObsoleteKeySearch::NotFound;
+        }
+        let span = KeySpan { start, end: None };
+        match &*self.node {
+            Node::Leaf(leaf) => {
+                for i in leaf.positions(span) {
+                    if *visits_left == 0 {
+                        return ObsoleteKeySearch::LimitReached(leaf.keys.get(i).to_vec());
+                    }
+                    *visits_left -= 1;
+                    if leaf.histories[i].has_obsolete_rows(compact_revision) {
+                        return ObsoleteKeySearch::Found(leaf.keys.get(i).to_vec());
+                    }
+                }
+                ObsoleteKeySearch::NotFound
+            }
+            Node::Inner(inner) => {
+                for (child, span) in inner.children_in(span) {
+                    match child.find_obsolete_key(span.start, compact_revision, visits_left) {
+                        ObsoleteKeySearch::NotFound => {}
+                        result => return result,
+                    }
+                }
+                ObsoleteKeySearch::NotFound
+            }
+        }
+    }
+
+    /// Removes obsolete rows from the keys of one leaf, starting at `key`, until the limit of `slice` is reached.
+    /// Returns the next key to visit, or `None` if this was the last leaf of the sub-tree.
+    pub fn compact_leaf(&mut self, key: &[u8], slice: &mut CompactionSlice<'_>) -> Option<Vec<u8>> {
+        let node = Arc::make_mut(&mut self.node);
+        let next = match node {
+            Node::Leaf(leaf) => leaf.compact(key, slice),
+            Node::Inner(inner) => {
+                let i = inner.bounds.count_at_or_below(key);
+                let next = inner.children[i].compact_leaf(key, slice);
+                let next = next.or_else(|| (i < inner.bounds.len()).then(|| inner.bounds.get(i).to_vec()));
+                inner.merge_after_removal(i);
+                next
+            }
+        };
+        self.sum = node.summary();
+        next
+    }
+}
+
+impl Node {
+    pub fn summary(&self) -> Summary {
+        let mut sum = Summary::default();
+        match self {
+            Node::Leaf(leaf) => {
+                for (key, history) in leaf.keys.iter().zip(&leaf.histories) {
+                    sum.add(&Summary::of_key(key, history));
+                }
+            }
+            Node::Inner(inner) => inner.children.iter().for_each(|child| sum.add(&child.sum)),
+        }
+        sum
+    }
+}
+
+impl Leaf {
+    /// Positions of the keys in `span`.
+    fn positions(&self, span: KeySpan<'_>) -> std::ops::Range<usize> {
+        let start = span.start.map_or(0, |key| self.keys.count_below(key));
+        let end = span.end.map_or(self.keys.len(), |key| self.keys.count_below(key));
+        start..end.max(start)
+    }
+
+    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+        match self.keys.search(key) {
+            Ok(i) => {
+                let before = Some(self.histories[i].newest());
+                let after = new_row(before);
+                self.histories[i].push(after);
+                (RowChange { before, after }, None)
+            }
+            Err(i) => {
+                let after = new_row(None);
+                self.keys.insert(i, key);
+                super::insert_with_small_growth(&mut self.histories, i, History::new(after));
+                (RowChange { before: None, after }, self.split_if_full(i))
+            }
+        }
+    }
+
+    /// Splits the leaf if it is too large. `new_key_position` is the position of the key that was just inserted. If
+    /// this is the last position, the caller probably inserts keys in ascending order. Then only a few keys move to the
+    /// new leaf, so that it has room for the next keys.
+    fn split_if_full(&mut self, new_key_position: usize) -> Option<Split> {
+        let len = self.keys.len();
+        if len <= leaf_keys_max() && (self.keys.byte_len() <= leaf_key_bytes_max() || len == 1) {
+            return None;
+        }
+        let weight = |key: &[u8]| size_of::<History>() + 2 * size_of::<u32>() + key.len();
+        let total: usize = self.keys.iter().map(weight).sum();
+        let left_weight_min = if new_key_position == len - 1 { total / 8 * 7 } else { total / 2 };
+        let mut left_len = 0;
+        let mut left_weight = 0;
+        while left_weight < left_weight_min {
+            left_weight += weight(self.keys.get(left_len));
+            left_len += 1;
+        }
+        let left_len = left_len.clamp(1, len - 1);
+        let bound = shortest_separator(self.keys.get(left_len - 1), self.keys.get(left_len)).to_vec();
+        let histories = self.histories.split_off(left_len);
+        self.histories.shrink_to_fit();
+        let right = Leaf { keys: self.keys.split_off(left_len), histories };
+        Some(Split { bound, right: SubTree::new(Node::Leaf(right)) })
+    }
+
+    /// Does the work of [`SubTree::compact_leaf`] for this leaf.
+    fn compact(&mut self, key: &[u8], slice: &mut CompactionSlice<'_>) -> Option<Vec<u8>> {
+        let first = self.keys.count_below(key);
+        let mut next = None;
+        let mut keys_without_rows = Vec::new();
+        for i in first..self.keys.len() {
+            if i > first {
+                // The first key was already counted by `SubTree::find_obsolete_key`.
+                if slice.visits_left == 0 {
+                    next = Some(self.keys.get(i).to_vec());
+                    break;
+                }
+                slice.visits_left -= 1;
+            }
+            if self.histories[i].has_obsolete_rows(slice.compact_revision) {
+                let removed_before = slice.removed.len();
+                if !self.histories[i].compact(slice.compact_revision, slice.removed) {
+                    keys_without_rows.push(i);
+                }
+                slice.visits_left = slice.visits_left.saturating_sub(slice.removed.len() - removed_before);
+            }
+        }
+        self.remove_keys(&keys_without_rows);
+        next
+    }
+
+    /// Removes the keys at `positions`, which must be in ascending order.
+    fn remove_keys(&mut self, positions: &[usize]) {
+        if positions.is_empty() {
+            return;
+        }
+        let rest: Vec<usize> = (0..self.keys.len()).filter(|i| positions.binary_search(i).is_err()).collect();
+        self.histories = rest.iter().map(|&i| self.histories[i].clone()).collect();
+        self.keys = KeyBuffer::new(rest.iter().map(|&i| self.keys.get(i)));
+    }
+}
+
+impl Inner {
+    /// Returns the children that overlap with `span`, each with its part of the span.
+    fn children_in<'a>(&'a self, span: KeySpan<'a>) -> impl DoubleEndedIterator<Item = (&'a SubTree, KeySpan<'a>)> {
+        let first = span.start.map_or(0, |key| self.bounds.count_at_or_below(key));
+        let last = span.end.map_or(self.bounds.len(), |key| self.bounds.count_below(key));
+        (first..=last).map(move |i| {
+            let start = span.start.filter(|_| i == first);
+            let end = span.end.filter(|_| i == last);
+            (&self.children[i], KeySpan { start, end })
+        })
+    }
+
+    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+        let i = self.bounds.count_at_or_below(key);
+        let (row_change, split) = self.children[i].add_row(key, new_row);
+        let Some(Split { bound, right }) = split else { return (row_change, None) };
+        self.bounds.insert(i, &bound);
+        super::insert_with_small_growth(&mut self.children, i + 1, right);
+        (row_change, self.split_if_full(i + 1))
+    }
+
+    /// Splits the node if it has too many children. `new_child_position` is the position of the child that was just
+    /// inserted. If this is the last position, the next children will probably be added after it. Then only a few
+    /// children move to the new node, so that it has room for the next ones.
+    fn split_if_full(&mut self, new_child_position: usize) -> Option<Split> {
+        let len = self.children.len();
+        if len <= inner_children_max() {
+            return None;
+        }
+        let left_len = if new_child_position == len - 1 { len - 2 } else { len / 2 };
+        let children = self.children.split_off(left_len);
+        self.children.shrink_to_fit();
+        let bounds = self.bounds.split_off(left_len);
+        let bound = self.bounds.get(left_len - 1).to_vec();
+        self.bounds.remove(left_len - 1);
+        Some(Split { bound, right: SubTree::new(Node::Inner(Inner { bounds, children })) })
+    }
+
+    /// Must be called after child `i` has lost keys. Removes the child if it is empty, or merges it with a neighbour if
+    /// both are small.
+    fn merge_after_removal(&mut self, i: usize) {
+        if self.children[i].sum.keys == 0 {
+            self.children.remove(i);
+            if self.bounds.len() > 0 {
+                self.bounds.remove(i.saturating_sub(1));
+            }
+        } else if i + 1 < self.children.len() && self.fits_with_next(i) {
+            self.merge_with_next(i);
+        } else if i > 0 && self.fits_with_next(i - 1) {
+            self.merge_with_next(i - 1);
+        }
+    }
+
+    /// Returns whether child `i` and the next child together fill at most three quarters of a node.
+    fn fits_with_next(&self, i: usize) -> bool {
+        match (&*self.children[i].node, &*self.children[i + 1].node) {
+            (Node::Leaf(left), Node::Leaf(right)) => {
+                left.keys.len() + right.keys.len() <= leaf_keys_max() / 4 * 3
+                    && left.keys.byte_len() + right.keys.byte_len() <= leaf_key_bytes_max() / 4 * 3
+            }
+            (Node::Inner(left), Node::Inner(right)) => {
+                left.children.len() + right.children.len() <= inner_children_max() / 4 * 3
+            }
+            _ => unreachable!("all leaves have the same depth"),
+        }
+    }
+
+    /// Merges child `i` with the next child.
+    fn merge_with_next(&mut self, i: usize) {
+        let right = self.children.remove(i + 1);
+        let bound = self.bounds.get(i).to_vec();
+        self.bounds.remove(i);
+        let left = &mut self.children[i];
+        match (Arc::make_mut(&mut left.node), &*right.node) {
+            (Node::Leaf(left), Node::Leaf(right)) => {
+                left.keys = KeyBuffer::new(left.keys.iter().chain(right.keys.iter()));
+                left.histories.extend_from_slice(&right.histories);
+            }
+            (Node::Inner(left), Node::Inner(right)) => {
+                left.bounds = KeyBuffer::new(left.bounds.iter().chain([&bound[..]]).chain(right.bounds.iter()));
+                left.children.extend_from_slice(&right.children);
+            }
+            _ => unreachable!("all leaves have the same depth"),
+        }
+        left.sum.add(&right.sum);
+    }
+}
+
+impl KeySpan<'_> {
+    fn is_unbounded(&self) -> bool {
+        self.start.is_none() && self.end.is_none()
+    }
+}
+
+fn existed_at(history: &History, revision: i64) -> bool {
+    history.row_at(revision).is_some_and(|row| !row.tombstone)
+}
+
+/// Returns the shortest prefix of `right` that is greater than `left`.
+pub(super) fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
+    &right[..common_prefix_len(left, right) + 1]
+}

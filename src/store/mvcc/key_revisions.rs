@@ -1,0 +1,393 @@
+//! The history of one key: its puts and tombstones in ascending order. This module also decides which of these rows a
+//! compaction makes obsolete.
+//!
+//! Most keys have only one row, which [`History`] stores inline. Longer histories are linked lists of chunks, newest
+//! first. Views share these chunks. A new row is appended to the newest chunk. If a view shares this chunk, the chunk
+//! is copied first. When the newest chunk is full, it is merged with the older chunks that are not larger, and the next
+//! row starts a new chunk. So chunk sizes grow geometrically towards the past, as in a log-structured merge tree: a put
+//! copies O(log n) rows on average, and a lookup visits O(log n) chunks and searches one of them. Chunks stop growing
+//! at [`chunk_rows_max`].
+
+use std::sync::Arc;
+
+use actd_kit::sim::{self, Bug};
+
+use super::Revision;
+
+/// If the newest chunk has at least this many rows, the next row starts a new chunk. So a put copies fewer rows than
+/// this, unless it merges chunks.
+const NEWEST_CHUNK_ROWS_MAX: usize = 16;
+/// Maximum number of rows in a merged chunk. With this limit, a merge copies at most 640 KiB.
+fn chunk_rows_max() -> usize {
+    actd_kit::limit!(16 << 10, in_tests: 128)
+}
+
+/// The metadata of a stored row, as the key index contains it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Row {
+    pub revision: Revision,
+    /// Main revision of the put that created the key; 0 for a tombstone.
+    pub created: i64,
+    /// Number of puts since the key was created. The first put counts as 1. 0 for a tombstone.
+    pub version: i64,
+    /// Size of the row key and the row value.
+    pub bytes: u32,
+    pub tombstone: bool,
+}
+
+impl Row {
+    pub fn put(revision: Revision, created: i64, version: i64, bytes: u32) -> Self {
+        Self { revision, created, version, bytes, tombstone: false }
+    }
+
+    pub fn tombstone(revision: Revision, bytes: u32) -> Self {
+        Self { revision, created: 0, version: 0, bytes, tombstone: true }
+    }
+
+    /// Returns the row of a new put. `newest` is the newest row of the key so far. If the key does not exist or was
+    /// deleted, the put creates it.
+    pub fn put_after(newest: Option<Row>, revision: Revision, bytes: u32) -> Self {
+        match newest {
+            Some(row) if !row.tombstone => Self::put(revision, row.created, row.version + 1, bytes),
+            _ => Self::put(revision, revision.main, 1, bytes),
+        }
+    }
+}
+
+/// All stored rows of one key. A history has at least one row.
+#[derive(Clone, Debug)]
+pub struct History(StoredRows);
+
+// The index stores one history per key, so the size of a history determines the memory per key.
+const _: () = assert!(size_of::<History>() == 32);
+
+#[derive(Clone, Debug)]
+enum StoredRows {
+    /// A history with a single put. To save memory, some numbers have smaller types than in [`Row`].
+    One {
+        main: i64,
+        created: i64,
+        version: u32,
+        sub: u32,
+        bytes: u32,
+    },
+    Many(Arc<Chunk>),
+}
+
+#[derive(Debug)]
+struct Chunk {
+    /// The rows of this chunk in ascending order. There is at least one. All are newer than the rows in `older_chunk`.
+    rows: Vec<Row>,
+    /// Total size of these rows. With it, the size of a long history is known without visiting all rows.
+    bytes: u64,
+    older_chunk: Option<Arc<Chunk>>,
+}
+
+impl Chunk {
+    fn new(rows: Vec<Row>, older_chunk: Option<Arc<Chunk>>) -> Arc<Self> {
+        let bytes = rows.iter().map(|row| u64::from(row.bytes)).sum();
+        Arc::new(Self { rows, bytes, older_chunk })
+    }
+}
+
+const NOT_EMPTY: &str = "a chunk is never empty";
+
+impl History {
+    pub fn new(row: Row) -> Self {
+        match (row.tombstone, u32::try_from(row.version), u32::try_from(row.revision.sub)) {
+            (false, Ok(version), Ok(sub)) => {
+                Self(StoredRows::One { main: row.revision.main, created: row.created, version, sub, bytes: row.bytes })
+            }
+            _ => Self(StoredRows::Many(Chunk::new(vec![row], None))),
+        }
+    }
+
+    pub fn newest(&self) -> Row {
+        match &self.0 {
+            StoredRows::One { main, created, version, sub, bytes } => {
+                Row::put(Revision::new(*main, i64::from(*sub)), *created, i64::from(*version), *bytes)
+            }
+            StoredRows::Many(chunk) => *chunk.rows.last().expect(NOT_EMPTY),
+        }
+    }
+
+    pub fn is_alive(&self) -> bool {
+        match &self.0 {
+            StoredRows::One { .. } => true,
+            StoredRows::Many(chunk) => !chunk.rows.last().expect(NOT_EMPTY).tombstone,
+        }
+    }
+
+    /// Returns the newest row with a main revision up to `revision`.
+    pub fn row_at(&self, revision: i64) -> Option<Row> {
+        self.rows_up_to(revision).next()
+    }
+
+    pub fn row_count(&self) -> usize {
+        match &self.0 {
+            StoredRows::One { .. } => 1,
+            StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.rows.len()).sum(),
+        }
+    }
+
+    /// Total size of all rows.
+    pub fn row_bytes(&self) -> u64 {
+        match &self.0 {
+            StoredRows::One { bytes, .. } => u64::from(*bytes),
+            StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.bytes).sum(),
+        }
+    }
+
+    /// Iterates over the rows with a main revision up to `revision`, newest first.
+    pub fn rows_up_to(&self, revision: i64) -> Rows<'_> {
+        match &self.0 {
+            StoredRows::One { main, .. } => {
+                Rows { inline_row: (*main <= revision).then(|| self.newest()), chunk: None, rows_left: 0 }
+            }
+            StoredRows::Many(newest) => {
+                let chunk = chunks(newest).find(|chunk| chunk.rows[0].revision.main <= revision);
+                let rows_left =
+                    chunk.map_or(0, |chunk| chunk.rows.partition_point(|row| row.revision.main <= revision));
+                Rows { inline_row: None, chunk, rows_left }
+            }
+        }
+    }
+
+    /// Appends a row, which must be newer than all other rows of the key.
+    pub fn push(&mut self, row: Row) {
+        let newest = self.newest();
+        assert!(newest.revision < row.revision, "changes of a key must be in ascending order");
+        match &mut self.0 {
+            StoredRows::One { .. } => self.0 = StoredRows::Many(Chunk::new(vec![newest, row], None)),
+            StoredRows::Many(newest_chunk) if newest_chunk.rows.len() >= NEWEST_CHUNK_ROWS_MAX => {
+                *newest_chunk = Chunk::new(vec![row], Some(merge_chunks(newest_chunk)));
+            }
+            StoredRows::Many(newest_chunk) => match Arc::get_mut(newest_chunk) {
+                Some(chunk) => {
+                    chunk.rows.push(row);
+                    chunk.bytes += u64::from(row.bytes);
+                }
+                None => {
+                    let mut rows = Vec::with_capacity(newest_chunk.rows.len() + 1);
+                    rows.extend_from_slice(&newest_chunk.rows);
+                    rows.push(row);
+                    *newest_chunk = Chunk::new(rows, newest_chunk.older_chunk.clone());
+                }
+            },
+        }
+    }
+
+    /// Returns whether a compaction at `compact_revision` makes any rows obsolete.
+    pub fn has_obsolete_rows(&self, compact_revision: i64) -> bool {
+        self.obsolete_revisions(compact_revision).next().is_some()
+    }
+
+    /// Returns the revisions of the rows that a compaction at `compact_revision` makes obsolete, newest first.
+    pub fn obsolete_revisions(&self, compact_revision: i64) -> impl Iterator<Item = Revision> + '_ {
+        let mut is_newest = true;
+        self.rows_up_to(compact_revision)
+            .filter(move |row| is_obsolete(row, std::mem::take(&mut is_newest), compact_revision))
+            .map(|row| row.revision)
+    }
+
+    /// Removes the rows that a compaction at `compact_revision` makes obsolete. Appends the revision, the tombstone
+    /// flag and the size of each removed row to `removed`, oldest first. If no row would remain, leaves the history
+    /// unchanged and returns false. The caller must then remove the key.
+    ///
+    /// This function visits all rows, so call it only if [`Self::has_obsolete_rows`] returns true.
+    pub fn compact(&mut self, compact_revision: i64, removed: &mut Vec<(Revision, bool, u32)>) -> bool {
+        let first_removed = removed.len();
+        let mut kept: Vec<Row> = Vec::new();
+        let mut is_newest = true;
+        for row in self.rows_up_to(i64::MAX) {
+            if row.revision.main <= compact_revision
+                && is_obsolete(&row, std::mem::take(&mut is_newest), compact_revision)
+            {
+                removed.push((row.revision, row.tombstone, row.bytes));
+            } else {
+                kept.push(row);
+            }
+        }
+        removed[first_removed..].reverse();
+        if kept.is_empty() {
+            return false;
+        }
+        if removed.len() > first_removed {
+            kept.reverse();
+            *self = Self::from_rows(&kept);
+        }
+        true
+    }
+
+    /// Returns the revision of the newest row up to `revision`, for
+    /// [`Index::revisions_in_hash`](super::index::Index::revisions_in_hash). Returns `None` if the key did not exist at
+    /// this revision. Also returns `None` if the write at this revision deleted the key and created it again.
+    ///
+    /// `Index::revisions_in_hash` describes the rule of etcd. The rule here is simpler, but selects the same rows.
+    pub fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
+        let row = self.row_at(revision).filter(|row| !row.tombstone)?;
+        let was_deleted =
+            self.rows_up_to(revision).take_while(|row| row.revision.main == revision).any(|row| row.tombstone);
+        (!was_deleted).then_some(row.revision)
+    }
+
+    /// Creates a history from its rows in ascending order. There must be at least one row.
+    pub fn from_rows(rows: &[Row]) -> Self {
+        debug_assert!(rows.is_sorted_by(|a, b| a.revision < b.revision), "rows must be in ascending order");
+        if let [row] = rows {
+            return Self::new(*row);
+        }
+        let mut newest: Option<Arc<Chunk>> = None;
+        for rows in rows.chunks(chunk_rows_max()) {
+            newest = Some(Chunk::new(rows.to_vec(), newest));
+        }
+        Self(StoredRows::Many(newest.expect("a history is never empty")))
+    }
+}
+
+/// Returns whether a compaction at `compact_revision` makes `row` obsolete. `is_newest` tells whether `row` is the
+/// newest row of its key up to `compact_revision`.
+///
+/// A tombstone whose revision is exactly `compact_revision` is kept, even if the same write created the key again. A
+/// watch that starts at this revision needs the tombstone. Without the tombstone, [`History::revision_in_hash`] could
+/// also return another row, so the hash would change during the clean-up.
+fn is_obsolete(row: &Row, is_newest: bool, compact_revision: i64) -> bool {
+    // Tests can simulate two bugs here. With either bug, a compaction also removes the tombstones at its own revision.
+    let remove_all_tombstones = sim::has(Bug::CompactionRemovesTombstone) || sim::has(Bug::RevisionGoesDown);
+    if row.tombstone { row.revision.main != compact_revision || remove_all_tombstones } else { !is_newest }
+}
+
+/// Merges `newest_chunk` with older chunks. Stops at the first chunk that is larger than the rows merged so far,
+/// or if the result would be larger than [`chunk_rows_max`].
+fn merge_chunks(newest_chunk: &Arc<Chunk>) -> Arc<Chunk> {
+    let mut merged = vec![newest_chunk];
+    let mut total = newest_chunk.rows.len();
+    while let Some(older_chunk) = &merged[merged.len() - 1].older_chunk {
+        if older_chunk.rows.len() > total || total + older_chunk.rows.len() > chunk_rows_max() {
+            break;
+        }
+        total += older_chunk.rows.len();
+        merged.push(older_chunk);
+    }
+    if merged.len() == 1 {
+        return newest_chunk.clone();
+    }
+    let mut rows = Vec::with_capacity(total);
+    for chunk in merged.iter().rev() {
+        rows.extend_from_slice(&chunk.rows);
+    }
+    Chunk::new(rows, merged[merged.len() - 1].older_chunk.clone())
+}
+
+fn chunks(newest: &Chunk) -> impl Iterator<Item = &Chunk> {
+    std::iter::successors(Some(newest), |chunk| chunk.older_chunk.as_deref())
+}
+
+/// Iterates over the rows of a history, newest first.
+pub struct Rows<'a> {
+    inline_row: Option<Row>,
+    chunk: Option<&'a Chunk>,
+    /// Number of rows in `chunk` that the iterator has not returned yet.
+    rows_left: usize,
+}
+
+impl Iterator for Rows<'_> {
+    type Item = Row;
+
+    fn next(&mut self) -> Option<Row> {
+        if let Some(row) = self.inline_row.take() {
+            return Some(row);
+        }
+        let mut chunk = self.chunk?;
+        if self.rows_left == 0 {
+            chunk = chunk.older_chunk.as_deref()?;
+            self.chunk = Some(chunk);
+            self.rows_left = chunk.rows.len();
+        }
+        self.rows_left -= 1;
+        Some(chunk.rows[self.rows_left])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(main: i64) -> Row {
+        Row::put(Revision::new(main, 0), 1, main, 10)
+    }
+
+    fn history_of_puts(count: i64) -> History {
+        let mut history = History::new(put(1));
+        for main in 2..=count {
+            history.push(put(main));
+        }
+        history
+    }
+
+    fn chunk_sizes(history: &History) -> Vec<usize> {
+        match &history.0 {
+            StoredRows::One { .. } => vec![],
+            StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.rows.len()).collect(),
+        }
+    }
+
+    #[test]
+    fn every_revision_of_a_long_history_is_found() {
+        let history = history_of_puts(5_000);
+        assert_eq!(history.row_count(), 5_000);
+        assert_eq!(history.row_at(0), None);
+        for main in 1..=5_000 {
+            assert_eq!(history.row_at(main), Some(put(main)));
+        }
+        assert_eq!(history.row_at(9_999), Some(put(5_000)));
+        assert!(history.rows_up_to(77).map(|row| row.revision.main).eq((1..=77).rev()));
+    }
+
+    #[test]
+    fn chunk_sizes_grow_geometrically_up_to_the_maximum() {
+        for count in [17, 100, 127, 129, 1_000, 4_321] {
+            let sizes = chunk_sizes(&history_of_puts(count));
+            assert_eq!(sizes.iter().sum::<usize>(), count as usize);
+            assert!(sizes.iter().all(|&size| size <= chunk_rows_max()));
+            let small = sizes.iter().filter(|&&size| size < chunk_rows_max()).count();
+            assert!(small <= 2 + (chunk_rows_max() / NEWEST_CHUNK_ROWS_MAX).ilog2() as usize, "{sizes:?}");
+        }
+    }
+
+    #[test]
+    fn push_does_not_change_clones() {
+        let mut history = history_of_puts(16);
+        let mut clones = vec![history.clone()];
+        for main in 17..300 {
+            history.push(put(main));
+            clones.push(history.clone());
+        }
+        for (i, clone) in clones.iter().enumerate() {
+            assert_eq!(clone.newest(), put(16 + i as i64));
+            assert_eq!(clone.row_count(), 16 + i);
+        }
+    }
+
+    #[test]
+    fn large_numbers_are_not_truncated() {
+        for row in [
+            Row::put(Revision::new(1 << 40, 1 << 40), 7, 1 << 40, u32::MAX),
+            Row::put(Revision::new(9, 3), 7, i64::from(u32::MAX), 1),
+            Row::tombstone(Revision::new(9, 3), 1),
+        ] {
+            assert_eq!(History::new(row).newest(), row);
+        }
+    }
+
+    #[test]
+    fn history_compacted_to_one_row_is_stored_inline() {
+        let mut history = history_of_puts(400);
+        let mut removed = Vec::new();
+        assert!(history.has_obsolete_rows(399));
+        assert!(history.compact(400, &mut removed));
+        assert!(removed.iter().map(|(revision, ..)| revision.main).eq(1..400));
+        assert!(matches!(history.0, StoredRows::One { version: 400, created: 1, .. }));
+        assert!(!history.has_obsolete_rows(400));
+    }
+}

@@ -1,0 +1,107 @@
+//! Builds the key index at startup: reads the rows that are newer than the [saved index](super::saved_index), or all rows.
+//!
+//! Rows are stored in the order of their revisions, not of their keys. The loader collects many rows and sorts them by
+//! key before it adds them to the index. This is about twice as fast as adding them in their stored order, because most
+//! rows then go to the same leaf of the index as the row before.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use actd_client::pb::record::RawKeyValue;
+use bytes::Bytes;
+
+use super::{Revision, error::Error, index::Index, range::decode_key_value, store::row_bytes, view::Sizes};
+use crate::mvcc::key_revisions::Row;
+
+/// Number of rows that are sorted together. They need about 6 MiB.
+fn batch_rows() -> usize {
+    actd_kit::limit!(64 << 10, in_tests: 50)
+}
+
+/// Maximum total length of the keys that are sorted together.
+const BATCH_KEY_BYTES: usize = 16 << 20;
+
+pub(super) struct IndexLoader {
+    loaded: LoadedState,
+    batch: Vec<LoadedRow>,
+    /// The keys of all rows in `batch`, one after the other.
+    batch_keys: Vec<u8>,
+}
+
+struct LoadedRow {
+    /// Position of the key in [`IndexLoader::batch_keys`].
+    key: Range<usize>,
+    row: Row,
+}
+
+/// The part of the store's state that is built from the rows.
+pub(super) struct LoadedState {
+    pub index: Index,
+    pub sizes: Sizes,
+    /// Main revision of the newest row.
+    pub newest_revision: i64,
+    /// The lease of each key that has one, as stored in the newest row of the key.
+    pub lease_by_key: BTreeMap<Bytes, i64>,
+}
+
+impl LoadedState {
+    pub fn new() -> Self {
+        Self { index: Index::default(), sizes: Sizes::EMPTY, newest_revision: 0, lease_by_key: BTreeMap::new() }
+    }
+
+    /// Adds the size of a row to the total size of the store.
+    pub fn add_size(&mut self, row_bytes: u32) {
+        let size = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
+        self.sizes.total += size;
+        self.sizes.in_use += size;
+    }
+}
+
+impl IndexLoader {
+    /// Creates a loader that adds rows to `loaded`.
+    pub fn new(loaded: LoadedState) -> Self {
+        Self { loaded, batch: Vec::new(), batch_keys: Vec::new() }
+    }
+
+    /// Adds a stored row. Rows must be added in ascending order of their revisions.
+    pub fn add_row(&mut self, row_key: &[u8], value: Bytes) -> Result<(), Error> {
+        let (rev, tombstone) = Revision::from_row_key(row_key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
+        let bytes = row_bytes(row_key, &value);
+        let record = decode_key_value(&RawKeyValue(value))?;
+        let row = match tombstone {
+            true => Row::tombstone(rev, bytes),
+            false => Row::put(rev, record.create_revision, record.version, bytes),
+        };
+        let start = self.batch_keys.len();
+        self.batch_keys.extend_from_slice(&record.key);
+        self.batch.push(LoadedRow { key: start..self.batch_keys.len(), row });
+        let loaded = &mut self.loaded;
+        if record.lease != 0 && !tombstone {
+            loaded.lease_by_key.insert(Bytes::copy_from_slice(&record.key), record.lease);
+        } else if !loaded.lease_by_key.is_empty() {
+            loaded.lease_by_key.remove(&record.key);
+        }
+        loaded.add_size(bytes);
+        loaded.newest_revision = rev.main;
+        if self.batch.len() >= batch_rows() || self.batch_keys.len() >= BATCH_KEY_BYTES {
+            self.flush();
+        }
+        Ok(())
+    }
+
+    /// Adds the rows of the current batch to the index.
+    fn flush(&mut self) {
+        let keys = &self.batch_keys;
+        self.batch.sort_unstable_by(|a, b| {
+            keys[a.key.clone()].cmp(&keys[b.key.clone()]).then_with(|| a.row.revision.cmp(&b.row.revision))
+        });
+        for LoadedRow { key, row } in self.batch.drain(..) {
+            self.loaded.index.load_row(&keys[key], row);
+        }
+        self.batch_keys.clear();
+    }
+
+    pub fn finish(mut self) -> LoadedState {
+        self.flush();
+        self.loaded
+    }
+}

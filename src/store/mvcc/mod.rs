@@ -1,0 +1,49 @@
+//! The multi-version key-value store: revisions, key index, views, transactions and compaction.
+//!
+//! This module accesses the disk only through [`crate::storage::Storage`]. It uses no clock, threads or locks. The
+//! applier owns the [`store::Store`]; all other modules read immutable [`view::View`]s.
+//!
+//! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. It is
+//!   saved in a file (`mvcc::saved_index`) at a normal stop, and whenever the file lacks many rows
+//!   (`snapshot::saved_index`). A start reads this file and the newer rows. If the file is damaged, older than the last
+//!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::load`). The file, the log
+//!   and the store are read by three threads at once (`lifecycle::data`).
+//! - **Sizes of prefixes**: the key index knows the size of each sub-tree, so the size of any range takes O(log n).
+//!   `GET /du` and `actdctl du` show which keys fill the store (`mvcc::prefix_sizes`), and a sample each minute shows
+//!   how fast they grow (`mvcc::growth`).
+//! - **Compaction** makes old revisions unreadable at once, and removes them from the index and the store in small
+//!   slices between writes. While there are writes, it pauses after each slice. A thread of its own computes the hash
+//!   of all rows, which members compare, and pauses for writes, too. Clients that wait for the end of a compaction wait
+//!   for this hash only while nobody writes.
+
+pub mod auto_compaction;
+pub mod change;
+pub mod error;
+pub mod growth;
+pub mod hash;
+#[cfg(test)]
+mod hash_tests;
+pub mod index;
+pub mod key_revisions;
+mod key_set;
+mod load;
+#[cfg(test)]
+mod model_tests;
+pub mod prefix_sizes;
+pub mod range;
+pub mod replay;
+pub mod revision;
+pub mod saved_index;
+pub mod store;
+#[cfg(test)]
+mod store_tests;
+#[cfg(any(test, feature = "test-support"))]
+pub mod test_support;
+pub mod txn;
+pub mod view;
+
+pub use error::Error;
+pub use key_set::KeySet;
+pub use revision::{KeyRange, Revision};
+pub use store::{Leases, Store};
+pub use view::View;

@@ -1,0 +1,336 @@
+//! Saves the key index. The next start reads it and the newer rows instead of all rows, which is several times faster.
+//!
+//! The saved data has three sections. Each of them consists of blocks with checksums, and ends with an empty block:
+//!
+//! ```text
+//! state     FORMAT, revision, compact revision + 1 (0 if there was no compaction)
+//! keys      for each key: shared length, rest of the key, number of rows, rows from the oldest to the newest
+//!           shared length: number of bytes at the start that are the same as in the previous key
+//!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone)
+//! leases    for each key with a lease: lease, key
+//! ```
+//!
+//! All numbers are varints, and the length of a key is written before the key. Any release may change the format: a
+//! server that cannot read the saved data builds the index from the rows.
+
+use std::io::{self, Read, Write};
+
+use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Revision, View, index::IndexBuilder, load::LoadedState};
+use crate::{
+    mvcc::key_revisions::{History, Row},
+    storage::Storage,
+};
+
+const FORMAT: &[u8] = b"actd index 2\n";
+/// A block is written when it has reached this size.
+fn block_bytes() -> usize {
+    actd_kit::limit!(64 << 10, in_tests: 100)
+}
+
+/// Saves the index of `view`. `lease_keys` returns all keys that have a lease, and
+/// their leases. Saves nothing while the clean-up after a compaction is running: the index then already lacks some rows
+/// that are still in storage, and the clean-up would not find them after the next start.
+pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<()> {
+    if view.is_cleaning {
+        return Ok(());
+    }
+    storage.save_index(&mut |output| write(view, lease_keys, output))
+}
+
+fn write(view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>, output: &mut dyn Write) -> io::Result<()> {
+    let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), result: Ok(()) };
+    blocks.add_numbers([view.revision, view.compact_revision + 1]);
+    blocks.end_section();
+    let (mut rows, mut previous_key) = (Vec::<Row>::new(), Vec::new());
+    view.index.for_each(&mut |key, history| {
+        rows.extend(history.rows_up_to(i64::MAX));
+        let shared = previous_key.iter().zip(key).take_while(|(a, b)| a == b).count();
+        previous_key.truncate(shared);
+        previous_key.extend_from_slice(&key[shared..]);
+        blocks.add_numbers([shared as i64]);
+        blocks.add_key(&key[shared..]);
+        blocks.add_numbers([rows.len() as i64]);
+        for row in rows.drain(..).rev() {
+            let size_and_mark = i64::from(row.bytes) << 1 | i64::from(row.tombstone);
+            let age = row.revision.main.wrapping_sub(row.created);
+            blocks.add_numbers([row.revision.main, row.revision.sub, age, row.version, size_and_mark]);
+        }
+        blocks.write_if_full();
+    });
+    blocks.end_section();
+    for (lease, key) in lease_keys {
+        blocks.add_numbers([lease]);
+        blocks.add_key(key);
+        blocks.write_if_full();
+    }
+    blocks.end_section();
+    blocks.result
+}
+
+/// An index that was read, but not yet compared with the rows of the store.
+pub struct SavedIndex {
+    pub(super) state: LoadedState,
+    /// The compact revision at the time when the index was saved.
+    pub(super) compact_revision: i64,
+}
+
+pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
+    let (mut state, mut compact_revision) = (LoadedState::new(), None);
+    read_section(input, |rest| {
+        *rest = rest.strip_prefix(FORMAT).ok_or(io::ErrorKind::InvalidData)?;
+        state.newest_revision = read_number(rest)?;
+        compact_revision = Some(read_number(rest)? - 1);
+        Ok(())
+    })?;
+    let compact_revision = compact_revision.ok_or(io::ErrorKind::InvalidData)?;
+    let mut index = IndexBuilder::default();
+    let (mut rows, mut key) = (Vec::new(), Vec::new());
+    read_section(input, |rest| {
+        key.truncate(read_number(rest)? as usize);
+        key.extend_from_slice(read_key(rest)?);
+        rows.clear();
+        for _ in 0..read_number(rest)? {
+            let revision = Revision::new(read_number(rest)?, read_number(rest)?);
+            let (age, version, size_and_mark) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
+            let (bytes, tombstone) = ((size_and_mark >> 1) as u32, size_and_mark & 1 == 1);
+            state.add_size(bytes);
+            rows.push(Row { revision, created: revision.main.wrapping_sub(age), version, bytes, tombstone });
+        }
+        if rows.is_empty() {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        index.add_key(&key, History::from_rows(&rows));
+        Ok(())
+    })?;
+    state.index = index.finish();
+    read_section(input, |rest| {
+        let lease = read_number(rest)?;
+        state.lease_by_key.insert(Bytes::copy_from_slice(read_key(rest)?), lease);
+        Ok(())
+    })?;
+    Ok(SavedIndex { state, compact_revision })
+}
+
+/// Calls `read_item` until it has read all items of a section.
+fn read_section(input: &mut dyn Read, mut read_item: impl FnMut(&mut &[u8]) -> io::Result<()>) -> io::Result<()> {
+    loop {
+        let block = read_block(input)?;
+        if block.is_empty() {
+            return Ok(());
+        }
+        let mut rest = &block[..];
+        while !rest.is_empty() {
+            read_item(&mut rest)?;
+        }
+    }
+}
+
+fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let (mut len, mut checksum) = ([0; 8], [0; 8]);
+    input.read_exact(&mut len)?;
+    input.read_exact(&mut checksum)?;
+    let (len, checksum) = (u64::from_le_bytes(len), u64::from_le_bytes(checksum));
+    let mut block = Vec::new();
+    input.take(len).read_to_end(&mut block)?;
+    if (block.len() as u64, xxh3_64(&block)) != (len, checksum) {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    Ok(block)
+}
+
+fn read_number(rest: &mut &[u8]) -> io::Result<i64> {
+    decode_varint(rest).map(|number| number as i64).map_err(io::Error::other)
+}
+
+fn read_key<'a>(rest: &mut &'a [u8]) -> io::Result<&'a [u8]> {
+    let len = read_number(rest)? as usize;
+    let (key, after) = rest.split_at_checked(len).ok_or(io::ErrorKind::InvalidData)?;
+    *rest = after;
+    Ok(key)
+}
+
+struct BlockWriter<'a> {
+    output: &'a mut dyn Write,
+    block: Vec<u8>,
+    /// The error of the first write that failed. After an error, nothing more is written.
+    result: io::Result<()>,
+}
+
+impl BlockWriter<'_> {
+    fn add_numbers<const N: usize>(&mut self, numbers: [i64; N]) {
+        numbers.into_iter().for_each(|number| encode_varint(number as u64, &mut self.block));
+    }
+
+    fn add_key(&mut self, key: &[u8]) {
+        self.add_numbers([key.len() as i64]);
+        self.block.extend_from_slice(key);
+    }
+
+    fn write_if_full(&mut self) {
+        if self.block.len() >= block_bytes() {
+            self.write();
+        }
+    }
+
+    fn end_section(&mut self) {
+        if !self.block.is_empty() {
+            self.write();
+        }
+        self.write();
+    }
+
+    fn write(&mut self) {
+        let block = &self.block;
+        let (len, checksum) = ((block.len() as u64).to_le_bytes(), xxh3_64(block).to_le_bytes());
+        let mut write = || [&len[..], &checksum, block].into_iter().try_for_each(|part| self.output.write_all(part));
+        if self.result.is_ok() {
+            self.result = write();
+        }
+        self.block.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_client::pb::etcdserverpb::PutRequest;
+
+    use super::{
+        super::{Store, test_support::*},
+        *,
+    };
+    use crate::storage::{Bucket, WriteBatch};
+
+    /// Opens the store while the row of the first put is missing, and returns the number of keys in the index. The
+    /// missing row is noticed only if the index is built from the rows.
+    fn key_count_if_first_row_is_missing(db: &TestStore) -> usize {
+        let row = Revision::new(2, 0).to_row_key(false);
+        let value = db.storage.get(Bucket::Key, &row).unwrap().unwrap();
+        let (mut delete, mut restore) = (WriteBatch::default(), WriteBatch::default());
+        delete.delete(Bucket::Key, row.clone());
+        restore.put(Bucket::Key, row, value);
+        db.storage.commit(delete).unwrap();
+        let store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
+        db.storage.commit(restore).unwrap();
+        store.view().index.len()
+    }
+
+    #[test]
+    fn saved_index_is_used_until_the_next_compaction() {
+        let mut db = TestStore::new();
+        db.put("a", "1");
+        db.put("b", "1");
+        db.save_index();
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2);
+        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index must be used only once");
+        db.save_index();
+        db.put("b", "2");
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2, "only the newer rows are read");
+        db.save_index();
+        db.compact(4);
+        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "there was a compaction");
+        db.save_index();
+        db.finish_clean_up();
+        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index was not saved during the clean-up");
+        db.save_index();
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2);
+    }
+
+    #[test]
+    fn index_that_the_caller_has_read_is_checked_and_used_once() {
+        let mut db = TestStore::new();
+        let saved_index = |db: &TestStore| {
+            db.save_index();
+            load(&mut db.storage.take_saved_index().unwrap()).unwrap()
+        };
+        let open = |db: &TestStore, index| {
+            db.storage.save_index(&mut |file| file.write_all(b"not read again")).unwrap();
+            let store = Store::open_with_index(db.storage.clone(), &mut TestLeases::default(), Some(index)).unwrap();
+            assert!(db.storage.take_saved_index().is_none());
+            store.view().index.len()
+        };
+        // Each index is emptied, so the number of keys shows whether it was used.
+        let emptied = |mut index: SavedIndex| {
+            index.state.index = Default::default();
+            index
+        };
+        db.put("a", "1");
+        let (first, second) = (emptied(saved_index(&db)), emptied(saved_index(&db)));
+        let revision = db.put("b", "1");
+        assert_eq!(open(&db, first), 1);
+        db.compact(revision);
+        db.finish_clean_up();
+        assert_eq!(open(&db, second), 2);
+    }
+
+    #[test]
+    fn newer_rows_are_added_to_the_saved_index() {
+        let mut db = TestStore::with_leases(&[7, 8]);
+        let put_with_lease = |db: &mut TestStore, key, lease| {
+            db.store.put(&PutRequest { lease, ..put(key, "1") }, &mut db.leases, true).unwrap();
+            db.commit();
+        };
+        ["moved", "deleted", "detached", "kept"].into_iter().for_each(|key| put_with_lease(&mut db, key, 7));
+        db.save_index();
+        [("moved", 8), ("detached", 0), ("new", 7)].into_iter().for_each(|(key, id)| put_with_lease(&mut db, key, id));
+        db.delete("deleted", "");
+        let (before, leases) = (db.store.view(), db.leases.clone());
+        // Also compares the result with an index that is saved now.
+        db.reopen();
+        let after = db.store.view();
+        assert_eq!((after.revision, after.sizes, &db.leases), (before.revision, before.sizes, &leases));
+        assert_eq!(index_content(&after.index), index_content(&before.index));
+    }
+
+    #[test]
+    fn index_is_ignored_if_the_end_of_its_clean_up_is_lost() {
+        let mut db = TestStore::new();
+        db.put("a", "1");
+        let revision = db.put("a", "2");
+        db.compact(revision);
+        db.storage.sync().unwrap();
+        db.finish_clean_up();
+        db.save_index();
+        db.storage.crash(0);
+        let mut store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
+        std::mem::swap(&mut db.store, &mut store);
+        db.finish_clean_up();
+        assert_eq!(db.storage.get(Bucket::Key, &Revision::new(2, 0).to_row_key(false)).unwrap(), None);
+    }
+
+    #[test]
+    fn index_that_is_newer_than_the_rows_is_ignored() {
+        let mut db = TestStore::new();
+        db.put("a", "1");
+        let revision = db.put("b", "1");
+        db.save_index();
+        let mut delete_newest = WriteBatch::default();
+        delete_newest.delete(Bucket::Key, Revision::new(revision, 0).to_row_key(false));
+        db.storage.commit(delete_newest).unwrap();
+        let view = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap().view();
+        assert_eq!((view.index.len(), view.revision), (1, revision - 1));
+    }
+
+    #[test]
+    fn damaged_index_is_an_error() {
+        let mut db = TestStore::with_leases(&[7]);
+        for key in ["a", "b", "c"] {
+            db.put(key, &"x".repeat(50));
+            db.put(key, "2");
+        }
+        db.save_index();
+        let mut saved = Vec::new();
+        db.storage.take_saved_index().unwrap().read_to_end(&mut saved).unwrap();
+        let SavedIndex { state, compact_revision } = load(&mut &saved[..]).unwrap();
+        assert_eq!((state.index.len(), state.newest_revision, compact_revision), (3, 7, -1));
+        for i in 0..saved.len() {
+            assert!(load(&mut &saved[..i]).is_err(), "only {i} bytes");
+            saved[i] ^= 1;
+            assert!(load(&mut &saved[..]).is_err(), "byte {i} has changed");
+            saved[i] ^= 1;
+        }
+    }
+}

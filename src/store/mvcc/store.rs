@@ -1,0 +1,683 @@
+//! Writes to the key space: puts, deletes and compactions. This module also rebuilds the key index at startup.
+//!
+//! Requests add rows to the current batch. The caller takes the batch with [`Store::take_batch`] and commits it to
+//! storage. After that it may publish [`Store::view`] to readers. Transactions are in `txn.rs`.
+//!
+//! Callers must validate requests first. For example, they must reject empty keys, and transactions that put the same
+//! key twice. The store checks only conditions that depend on its data.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use actd_client::pb::{
+    etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse},
+    record::{KeyValue, RawKeyValue},
+};
+use actd_kit::sim::{self, Bug};
+use bytes::Bytes;
+
+use super::{
+    KeyRange, Revision,
+    change::Change,
+    error::Error,
+    hash::{CompactionHashJob, CompactionHashes, HashKv},
+    index::{Index, KeyMeta},
+    load::{IndexLoader, LoadedState},
+    range::{KeySpaceState, RowReader, decode_key_value, header},
+    saved_index::{self, SavedIndex},
+    view::{Sizes, View},
+};
+use crate::storage::{Bucket, Storage, WriteBatch};
+
+/// Key in `Bucket::Meta`. Its value is the revision of the newest compaction, encoded as a row key.
+pub const SCHEDULED_COMPACT_KEY: &[u8] = b"scheduledCompactRev";
+/// Key in `Bucket::Meta`. Its value is the revision of the newest compaction whose obsolete rows are all deleted,
+/// encoded as a row key.
+pub const FINISHED_COMPACT_KEY: &[u8] = b"finishedCompactRev";
+
+/// Tells which lease each key belongs to. The store updates this information with every put and delete.
+pub trait Leases {
+    fn exists(&self, lease: i64) -> bool;
+    /// Returns the lease of `key`, or 0 if the key has none.
+    fn lease_of(&self, key: &[u8]) -> i64;
+    /// Attaches `key` to `lease`, and detaches it from its previous lease.
+    fn attach(&mut self, lease: i64, key: &Bytes);
+    fn detach(&mut self, key: &[u8]);
+}
+
+/// The key-value store with all its data. Only the applier may change it. Readers use a [`View`].
+pub struct Store {
+    storage: Arc<dyn Storage>,
+    pub(super) index: Index,
+    /// Main revision of the newest write.
+    pub(super) revision: i64,
+    compact_revision: i64,
+    sizes: Sizes,
+    clean_up: Option<CleanUp>,
+    obsolete_rows: BTreeSet<ObsoleteRow>,
+    hashes: CompactionHashes,
+    hash_job: Option<HashJobState>,
+    /// The writes that [`Store::take_batch`] has not returned yet.
+    batch: WriteBatch,
+    /// The changes of keys in `batch`.
+    changes: Vec<Change>,
+    pending: PendingRows,
+    pub(super) counts: OperationCounts,
+}
+
+/// A running clean-up: the store deletes the rows that a compaction has made obsolete. It repeats two steps until no
+/// obsolete rows are left. First it removes some of them from the key index, in the order of their keys. Then it
+/// deletes the same rows from storage, in the order of their revisions.
+///
+/// The second step uses the order of revisions for two reasons. This order is several times faster, because the storage
+/// engine also sorts rows by revision. And a tombstone must not be deleted before the older puts of its key. Otherwise,
+/// if the server crashed between these deletions, the deleted key would exist again after the restart.
+struct CleanUp {
+    /// Revision of the compaction whose obsolete rows are deleted.
+    compact_revision: i64,
+    /// The first key that the clean-up has not checked yet, or `None` if it has checked all keys.
+    cursor: Option<Bytes>,
+    /// Whether the clean-up is in its second step: it deletes [`Store::obsolete_rows`] from storage until none are
+    /// left.
+    is_deleting: bool,
+}
+
+impl CleanUp {
+    fn new(compact_revision: i64) -> Self {
+        Self { compact_revision, cursor: Some(Bytes::new()), is_deleting: false }
+    }
+}
+
+/// A clean-up removes about this many rows from the key index before it deletes them from storage.
+fn obsolete_rows_max() -> usize {
+    actd_kit::limit!(30_000, in_tests: 4)
+}
+
+/// A row that is not in the key index anymore, but still in storage: its revision, whether it is a tombstone, and its
+/// size.
+type ObsoleteRow = (Revision, bool, u32);
+
+/// The state of the job that computes the hash of a compaction. There is only one such job at a time. As in etcd, a
+/// compaction that starts while the job exists gets no hash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HashJobState {
+    /// The job has not started yet. The fields have the same meaning as in [`CompactionHashJob`].
+    Waiting {
+        compaction_revision: i64,
+        previous_compaction_revision: i64,
+    },
+    Running,
+}
+
+/// The rows of recent puts, in ascending order of their revisions. They might not be in storage yet.
+#[derive(Default)]
+struct PendingRows {
+    rows: Vec<(Revision, RawKeyValue)>,
+    /// [`Store::take_batch`] has returned all rows up to this main revision to the caller.
+    taken_revision: i64,
+}
+
+impl PendingRows {
+    fn get(&self, rev: Revision) -> Option<&RawKeyValue> {
+        self.rows.binary_search_by_key(&rev, |(r, _)| *r).ok().map(|i| &self.rows[i].1)
+    }
+}
+
+/// Numbers of operations for metrics, counted as in etcd. `ranges` also counts other reads of keys, for example
+/// compares and the lookups for `prev_kv`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OperationCounts {
+    pub ranges: u64,
+    pub puts: u64,
+    /// Total size of the keys and values of all puts.
+    pub put_bytes: u64,
+    pub deletes: u64,
+    /// Number of requests with several operations. A transaction can count twice, because etcd counts its checks and
+    /// its execution separately.
+    pub txns: u64,
+    /// Number of obsolete rows that were deleted.
+    pub cleaned_rows: u64,
+}
+
+/// A write in progress. All its changes have the same main revision.
+pub(super) struct UnfinishedWrite {
+    main: i64,
+    /// Number of changes so far. The next change has this `sub` revision.
+    change_count: i64,
+    /// Number of ranges, puts and deletes that this write has executed so far.
+    pub operation_count: u64,
+    /// Whether a caller on this member waits for the response. Otherwise the write reads nothing that only the response
+    /// needs.
+    has_caller: bool,
+}
+
+impl UnfinishedWrite {
+    pub fn has_changes(&self) -> bool {
+        self.change_count > 0
+    }
+
+    /// Returns the revision at which range requests inside this write are executed. They see the earlier changes of the
+    /// same write.
+    pub fn revision(&self) -> i64 {
+        if self.has_changes() { self.main } else { self.main - 1 }
+    }
+
+    fn next_revision(&mut self) -> Revision {
+        let rev = Revision::new(self.main, self.change_count);
+        self.change_count += 1;
+        rev
+    }
+}
+
+/// The rows that a write can read: those in storage, and those of recent puts that might not be committed yet.
+pub(super) struct WriterRows<'a> {
+    storage: &'a dyn Storage,
+    pending: &'a PendingRows,
+}
+
+impl RowReader for WriterRows<'_> {
+    fn row(&self, rev: Revision) -> Result<RawKeyValue, Error> {
+        if let Some(row) = self.pending.get(rev) {
+            return Ok(row.clone());
+        }
+        // The store removes a row from the key index before it deletes the row from storage. So if a row of the index
+        // is missing, the storage is damaged.
+        super::range::record_at(self.storage, rev)?.ok_or_else(|| Error::missing_row(rev))
+    }
+}
+
+impl Store {
+    /// Loads the store from storage. Attaches each key to its lease, if the lease still exists.
+    pub fn open(storage: Arc<dyn Storage>, leases: &mut dyn Leases) -> Result<Self, Error> {
+        Self::open_with_index(storage, leases, None)
+    }
+
+    /// Like [`Self::open`]. `index` is the saved index of `storage`, if the caller has read it already.
+    pub fn open_with_index(
+        storage: Arc<dyn Storage>,
+        leases: &mut dyn Leases,
+        index: Option<SavedIndex>,
+    ) -> Result<Self, Error> {
+        let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
+        let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
+        let compact_revision = scheduled.max(finished).unwrap_or(-1);
+        // A saved index never contains the obsolete rows that an unfinished clean-up must find.
+        let saved = load_saved_index(&*storage, index, compact_revision)?.filter(|_| scheduled <= finished);
+        let loaded = load_rows(&*storage, saved)?;
+        for (key, lease) in &loaded.lease_by_key {
+            if leases.exists(*lease) {
+                leases.attach(*lease, key);
+            }
+        }
+        // A compaction may have deleted the newest rows. Even then, the revision of the store must not go down. So it
+        // is at least the compact revision.
+        let revision_min = if sim::has(Bug::RevisionGoesDown) { 1 } else { compact_revision };
+        let revision = loaded.newest_revision.max(revision_min).max(1);
+        // Tests can simulate a bug here. The resumed clean-up then goes one revision too far and deletes rows that are
+        // still needed.
+        let simulated_offset = i64::from(sim::has(Bug::ResumedCompactionLosesRows));
+        if scheduled > finished {
+            sim::count_branch("compaction goes on after a restart");
+        }
+        Ok(Self {
+            storage,
+            index: loaded.index,
+            revision,
+            compact_revision,
+            sizes: loaded.sizes,
+            clean_up: (scheduled > finished).then(|| CleanUp::new(compact_revision + simulated_offset)),
+            obsolete_rows: BTreeSet::new(),
+            hashes: CompactionHashes::default(),
+            hash_job: None,
+            batch: WriteBatch::default(),
+            changes: Vec::new(),
+            pending: PendingRows::default(),
+            counts: OperationCounts::default(),
+        })
+    }
+
+    /// Switches to another storage, which must have the same content.
+    pub fn use_storage(&mut self, storage: Arc<dyn Storage>) {
+        self.storage = storage;
+    }
+
+    /// Main revision of the newest write.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The revision of the newest compaction, or -1 if there was none.
+    pub fn compact_revision(&self) -> i64 {
+        self.compact_revision
+    }
+
+    pub fn sizes(&self) -> Sizes {
+        self.sizes
+    }
+
+    /// Returns a view of the current state. Publish it to readers only after all batches are written to the storage.
+    pub fn view(&self) -> View {
+        View {
+            revision: self.revision,
+            compact_revision: self.compact_revision,
+            index: self.index.clone(),
+            sizes: self.sizes,
+            hashes: self.hashes.clone(),
+            is_cleaning: self.clean_up.is_some(),
+        }
+    }
+
+    /// Returns all writes since the last call, and their changes in ascending order. Commit the writes to storage, then
+    /// call [`Self::on_batches_committed`], and only then publish a view that contains the writes.
+    pub fn take_batch(&mut self) -> (WriteBatch, Vec<Change>) {
+        self.pending.taken_revision = self.revision;
+        (std::mem::take(&mut self.batch), std::mem::take(&mut self.changes))
+    }
+
+    /// Must be called when all batches from [`Self::take_batch`] are in storage. Until then, the store keeps the rows
+    /// of these batches in memory.
+    pub fn on_batches_committed(&mut self) {
+        let taken_revision = self.pending.taken_revision;
+        let committed_count = self.pending.rows.partition_point(|(rev, _)| rev.main <= taken_revision);
+        self.pending.rows.drain(..committed_count);
+    }
+
+    /// Returns how many operations the store has executed since the last call.
+    pub fn take_counts(&mut self) -> OperationCounts {
+        std::mem::take(&mut self.counts)
+    }
+
+    /// Executes a put. If `has_caller` is false, no caller on this member waits for the response, and it contains no
+    /// previous record.
+    pub fn put(&mut self, req: &PutRequest, leases: &mut dyn Leases, has_caller: bool) -> Result<PutResponse, Error> {
+        if let Err(e) = self.check_put(req, leases) {
+            self.counts.ranges += u64::from(matches!(e, Error::KeyNotFound));
+            return Err(e);
+        }
+        let mut write = self.begin_write(has_caller);
+        let response = self.execute_put(&mut write, req, leases)?;
+        self.end_write(write);
+        Ok(response)
+    }
+
+    /// Executes a deletion. `has_caller` has the same meaning as for [`Self::put`].
+    pub fn delete_range(
+        &mut self,
+        req: &DeleteRangeRequest,
+        leases: &mut dyn Leases,
+        has_caller: bool,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let mut write = self.begin_write(has_caller);
+        let response = self.execute_delete_range(&mut write, req, leases)?;
+        self.end_write(write);
+        Ok(response)
+    }
+
+    /// Deletes `keys` in one revision, and returns how many of them existed. `keys` must be in ascending order.
+    pub fn delete_keys(&mut self, keys: &[Bytes], leases: &mut dyn Leases) -> usize {
+        debug_assert!(keys.is_sorted(), "the order of deletions must be the same on all members");
+        let mut write = self.begin_write(false);
+        for key in keys {
+            if let Some(meta) = self.index.get(key, i64::MAX) {
+                self.delete_key(&mut write, key, meta, leases);
+            }
+        }
+        let deleted = write.change_count as usize;
+        self.counts.deletes += deleted as u64;
+        write.operation_count += deleted as u64;
+        self.end_write(write);
+        deleted
+    }
+
+    /// Makes all revisions below `revision` unreadable. [`Self::delete_obsolete_rows`] later deletes the rows that are
+    /// no longer needed.
+    pub fn compact(&mut self, revision: i64) -> Result<(), Error> {
+        if revision <= self.compact_revision {
+            return Err(Error::Compacted);
+        }
+        if revision > self.revision {
+            return Err(Error::FutureRev);
+        }
+        let previous_compaction_revision = std::mem::replace(&mut self.compact_revision, revision);
+        self.hash_job
+            .get_or_insert(HashJobState::Waiting { compaction_revision: revision, previous_compaction_revision });
+        // A compaction counts as a range, because etcd reads a key to fill the header of the response.
+        self.counts.ranges += 1;
+        self.batch.put(Bucket::Meta, SCHEDULED_COMPACT_KEY, Revision::new(revision, 0).to_row_key(false));
+        // If a clean-up is already running, it starts again from the first key, because the new compaction makes more
+        // rows obsolete.
+        self.clean_up = Some(CleanUp::new(revision));
+        Ok(())
+    }
+
+    /// Returns whether a compaction still has to delete obsolete rows.
+    pub fn is_cleaning(&self) -> bool {
+        self.clean_up.is_some()
+    }
+
+    /// Returns the fraction of keys that the clean-up after a compaction has checked, from 0 to 1. Returns 1 if no
+    /// clean-up is running.
+    pub fn clean_up_progress(&self) -> f64 {
+        let Some(CleanUp { cursor: Some(cursor), .. }) = &self.clean_up else { return 1.0 };
+        let checked_keys = KeyRange::new(&[], cursor);
+        if cursor.is_empty() {
+            0.0
+        } else {
+            self.index.summary(checked_keys).keys as f64 / self.index.len().max(1) as f64
+        }
+    }
+
+    /// Returns whether a compaction still has to delete obsolete rows or to compute its hash.
+    pub fn is_compacting(&self) -> bool {
+        self.clean_up.is_some() || self.hash_job.is_some()
+    }
+
+    /// Returns the job that computes the hash of a new compaction. Pass the result of the job to
+    /// [`Self::finish_hash_job`].
+    ///
+    /// Call this function after the batch of the compaction was committed, and before [`Self::delete_obsolete_rows`],
+    /// which deletes rows that the job needs.
+    pub fn take_hash_job(&mut self) -> Option<CompactionHashJob> {
+        let Some(HashJobState::Waiting { compaction_revision, previous_compaction_revision }) = self.hash_job else {
+            return None;
+        };
+        self.hash_job = Some(HashJobState::Running);
+        let removed_earlier = self.obsolete_rows.iter().map(|(revision, ..)| *revision).collect();
+        Some(CompactionHashJob {
+            index: self.index.clone(),
+            rows: self.storage.snapshot(),
+            removed_earlier,
+            compaction_revision,
+            previous_compaction_revision,
+        })
+    }
+
+    /// Stores the hash of a compaction. `hash` is `None` if the job that computes it has failed.
+    pub fn finish_hash_job(&mut self, hash: Option<HashKv>) {
+        assert!(self.hash_job == Some(HashJobState::Running), "a hash must belong to a running job");
+        self.hash_job = None;
+        if let Some(hash) = hash {
+            self.hashes.add(hash);
+        }
+    }
+
+    /// Copies the hashes of compactions, and the state of the running hash job, from `old_store`. Must be called when
+    /// this store replaces `old_store` after the installation of a snapshot.
+    pub fn inherit_hashes(&mut self, old_store: &Self) {
+        self.hashes = old_store.hashes.clone();
+        self.hash_job = old_store.hash_job.filter(|job| *job == HashJobState::Running);
+    }
+
+    /// Does the next step of the clean-up after a compaction: either searches up to `keys_max` keys for obsolete rows,
+    /// or deletes up to `2 * keys_max` of the rows that were found. Both steps take about the same time. Returns true
+    /// when no obsolete rows are left.
+    ///
+    /// Call this function only after a view that includes the compaction was published. If a reader with an older view
+    /// needs a row that was deleted here, the reader must read again from the newest view.
+    pub fn delete_obsolete_rows(&mut self, keys_max: usize) -> bool {
+        let Some(clean_up) = &mut self.clean_up else { return true };
+        if let Some(HashJobState::Waiting { .. }) = self.hash_job {
+            // The hash needs rows that are deleted from now on, so the compaction gets no hash.
+            self.hash_job = None;
+        }
+        if !clean_up.is_deleting {
+            let mut removed = Vec::new();
+            if let Some(cursor) = &clean_up.cursor {
+                clean_up.cursor =
+                    self.index.remove_obsolete_rows(clean_up.compact_revision, cursor, keys_max, &mut removed);
+            }
+            self.obsolete_rows.extend(removed);
+            clean_up.is_deleting = clean_up.cursor.is_none() || self.obsolete_rows.len() >= obsolete_rows_max();
+            // If at most `keys_max` obsolete rows were found, this call also deletes them. Otherwise the next calls
+            // delete them.
+            if !clean_up.is_deleting || self.obsolete_rows.len() > keys_max {
+                return false;
+            }
+        }
+        for _ in 0..2 * keys_max.max(1) {
+            let Some((rev, tombstone, row_bytes)) = self.obsolete_rows.pop_first() else { break };
+            self.counts.cleaned_rows += 1;
+            self.batch.delete(Bucket::Key, rev.to_row_key(tombstone));
+            let bytes = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
+            assert!(self.sizes.total >= Sizes::EMPTY.total + bytes, "the size must include every row that is deleted");
+            self.sizes.total -= bytes;
+            self.sizes.in_use -= bytes;
+        }
+        clean_up.is_deleting = !self.obsolete_rows.is_empty();
+        if clean_up.is_deleting || clean_up.cursor.is_some() {
+            return false;
+        }
+        let compact_revision = clean_up.compact_revision;
+        self.clean_up = None;
+        self.batch.put(Bucket::Meta, FINISHED_COMPACT_KEY, Revision::new(compact_revision, 0).to_row_key(false));
+        true
+    }
+
+    pub(super) fn begin_write(&self, has_caller: bool) -> UnfinishedWrite {
+        UnfinishedWrite { main: self.revision + 1, change_count: 0, operation_count: 0, has_caller }
+    }
+
+    pub(super) fn end_write(&mut self, write: UnfinishedWrite) {
+        assert_eq!(write.main, self.revision + 1, "writes must not overlap");
+        self.counts.txns += u64::from(write.operation_count > 1);
+        self.revision = write.revision();
+    }
+
+    pub(super) fn rows(&self) -> WriterRows<'_> {
+        WriterRows { storage: &*self.storage, pending: &self.pending }
+    }
+
+    /// Returns the state that a range request in a write transaction reads at `revision`.
+    pub(super) fn state_at<'a>(&'a self, revision: i64, rows: &'a WriterRows<'a>) -> KeySpaceState<'a> {
+        KeySpaceState::new(&self.index, rows, revision, self.compact_revision)
+    }
+
+    pub(super) fn check_put(&self, req: &PutRequest, leases: &dyn Leases) -> Result<(), Error> {
+        if req.lease != 0 && !leases.exists(req.lease) {
+            return Err(Error::LeaseNotFound);
+        }
+        if (req.ignore_value || req.ignore_lease) && self.index.get(&req.key, i64::MAX).is_none() {
+            return Err(Error::KeyNotFound);
+        }
+        Ok(())
+    }
+
+    /// Executes a put as part of `write`. [`Self::check_put`] must have succeeded before.
+    pub(super) fn execute_put(
+        &mut self,
+        write: &mut UnfinishedWrite,
+        req: &PutRequest,
+        leases: &mut dyn Leases,
+    ) -> Result<PutResponse, Error> {
+        let old = self.index.get(&req.key, i64::MAX);
+        let mut prev_kv = None;
+        let (mut value, mut lease) = (req.value.clone(), req.lease);
+        let lookups = u64::from(req.prev_kv || req.ignore_value || req.ignore_lease);
+        self.counts.ranges += lookups;
+        self.counts.puts += 1;
+        write.operation_count += lookups + 1;
+        let returns_prev = req.prev_kv && write.has_caller;
+        if let Some(old) = old.filter(|_| returns_prev || req.ignore_value || req.ignore_lease) {
+            let raw = self.rows().row(old.modified)?;
+            if req.ignore_value || req.ignore_lease {
+                let record = decode_key_value(&raw)?;
+                if req.ignore_value {
+                    value = record.value;
+                }
+                if req.ignore_lease {
+                    lease = record.lease;
+                }
+            }
+            prev_kv = returns_prev.then_some(raw);
+        }
+
+        self.counts.put_bytes += (req.key.len() + value.len()) as u64;
+        let rev = write.next_revision();
+        let (create_revision, version) = old.map_or((rev.main, 1), |old| (old.created, old.version + 1));
+        let record = KeyValue { key: req.key.clone(), create_revision, mod_revision: rev.main, version, value, lease };
+        let raw = record.to_raw();
+        let row_bytes = self.write_row(rev, false, raw.0.clone());
+        let meta = self.index.put(&req.key, rev, row_bytes);
+        debug_assert_eq!((meta.created, meta.version), (create_revision, version), "the index must agree with the row");
+        if lease == 0 {
+            leases.detach(&req.key);
+        } else {
+            // The lease gets a copy of the key. A slice would keep the whole request in memory as long as the lease
+            // exists.
+            leases.attach(lease, &Bytes::copy_from_slice(&req.key));
+        }
+
+        let is_new = create_revision == rev.main;
+        let prev = old.filter(|_| !is_new).and_then(|old| self.revision_before_write(&req.key, rev.main, old));
+        let key = key_in_record(&raw.0, &req.key);
+        assert!(
+            self.pending.rows.last().is_none_or(|(last, _)| *last < rev),
+            "pending rows must be in ascending order"
+        );
+        self.pending.rows.push((rev, raw.clone()));
+        self.push_change(Change::new(rev, key, false, raw, prev));
+        Ok(PutResponse { header: header(write.revision()), prev_kv })
+    }
+
+    pub(super) fn execute_delete_range(
+        &mut self,
+        write: &mut UnfinishedWrite,
+        req: &DeleteRangeRequest,
+        leases: &mut dyn Leases,
+    ) -> Result<DeleteRangeResponse, Error> {
+        let range = KeyRange::new(&req.key, &req.range_end);
+        let mut deleted: Vec<(Bytes, KeyMeta)> = Vec::new();
+        if range.is_single() {
+            deleted.extend(self.index.get(&req.key, i64::MAX).map(|meta| (req.key.clone(), meta)));
+        } else if !range.is_empty() {
+            self.index.visit(range, i64::MAX, &mut |key, meta| {
+                deleted.push((Bytes::copy_from_slice(key), meta));
+                true
+            });
+        }
+        self.counts.ranges += u64::from(req.prev_kv);
+        self.counts.deletes += 1;
+        write.operation_count += u64::from(req.prev_kv) + 1;
+        let mut response = DeleteRangeResponse { deleted: deleted.len() as i64, ..Default::default() };
+        if req.prev_kv && write.has_caller {
+            let rows = self.rows();
+            response.prev_kvs =
+                deleted.iter().map(|(_, meta)| rows.row(meta.modified)).collect::<Result<_, Error>>()?;
+        }
+        for (key, meta) in &deleted {
+            self.delete_key(write, key, *meta, leases);
+        }
+        response.header = header(write.revision());
+        Ok(response)
+    }
+
+    fn delete_key(&mut self, write: &mut UnfinishedWrite, key: &Bytes, old: KeyMeta, leases: &mut dyn Leases) {
+        let rev = write.next_revision();
+        let row = KeyValue { key: key.clone(), ..Default::default() }.to_raw();
+        let key_bytes = key_in_record(&row.0, key);
+        let row_bytes = self.write_row(rev, true, row.0);
+        let deleted = self.index.delete(key, rev, row_bytes);
+        debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
+        leases.detach(key);
+        let kv = tombstone_record(key_bytes.clone(), rev.main);
+        let prev = self.revision_before_write(key, rev.main, old);
+        self.push_change(Change::new(rev, key_bytes, true, kv, prev));
+    }
+
+    fn push_change(&mut self, change: Change) {
+        let last = self.changes.last();
+        assert!(last.is_none_or(|last| last.revision < change.revision), "changes must be in ascending order");
+        self.changes.push(change);
+    }
+
+    /// Returns the revision of the record that `key` had before the write with the main revision `main`, or `None` if
+    /// the key did not exist then. `old_record` is the record that the current change replaces. If an earlier change of
+    /// the same write has created `old_record`, this function searches the index for the record before the write.
+    fn revision_before_write(&self, key: &[u8], main: i64, old_record: KeyMeta) -> Option<Revision> {
+        if old_record.modified.main < main {
+            return Some(old_record.modified);
+        }
+        self.index.get(key, main - 1).map(|meta| meta.modified)
+    }
+
+    /// Adds a row to the current batch, and returns the size of the row.
+    fn write_row(&mut self, rev: Revision, tombstone: bool, value: Bytes) -> u32 {
+        let key = rev.to_row_key(tombstone);
+        let row_bytes = row_bytes(&key, &value);
+        let bytes = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
+        self.sizes.total += bytes;
+        self.sizes.in_use += bytes;
+        self.batch.put(Bucket::Key, key, value);
+        row_bytes
+    }
+}
+
+/// Builds the state of the store from its rows. If there is a saved state, reads only the newer rows.
+fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<LoadedState, Error> {
+    let from = saved.as_ref().map(|saved| Revision::new(saved.newest_revision + 1, 0).to_row_key(false));
+    let mut loader = IndexLoader::new(saved.unwrap_or_else(LoadedState::new));
+    let mut failed = None;
+    storage.scan(Bucket::Key, from.as_deref().unwrap_or_default(), &[], &mut |key, value| {
+        failed = loader.add_row(key, value).err();
+        failed.is_none()
+    })?;
+    failed.map_or_else(|| Ok(loader.finish()), Err)
+}
+
+/// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
+/// match if there was a compaction after the index was saved, or if the store lacks the newest rows of the index, for example
+/// after a power loss.
+fn load_saved_index(
+    storage: &dyn Storage,
+    index: Option<SavedIndex>,
+    compact_revision: i64,
+) -> Result<Option<LoadedState>, Error> {
+    // The saved index is always taken, because it may not match the rows that are written from now on.
+    let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
+    let Some(SavedIndex { state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
+    // A compaction may have deleted the newest rows.
+    let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
+    let from = Revision::new(state.newest_revision, 0).to_row_key(false);
+    storage.scan(Bucket::Key, &from, &[], &mut |key, _| {
+        has_newest_rows |= Revision::from_row_key(key).is_some_and(|(first, _)| first.main == state.newest_revision);
+        false
+    })?;
+    let matches = saved_compact_revision == compact_revision && has_newest_rows;
+    Ok(matches.then_some(state))
+}
+
+pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u32 {
+    u32::try_from(key.len() + value.len()).expect("requests are limited, so a row is smaller than 4 GiB")
+}
+
+/// Creates the record that watchers receive when a key is deleted.
+pub(super) fn tombstone_record(key: Bytes, main: i64) -> RawKeyValue {
+    KeyValue { key, mod_revision: main, ..Default::default() }.to_raw()
+}
+
+/// Returns the key as a slice of its encoded record, so that the key is not copied. The key is the first field of a
+/// record.
+fn key_in_record(record: &Bytes, key: &[u8]) -> Bytes {
+    if key.is_empty() {
+        // The encoded record does not contain an empty key. Clients cannot write an empty key, but a log entry may
+        // contain one.
+        return Bytes::new();
+    }
+    let start = 1 + prost::length_delimiter_len(key.len());
+    let slice = record.slice(start..start + key.len());
+    debug_assert_eq!(slice, key, "the record must start with the key");
+    slice
+}
+
+/// Returns the revision of the newest compaction in storage, or -1 if there was none. A compaction stores its revision
+/// before it deletes rows. So a reader that does not find a row can check whether its view is outdated.
+pub fn newest_compaction(storage: &dyn Storage) -> Result<i64, Error> {
+    Ok(read_compaction_revision(storage, SCHEDULED_COMPACT_KEY)?.unwrap_or(-1))
+}
+
+pub(super) fn read_compaction_revision(storage: &dyn Storage, meta_key: &[u8]) -> Result<Option<i64>, Error> {
+    let Some(value) = storage.get(Bucket::Meta, meta_key)? else { return Ok(None) };
+    match Revision::from_row_key(&value) {
+        Some((rev, false)) => Ok(Some(rev.main)),
+        _ => Err(Error::damaged("the revision of a compaction is invalid")),
+    }
+}

@@ -1,0 +1,204 @@
+//! Helpers for tests: a store in memory, and functions that create requests.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use actd_client::pb::{
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::TargetUnion,
+    },
+    record::{KeyValue, RawKeyValue},
+};
+use bytes::Bytes;
+
+use super::{
+    change::Change,
+    index::Index,
+    saved_index,
+    store::{Leases, Store},
+};
+use crate::{
+    mvcc::key_revisions::Row,
+    storage::{Storage, mem::MemStorage},
+};
+
+pub type TestStorage = MemStorage;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TestLeases {
+    pub lease_ids: BTreeSet<i64>,
+    pub lease_by_key: BTreeMap<Bytes, i64>,
+}
+
+impl TestLeases {
+    pub fn of(lease_ids: &[i64]) -> Self {
+        Self { lease_ids: lease_ids.iter().copied().collect(), lease_by_key: BTreeMap::new() }
+    }
+}
+
+impl Leases for TestLeases {
+    fn exists(&self, lease: i64) -> bool {
+        self.lease_ids.contains(&lease)
+    }
+
+    fn lease_of(&self, key: &[u8]) -> i64 {
+        self.lease_by_key.get(key).copied().unwrap_or(0)
+    }
+
+    fn attach(&mut self, lease: i64, key: &Bytes) {
+        self.lease_by_key.insert(key.clone(), lease);
+    }
+
+    fn detach(&mut self, key: &[u8]) {
+        self.lease_by_key.remove(key);
+    }
+}
+
+pub fn index_content(index: &Index) -> Vec<(Vec<u8>, Vec<Row>)> {
+    let mut content = Vec::new();
+    index.for_each(&mut |key, history| content.push((key.to_vec(), history.rows_up_to(i64::MAX).collect())));
+    content
+}
+
+/// A store in memory with its leases. Methods that write also commit the write to the storage.
+pub struct TestStore {
+    pub storage: Arc<TestStorage>,
+    pub leases: TestLeases,
+    pub store: Store,
+}
+
+impl TestStore {
+    #[allow(clippy::new_without_default, reason = "only tests use it")]
+    pub fn new() -> Self {
+        Self::with_leases(&[])
+    }
+
+    pub fn with_leases(lease_ids: &[i64]) -> Self {
+        let storage = Arc::new(TestStorage::default());
+        let mut leases = TestLeases::of(lease_ids);
+        let store = Store::open(storage.clone(), &mut leases).unwrap();
+        Self { storage, leases, store }
+    }
+
+    /// Commits the current batch to storage and returns the changes of the batch.
+    pub fn commit(&mut self) -> Vec<Change> {
+        let (batch, changes) = self.store.take_batch();
+        self.storage.commit(batch).unwrap();
+        self.store.on_batches_committed();
+        changes
+    }
+
+    /// Opens the store again, as after a restart. Data that was not committed is lost. Checks that the store is the
+    /// same with a saved index and without one.
+    pub fn reopen(&mut self) {
+        let [(store, leases), (with_saved_index, leases_with_saved_index)] = [false, true].map(|save_index| {
+            if save_index {
+                self.save_index();
+            }
+            let mut leases = TestLeases { lease_ids: self.leases.lease_ids.clone(), ..Default::default() };
+            self.store = Store::open(self.storage.clone(), &mut leases).unwrap();
+            self.leases = leases.clone();
+            (self.store.view(), leases)
+        });
+        assert_eq!(leases, leases_with_saved_index);
+        assert_eq!((store.revision, store.sizes), (with_saved_index.revision, with_saved_index.sizes));
+        assert_eq!(index_content(&store.index), index_content(&with_saved_index.index));
+    }
+
+    /// Saves the index, as the server does when it stops.
+    pub fn save_index(&self) {
+        let mut lease_keys = self.leases.lease_by_key.iter().map(|(key, lease)| (*lease, &key[..]));
+        saved_index::save(&*self.storage, &self.store.view(), &mut lease_keys).unwrap();
+    }
+
+    pub fn put(&mut self, key: &str, value: &str) -> i64 {
+        let answer = self.store.put(&put(key, value), &mut self.leases, true).unwrap();
+        self.commit();
+        answer.header.unwrap().revision
+    }
+
+    pub fn delete(&mut self, key: &str, end: &str) -> i64 {
+        let answer = self.store.delete_range(&delete(key, end), &mut self.leases, true).unwrap();
+        self.commit();
+        answer.header.unwrap().revision
+    }
+
+    pub fn compact(&mut self, revision: i64) {
+        self.store.compact(revision).unwrap();
+        self.commit();
+    }
+
+    /// Computes the hash of the last compaction and adds it to the store.
+    pub fn hash_compaction(&mut self) {
+        let job = self.store.take_hash_job().unwrap();
+        self.store.finish_hash_job(Some(job.run(|| ()).unwrap()));
+    }
+
+    /// Deletes all rows that compactions have made obsolete.
+    pub fn finish_clean_up(&mut self) {
+        while !self.store.delete_obsolete_rows(2) {
+            self.commit();
+        }
+        self.commit();
+    }
+}
+
+fn to_bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+pub fn put(key: &str, value: &str) -> PutRequest {
+    PutRequest { key: to_bytes(key), value: to_bytes(value), ..Default::default() }
+}
+
+pub fn put_leased(key: &str, value: &str, lease: i64) -> PutRequest {
+    PutRequest { lease, ..put(key, value) }
+}
+
+pub fn delete(key: &str, end: &str) -> DeleteRangeRequest {
+    DeleteRangeRequest { key: to_bytes(key), range_end: to_bytes(end), prev_kv: false }
+}
+
+pub fn range(key: &str, end: &str) -> RangeRequest {
+    RangeRequest { key: to_bytes(key), range_end: to_bytes(end), ..Default::default() }
+}
+
+pub fn range_at(key: &str, end: &str, revision: i64) -> RangeRequest {
+    RangeRequest { revision, ..range(key, end) }
+}
+
+pub fn op(request: impl Into<RequestOp>) -> RequestOp {
+    request.into()
+}
+
+pub fn txn(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> TxnRequest {
+    TxnRequest { compare, success, failure }
+}
+
+/// Creates a compare. `result` is the operator: 0 equal, 1 greater, 2 less, 3 not equal. `operand` is the value to
+/// compare with. Its type determines whether the version, a revision, the value or the lease is compared.
+pub fn compare(key: &str, end: &str, result: i32, operand: TargetUnion) -> Compare {
+    let target = match operand {
+        TargetUnion::Version(_) => 0,
+        TargetUnion::CreateRevision(_) => 1,
+        TargetUnion::ModRevision(_) => 2,
+        TargetUnion::Value(_) => 3,
+        TargetUnion::Lease(_) => 4,
+    };
+    Compare { result, target, key: to_bytes(key), range_end: to_bytes(end), target_union: Some(operand) }
+}
+
+/// The fields of a record: key, value, create revision, mod revision, version, lease.
+pub type RecordFields = (String, String, i64, i64, i64, i64);
+
+pub fn record_fields(raw: &RawKeyValue) -> RecordFields {
+    let kv: KeyValue = raw.decode_record().unwrap();
+    let text = |b: Bytes| String::from_utf8_lossy(&b).into_owned();
+    (text(kv.key), text(kv.value), kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+}
+
+pub fn kv(key: &str, value: &str, create: i64, modified: i64, version: i64, lease: i64) -> RecordFields {
+    (key.into(), value.into(), create, modified, version, lease)
+}

@@ -1,0 +1,98 @@
+//! Reads and writes all rows of a store at once, for backups and for stores from other members.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError},
+};
+
+use ::fjall::{AbstractTree, Readable};
+use bytes::Bytes;
+use lsm_tree::{Guard, IterGuardImpl};
+
+use super::{
+    super::{Bucket, Error, RowWriter},
+    FjallStorage, KEY_DUMMY, bucket_prefix, scan,
+};
+use crate::storage::fjall::{deleted_rows::DeletedRows, files::is_damage};
+
+type Rows = Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>;
+
+/// All rows of a store at one point in time. They can be read once.
+///
+/// While a [`Snapshot`](super::Snapshot) exists, the engine keeps the memory of all later writes. This type keeps only
+/// the memtables and tables that existed at its start, so it may be read slowly.
+pub struct AllRows {
+    /// The rows of `Bucket::Meta`.
+    pub meta: BTreeMap<Vec<u8>, Bytes>,
+    /// The highest key in `Bucket::Key`.
+    pub last_key: Option<Bytes>,
+    key: Rows,
+    rest: Rows,
+    deleted_rows: Arc<DeletedRows>,
+    /// Keeps the files of the store, even if another store replaces it.
+    _store: Arc<FjallStorage>,
+}
+
+fn read_failed(error: impl Into<::fjall::Error>) -> Error {
+    let error = error.into();
+    let text = format!("cannot read the store: {error}");
+    if is_damage(&error) { Error::Damaged(text) } else { Error::Fatal(text) }
+}
+
+impl FjallStorage {
+    /// Returns all rows, except for the rows of `Bucket::Key` whose key is below `first_key`.
+    pub fn all_rows(self: Arc<Self>, first_key: &[u8]) -> Result<AllRows, Error> {
+        let lock = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let (deleted_rows, snapshot) = (self.deleted_rows.load_full(), self.db.snapshot());
+        drop(lock);
+        let mut meta = BTreeMap::new();
+        scan(&snapshot, &deleted_rows, &self.rest, Bucket::Meta, &[], &[], &mut |key, value| {
+            meta.insert(key.to_vec(), value);
+            true
+        })?;
+        let mut last_key = None;
+        for row in snapshot.iter(&self.key).rev() {
+            let key = row.key().map_err(read_failed)?;
+            if *key != *KEY_DUMMY && !deleted_rows.contains(&key) {
+                last_key = Some(Bytes::copy_from_slice(&key));
+                break;
+            }
+        }
+        // The iterators of the trees do not hold the snapshot, unlike those of fjall.
+        let key = self.key.tree.range::<&[u8], _>(first_key.., snapshot.seqno(), None);
+        let rest = self.rest.tree.range::<&[u8], _>(.., snapshot.seqno(), None);
+        Ok(AllRows { meta, last_key, key, rest, deleted_rows, _store: self })
+    }
+
+    /// Fills `Bucket::Key` of a new store. `fill` passes the rows in ascending order to its argument. They are written
+    /// directly to tables, which takes half as long as commits. A commit must follow, because a store whose tables are
+    /// newer than its journal counts as damaged.
+    pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
+        let failed = |e| Error::Fatal(format!("cannot write a table: {e}"));
+        let mut tables = self.key.start_ingestion().map_err(failed)?;
+        let result = fill(&mut |key, value| tables.write(key, value).map_err(failed))?;
+        tables.finish().map_err(failed)?;
+        Ok(result)
+    }
+}
+
+impl AllRows {
+    /// Calls `visit` for each row. The rows of each bucket are in ascending order.
+    pub fn visit<E: From<Error>>(self, mut visit: impl FnMut(Bucket, &[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
+        for row in self.rest {
+            let (key, value) = row.into_inner().map_err(read_failed)?;
+            // Some rows belong to the store itself, and not to a bucket.
+            if let Some(bucket) = Bucket::ALL.into_iter().find(|bucket| bucket_prefix(*bucket) == key.first().copied())
+            {
+                visit(bucket, &key[1..], &value)?;
+            }
+        }
+        for row in self.key {
+            let (key, value) = row.into_inner().map_err(read_failed)?;
+            if *key != *KEY_DUMMY && !self.deleted_rows.contains(&key) {
+                visit(Bucket::Key, &key, &value)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,759 @@
+//! The core of a watch hub. It receives requests and published changes, and returns responses for the watch streams.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use actd_client::pb::{
+    etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
+    record::RawEvent,
+};
+use actd_kit::sim::{self, Bug};
+use prost::Message;
+use slab::Slab;
+
+use super::{
+    PublishedView, responses,
+    stream::{Stream, StreamId},
+    watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
+    watcher_index::WatcherIndex,
+};
+use crate::{
+    mvcc::{self, KeyRange, KeySet, change::Change, view::View},
+    watch::catch_up::{History, HistoryError, HistoryLimit},
+};
+
+/// Watch id in responses that belong to no watcher: rejections of create requests, and responses to progress requests.
+const NO_WATCHER: i64 = -1;
+/// Maximum number of revisions in one response while a watcher catches up. The same as in etcd.
+const CATCH_UP_REVISIONS_MAX: usize = 1000;
+
+/// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
+/// collects them again after each new watcher, so more would take too long.
+const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
+
+const REFUSED_COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const REFUSED_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+pub(super) const PERMISSION_DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+const REFUSED_DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+#[derive(Clone, Debug)]
+pub struct HubConfig {
+    pub cluster_id: u64,
+    pub member_id: u64,
+    /// Responses of at least this size are split if the client has requested it with `fragment`. The server uses
+    /// `--max-request-bytes` plus 512 KiB.
+    pub fragment_bytes: usize,
+    /// Time between two progress reports of a watcher. Each stream extends this time by 0 to 10 %, so that not all
+    /// streams report at the same time.
+    pub progress_interval_ms: u64,
+    /// Maximum size of the queued responses of a stream. While its queue is full, watchers with new events fall behind.
+    pub stream_budget_bytes: usize,
+    /// Maximum size of the events that one catch-up step reads. A step may exceed this limit to complete a revision.
+    pub catch_up_bytes: usize,
+}
+
+impl Default for HubConfig {
+    fn default() -> Self {
+        Self {
+            cluster_id: 0,
+            member_id: 0,
+            fragment_bytes: 1_572_864 + 524_288,
+            progress_interval_ms: 600_000,
+            // Allows a client with a round trip of 8 ms to receive 1 Gbit/s without falling behind.
+            stream_budget_bytes: 1 << 20,
+            // A step of this size takes about 0.5 ms if its rows are not cached.
+            catch_up_bytes: 64 << 10,
+        }
+    }
+}
+
+/// A response for a stream.
+#[derive(Clone, Debug)]
+pub struct Outgoing {
+    pub stream: StreamId,
+    pub response: WatchResponse,
+    /// Encoded size of the response. Pass it to [`Hub::on_dequeued`] when the HTTP/2 connection has taken the response.
+    pub bytes: usize,
+}
+
+/// Statistics of a hub, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HubStats {
+    pub streams: usize,
+    /// Number of watch ids in use.
+    pub watchers: usize,
+    /// Number of watchers that have fallen behind.
+    pub behind: usize,
+    /// Encoded size of the responses that wait for their HTTP/2 connections.
+    pub queued_bytes: usize,
+    /// Number of events that the hub has sent so far.
+    pub events_sent: u64,
+}
+
+#[derive(Debug)]
+pub struct Hub {
+    config: HubConfig,
+    seed: u64,
+    /// All changes up to this revision have been sent to the watchers that are not behind.
+    revision: i64,
+    raft_term: u64,
+    opened_streams: u64,
+    streams: BTreeMap<StreamId, Stream>,
+    /// With 100,000 watchers, this slab needs 203 bytes per watcher. A custom slab with pages instead of one vector
+    /// would need 181 bytes, which does not justify the additional code.
+    watchers: Slab<Watcher>,
+    /// Finds the active watchers of a key.
+    watcher_index: WatcherIndex,
+    /// Watchers in [`State::Waiting`], ordered by the revision at which they become live.
+    waiting: BTreeSet<(i64, Slot)>,
+    /// Streams that can catch up now: they have watchers that are behind, and at least half of their queue is free.
+    catch_up_streams: BTreeSet<StreamId>,
+    /// The stream of the last catch-up step.
+    last_catch_up_stream: StreamId,
+    /// Streams with a progress request that is not answered yet.
+    progress_requests: BTreeSet<StreamId>,
+    /// The time of the next periodic progress report of each stream, in milliseconds.
+    next_progress_reports: BTreeSet<(u64, StreamId)>,
+    /// Number of watchers that are behind.
+    behind_count: usize,
+    /// Encoded size of the queued responses of all streams.
+    queued_bytes: usize,
+    events_sent: u64,
+    /// Buffer that `deliver` reuses to avoid allocations. Each pair is a watcher and the index of a change that it
+    /// receives.
+    matched_watchers: Vec<(Slot, usize)>,
+}
+
+impl Hub {
+    /// The intervals of progress reports vary between streams; `seed` determines how.
+    pub fn new(config: HubConfig, seed: u64) -> Self {
+        Self {
+            config,
+            seed,
+            revision: 0,
+            raft_term: 0,
+            opened_streams: 0,
+            streams: BTreeMap::new(),
+            watchers: Slab::default(),
+            watcher_index: WatcherIndex::default(),
+            waiting: BTreeSet::new(),
+            catch_up_streams: BTreeSet::new(),
+            last_catch_up_stream: StreamId(0),
+            progress_requests: BTreeSet::new(),
+            next_progress_reports: BTreeSet::new(),
+            behind_count: 0,
+            queued_bytes: 0,
+            events_sent: 0,
+            matched_watchers: Vec::new(),
+        }
+    }
+
+    pub fn stats(&self) -> HubStats {
+        HubStats {
+            streams: self.streams.len(),
+            watchers: self.watchers.len(),
+            behind: self.behind_count,
+            queued_bytes: self.queued_bytes,
+            events_sent: self.events_sent,
+        }
+    }
+
+    /// Returns the number of revisions that the slowest watcher still has to receive, and the number of watchers that
+    /// are behind because their client does not read. Visits all streams, so do not call this often.
+    pub fn lag(&self) -> (u64, usize) {
+        let behind = self.streams.values().flat_map(|stream| &stream.watchers_behind);
+        let lag = behind.map(|slot| (self.revision + 1 - self.watchers[*slot].next_revision).max(0) as u64).max();
+        let blocked = self.streams.iter().filter(|(id, _)| !self.catch_up_streams.contains(id));
+        (lag.unwrap_or(0), blocked.map(|(_, stream)| stream.watchers_behind.len()).sum())
+    }
+
+    /// All changes up to this revision have been sent to the watchers that are not behind.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the keys whose changes the hub must get at once. Other changes can wait until the next request or tick. Returns
+    /// `None` if no change can wait.
+    pub fn watched_keys(&self) -> Option<KeySet> {
+        // A progress request waits for a revision, whichever key it changes.
+        if self.has_progress_requests() {
+            return None;
+        }
+        let mut bytes_left = WATCHED_KEYS_BYTES_MAX;
+        for stream in self.streams.values() {
+            bytes_left = bytes_left.checked_sub(size_of::<Stream>() + stream.watcher_bytes)?;
+        }
+        let mut keys = KeySet::default();
+        for slot in self.streams.values().flat_map(|stream| stream.watchers.values()) {
+            keys.add(self.watchers[*slot].range.as_range());
+        }
+        Some(keys)
+    }
+
+    /// Whether a progress request is not answered yet.
+    pub fn has_progress_requests(&self) -> bool {
+        !self.progress_requests.is_empty()
+    }
+
+    pub fn open_stream(&mut self, now_ms: u64) -> StreamId {
+        self.opened_streams += 1;
+        let id = StreamId(self.opened_streams);
+        let interval = self.config.progress_interval_ms;
+        let extra = interval / 10 * (splitmix64(self.seed ^ id.0) % 1001) / 1000;
+        let stream = Stream::new(now_ms, interval + extra);
+        self.next_progress_reports.insert((stream.next_tick_ms, id));
+        self.streams.insert(id, stream);
+        id
+    }
+
+    /// Removes the stream and its watchers. Does nothing if the stream is already closed.
+    pub fn close_stream(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        for slot in stream.watchers.values().copied().collect::<Vec<_>>() {
+            self.remove_watcher(slot);
+        }
+        let stream = self.streams.remove(&id).expect("the stream was just found");
+        assert!(
+            stream.active_count == 0 && stream.watchers_behind.is_empty() && stream.watcher_bytes == 0,
+            "a closed stream must have no watchers"
+        );
+        self.queued_bytes -= stream.queued_bytes;
+        self.next_progress_reports.remove(&(stream.next_tick_ms, id));
+        self.progress_requests.remove(&id);
+        self.catch_up_streams.remove(&id);
+    }
+
+    /// Whether the shell may read the next request of the stream. False while the client does not read its responses.
+    pub fn accepts_requests(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_some_and(|stream| stream.queued_bytes < self.config.stream_budget_bytes)
+    }
+
+    /// Number of watchers of a stream, and their memory.
+    pub fn watchers_of(&self, id: StreamId) -> (usize, usize) {
+        self.streams.get(&id).map_or((0, 0), |stream| (stream.active_count, stream.watcher_bytes))
+    }
+
+    /// Handles a request. If the client has no permission for the [`watched_range`] of a create request,
+    /// `permission_error` contains the error message for the client. `view` must be the one that [`History::view`]
+    /// returns.
+    pub fn on_request(
+        &mut self,
+        id: StreamId,
+        request: WatchRequest,
+        permission_error: Option<String>,
+        view: &View,
+        out: &mut Vec<Outgoing>,
+    ) {
+        if !self.streams.contains_key(&id) {
+            return;
+        }
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create_watcher(id, &create, permission_error, view, out),
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel_watcher(id, cancel.watch_id, view, out),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                let stream = self.stream_mut(id);
+                // One response answers all pending progress requests. Its revision must be recent enough for the newest
+                // of them.
+                stream.progress_request_revision =
+                    Some(view.revision.max(stream.progress_request_revision.unwrap_or(0)));
+                self.progress_requests.insert(id);
+                self.answer_progress_request(id, out);
+            }
+            None => {}
+        }
+    }
+
+    /// Handles a request that creates a watcher.
+    fn create_watcher(
+        &mut self,
+        id: StreamId,
+        create: &WatchCreateRequest,
+        permission_error: Option<String>,
+        view: &View,
+        out: &mut Vec<Outgoing>,
+    ) {
+        let range = watched_range(create);
+        let header = self.header(view.revision);
+        let claimed = if create.start_revision < 0 {
+            Err(REFUSED_COMPACTED.to_owned())
+        } else if let Some(reason) = permission_error {
+            Err(reason)
+        } else if range.is_empty() {
+            Err(REFUSED_EMPTY_RANGE.to_owned())
+        } else {
+            self.stream_mut(id).claim_id(create.watch_id).ok_or_else(|| REFUSED_DUPLICATE_ID.to_owned())
+        };
+        let mut created =
+            WatchResponse { header: Some(header), watch_id: NO_WATCHER, created: true, ..Default::default() };
+        let watch_id = match claimed {
+            Ok(watch_id) => watch_id,
+            Err(cancel_reason) => {
+                return self.send(id, WatchResponse { canceled: true, cancel_reason, ..created }, out);
+            }
+        };
+        created.watch_id = watch_id;
+        self.send(id, created, out);
+
+        let start = create.start_revision;
+        let watcher = Watcher {
+            stream: id,
+            id: watch_id,
+            range: SharedRange::new(range),
+            next_revision: if start == 0 { view.revision + 1 } else { start },
+            // Each progress report must have at least the start revision of the watcher, and at least the revision of
+            // the `created` response.
+            min_progress_revision: if sim::has(Bug::EarlyProgress) { view.revision } else { start.max(view.revision) },
+            state: State::Inactive,
+            options: Options::from_request(create),
+            had_no_events: true,
+        };
+        let memory = watcher.memory();
+        let slot = self.watchers.insert(watcher);
+        let stream = self.stream_mut(id);
+        stream.watchers.insert(watch_id, slot);
+        stream.watcher_bytes += memory;
+        if start > 0 && start < view.compact_revision {
+            self.cancel_compacted(slot, view.compact_revision, out);
+            return;
+        }
+        let range = self.watcher_index.insert(self.watchers[slot].range.clone(), slot);
+        self.watchers[slot].range = range;
+        self.update_state(slot);
+    }
+
+    /// Handles a request that cancels a watcher.
+    fn cancel_watcher(&mut self, id: StreamId, watch_id: i64, view: &View, out: &mut Vec<Outgoing>) {
+        let Some(&slot) = self.stream_mut(id).watchers.get(&watch_id) else { return };
+        self.remove_watcher(slot);
+        let header = Some(self.header(view.revision));
+        self.send(id, WatchResponse { header, watch_id, canceled: true, ..Default::default() }, out);
+        // A pending progress request may have waited for this watcher.
+        self.answer_progress_request(id, out);
+    }
+
+    /// Handles a new view and its changes. Ignores revisions that were already passed to [`Self::on_revision`].
+    pub fn on_published(&mut self, published: &PublishedView, history: &mut dyn History, out: &mut Vec<Outgoing>) {
+        let newest = published.changes.last().map_or(0, |change| change.revision.main);
+        assert!(newest <= published.view.revision, "a view must contain the changes that are published with it");
+        for changes in published.changes_by_revision() {
+            self.on_revision(changes, published.raft_term, history, out);
+        }
+        self.raft_term = published.raft_term;
+        self.skip_to(published.view.revision);
+        for id in self.progress_requests.iter().copied().collect::<Vec<_>>() {
+            self.answer_progress_request(id, out);
+        }
+    }
+
+    /// Handles the changes of one revision. The shell can pass the revisions of a large message one by one, before the
+    /// message itself, so that it can do other work between two revisions.
+    pub fn on_revision(
+        &mut self,
+        changes: &[Change],
+        raft_term: u64,
+        history: &mut dyn History,
+        out: &mut Vec<Outgoing>,
+    ) {
+        self.raft_term = raft_term;
+        let revision = changes[0].revision.main;
+        debug_assert!(changes.iter().all(|change| change.revision.main == revision), "changes must have one revision");
+        if revision > self.revision {
+            self.skip_to(revision - 1);
+            self.deliver(changes, history, out);
+            self.advance_to(revision);
+        }
+    }
+
+    /// Sends the changes of one revision to the watchers that are not behind.
+    fn deliver(&mut self, changes: &[Change], history: &mut dyn History, out: &mut Vec<Outgoing>) {
+        let revision = changes[0].revision.main;
+        let mut matches = std::mem::take(&mut self.matched_watchers);
+        for (index, change) in changes.iter().enumerate() {
+            self.watcher_index.for_each_watcher(&change.key, |slot| {
+                if self.watchers[slot].receives(change) {
+                    matches.push((slot, index));
+                }
+            });
+        }
+        if changes.len() > 1 {
+            matches.sort_unstable();
+        }
+        for watcher_matches in matches.chunk_by(|a, b| a.0 == b.0) {
+            let slot = watcher_matches[0].0;
+            let prev_kv = self.watchers[slot].options.prev_kv;
+            let stream = &self.streams[&self.watchers[slot].stream];
+            let queued = stream.queued_bytes;
+            let mut bytes = 0;
+            let mut events = Vec::with_capacity(watcher_matches.len());
+            if queued < self.config.stream_budget_bytes {
+                for (_, index) in watcher_matches {
+                    let Ok(event) = responses::event(&changes[*index], prev_kv, history) else {
+                        // The event cannot be read. The watcher gets no events now, so it falls behind and reads this
+                        // revision again. If this fails, too, the watch is cancelled.
+                        events.clear();
+                        break;
+                    };
+                    bytes += event.0.len();
+                    events.push(event);
+                }
+            }
+            // An empty queue accepts a response of any size. Otherwise large responses could never be sent.
+            if events.is_empty() || (queued > 0 && queued + bytes > self.config.stream_budget_bytes) {
+                sim::count_branch("slow watcher falls behind");
+                if !sim::has(Bug::SlowWatcherLosesEvents) {
+                    self.watchers[slot].next_revision = revision;
+                    self.set_state(slot, State::Behind);
+                }
+            } else {
+                self.send_events(slot, revision, events, out);
+            }
+        }
+        matches.clear();
+        self.matched_watchers = matches;
+    }
+
+    /// Advances the hub to `revision` and leaves out the changes in between. Watchers that may need these changes fall
+    /// behind.
+    fn skip_to(&mut self, revision: i64) {
+        if revision <= self.revision {
+            return;
+        }
+        for slot in self.watchers.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
+            let delivered = self.revision;
+            let watcher = &mut self.watchers[slot];
+            if matches!(watcher.state, State::Live | State::Waiting) {
+                watcher.next_revision = watcher.next_revision.max(delivered + 1);
+                if sim::has(Bug::WatchGoesBack) {
+                    watcher.next_revision = (delivered - 1).max(1);
+                }
+                if sim::has(Bug::EarlyEvents) && watcher.state == State::Waiting {
+                    watcher.next_revision = delivered + 1;
+                }
+                if watcher.next_revision <= revision {
+                    self.set_state(slot, State::Behind);
+                }
+            }
+        }
+        self.advance_to(revision);
+    }
+
+    /// Sets the revision of the hub. Each watcher must either have received all changes up to `revision`, or be marked
+    /// as behind. Watchers that wait for `revision` or an earlier one become live.
+    fn advance_to(&mut self, revision: i64) {
+        assert!(revision >= self.revision, "the revision of a hub must not decrease");
+        self.revision = revision;
+        while let Some(&(min_progress_revision, slot)) = self.waiting.first()
+            && min_progress_revision <= self.revision
+        {
+            self.set_state(slot, State::Live);
+        }
+    }
+
+    /// The time of the next tick in milliseconds, or `None` if there is no stream.
+    pub fn next_tick(&self) -> Option<u64> {
+        self.next_progress_reports.first().map(|&(due_ms, _)| due_ms)
+    }
+
+    /// Sends the periodic progress reports.
+    pub fn on_tick(&mut self, now_ms: u64, out: &mut Vec<Outgoing>) {
+        while let Some(&(due_ms, id)) = self.next_progress_reports.first()
+            && due_ms <= now_ms
+        {
+            self.next_progress_reports.remove(&(due_ms, id));
+            let stream = self.stream_mut(id);
+            // The next interval starts now, so missed ticks are not repeated.
+            stream.next_tick_ms = now_ms + stream.tick_interval_ms;
+            self.next_progress_reports.insert((self.streams[&id].next_tick_ms, id));
+            self.report_progress(id, out);
+        }
+    }
+
+    /// Reports progress to those watchers of a stream that have requested reports and have had no events since the last
+    /// tick.
+    fn report_progress(&mut self, id: StreamId, out: &mut Vec<Outgoing>) {
+        if !self.accepts_requests(id) {
+            return;
+        }
+        let header = Some(self.header(self.revision));
+        for slot in self.streams[&id].watchers.values().copied().collect::<Vec<_>>() {
+            let watcher = &mut self.watchers[slot];
+            let is_due = watcher.options.progress_notify && watcher.state == State::Live && watcher.had_no_events;
+            let watch_id = watcher.id;
+            watcher.had_no_events = true;
+            if is_due {
+                self.send(id, WatchResponse { header, watch_id, ..Default::default() }, out);
+            }
+        }
+    }
+
+    /// Answers the pending progress request of a stream if three conditions are true: the stream has received all
+    /// changes up to the hub's revision, this revision is at least the one that was current when the request arrived,
+    /// and the queue of the stream is not full.
+    fn answer_progress_request(&mut self, id: StreamId, out: &mut Vec<Outgoing>) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(request_revision) = stream.progress_request_revision else { return };
+        let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
+        let has_space = stream.queued_bytes < self.config.stream_budget_bytes;
+        let has_watchers = stream.active_count > 0;
+        if has_watchers && !(is_current && request_revision <= self.revision && has_space) {
+            return;
+        }
+        stream.progress_request_revision = None;
+        self.progress_requests.remove(&id);
+        // Like etcd, sends no answer if the stream has no watchers.
+        if has_watchers {
+            let header = Some(self.header(self.revision));
+            self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
+        }
+    }
+
+    /// Call this when the HTTP/2 connection has taken responses with a total size of `bytes` from the queue of the
+    /// stream.
+    pub fn on_dequeued(&mut self, id: StreamId, bytes: usize, out: &mut Vec<Outgoing>) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.queued_bytes =
+            stream.queued_bytes.checked_sub(bytes).expect("a stream cannot report more bytes than were queued");
+        self.queued_bytes -= bytes;
+        self.update_catch_up_streams(id);
+        self.answer_progress_request(id, out);
+    }
+
+    /// Executes up to `steps` catch-up steps. Each step is for one watcher, and streams take turns. Returns whether
+    /// more steps are possible now.
+    pub fn catch_up(&mut self, steps: usize, history: &mut dyn History, out: &mut Vec<Outgoing>) -> bool {
+        for _ in 0..steps {
+            let next_id = StreamId(self.last_catch_up_stream.0 + 1);
+            let next = self.catch_up_streams.range(next_id..).next().or_else(|| self.catch_up_streams.first());
+            let Some(id) = next.copied() else { break };
+            self.last_catch_up_stream = id;
+            let slot =
+                self.stream_mut(id).next_catch_up_watcher().expect("a stream that can catch up has a watcher behind");
+            self.catch_up_watcher(slot, history, out);
+            self.answer_progress_request(id, out);
+        }
+        self.can_catch_up()
+    }
+
+    /// Whether a catch-up step is possible: a watcher is behind, and at least half of its stream's queue is free.
+    pub fn can_catch_up(&self) -> bool {
+        !self.catch_up_streams.is_empty()
+    }
+
+    /// Reads earlier changes and sends them to a watcher that is behind.
+    fn catch_up_watcher(&mut self, slot: Slot, history: &mut dyn History, out: &mut Vec<Outgoing>) {
+        let (current_revision, compact_revision) = (history.view().revision, history.view().compact_revision);
+        assert!(current_revision >= self.revision, "the current view must not be older than the published changes");
+        let watcher = &self.watchers[slot];
+        let first_revision = watcher.next_revision;
+        if first_revision < compact_revision {
+            return self.cancel_compacted(slot, compact_revision, out);
+        }
+        let limit = HistoryLimit { revisions: CATCH_UP_REVISIONS_MAX, bytes: self.config.catch_up_bytes };
+        let page = match history.changes(watcher.range.as_range(), first_revision, limit) {
+            Ok(page) => page,
+            Err(HistoryError::Compacted { compact_revision }) => {
+                return self.cancel_compacted(slot, compact_revision, out);
+            }
+            Err(HistoryError::Store(error)) => return self.cancel_after_read_error(slot, &error, out),
+        };
+        assert!(page.next_from > first_revision, "each page of history must advance");
+        debug_assert!(
+            page.changes.iter().all(|change| (first_revision..page.next_from).contains(&change.revision.main)),
+            "a page must contain only changes of the requested revisions"
+        );
+        let mut events = Vec::with_capacity(page.changes.len());
+        let (mut next_revision, mut last_revision, mut prev_bytes) = (page.next_from, first_revision, 0);
+        for change in page.changes.iter().filter(|change| watcher.passes_filters(change)) {
+            // The size limit of the page does not count the previous records that `prev_kv` adds to the events, so
+            // limit their size here. A revision is never split.
+            if prev_bytes >= self.config.catch_up_bytes && change.revision.main > last_revision {
+                next_revision = change.revision.main;
+                break;
+            }
+            last_revision = change.revision.main;
+            match responses::event(change, watcher.options.prev_kv, history) {
+                Ok(event) => {
+                    prev_bytes += if watcher.options.prev_kv { event.0.len() } else { 0 };
+                    events.push(event);
+                }
+                Err(error) => return self.cancel_after_read_error(slot, &error, out),
+            }
+        }
+        let watcher = &mut self.watchers[slot];
+        watcher.next_revision = next_revision;
+        if sim::has(Bug::EventTwice) && next_revision > first_revision + 1 {
+            watcher.next_revision -= 1;
+        }
+        watcher.min_progress_revision = current_revision;
+        if !events.is_empty() {
+            self.send_events(slot, current_revision, events, out);
+        }
+        self.update_state(slot);
+    }
+
+    /// Updates the state of a watcher after its `next_revision` or `min_progress_revision` has changed.
+    fn update_state(&mut self, slot: Slot) {
+        let watcher = &self.watchers[slot];
+        let state = if watcher.next_revision <= self.revision {
+            State::Behind
+        } else if watcher.min_progress_revision > self.revision {
+            State::Waiting
+        } else {
+            State::Live
+        };
+        self.set_state(slot, state);
+    }
+
+    fn set_state(&mut self, slot: Slot, state: State) {
+        let watcher = &mut self.watchers[slot];
+        let (id, min_progress_revision) = (watcher.stream, watcher.min_progress_revision);
+        let old = std::mem::replace(&mut watcher.state, state);
+        if old == state {
+            return;
+        }
+        let stream = self.streams.get_mut(&id).expect("the stream of a watcher is open");
+        match old {
+            State::Waiting => _ = self.waiting.remove(&(min_progress_revision, slot)),
+            State::Behind => {
+                stream.watchers_behind.remove(&slot);
+                self.behind_count -= 1;
+            }
+            State::Live | State::Inactive => {}
+        }
+        match state {
+            State::Waiting => _ = self.waiting.insert((min_progress_revision, slot)),
+            State::Behind => {
+                stream.watchers_behind.insert(slot);
+                self.behind_count += 1;
+            }
+            State::Live | State::Inactive => {}
+        }
+        let not_current = |state| usize::from(matches!(state, State::Waiting | State::Behind));
+        stream.not_current_count = stream.not_current_count + not_current(state) - not_current(old);
+        stream.active_count =
+            stream.active_count + usize::from(state != State::Inactive) - usize::from(old != State::Inactive);
+        self.update_catch_up_streams(id);
+    }
+
+    /// Lets a stream catch up only while at least half of its queue is free. If less free space were enough, a slow
+    /// client would cause many steps with few events each.
+    fn update_catch_up_streams(&mut self, id: StreamId) {
+        let stream = &self.streams[&id];
+        if !stream.watchers_behind.is_empty() && stream.queued_bytes <= self.config.stream_budget_bytes / 2 {
+            self.catch_up_streams.insert(id);
+        } else {
+            self.catch_up_streams.remove(&id);
+        }
+    }
+
+    fn remove_watcher(&mut self, slot: Slot) {
+        self.stop_deliveries(slot);
+        let watcher = self.watchers.remove(slot);
+        let stream = self.stream_mut(watcher.stream);
+        stream.watchers.remove(&watcher.id);
+        stream.watcher_bytes -= watcher.memory();
+    }
+
+    /// Stops sending events to a watcher. Its watch id remains in use.
+    fn stop_deliveries(&mut self, slot: Slot) {
+        if self.watchers[slot].state != State::Inactive {
+            self.set_state(slot, State::Inactive);
+            self.watcher_index.remove(&self.watchers[slot].range, slot);
+        }
+    }
+
+    /// Cancels a watcher because a compaction has deleted changes that it needs. As in etcd, the header has no
+    /// revision.
+    fn cancel_compacted(&mut self, slot: Slot, compact_revision: i64, out: &mut Vec<Outgoing>) {
+        self.stop_deliveries(slot);
+        let (id, watch_id) = (self.watchers[slot].stream, self.watchers[slot].id);
+        let header = Some(self.header(0));
+        let canceled = WatchResponse { header, watch_id, canceled: true, compact_revision, ..Default::default() };
+        self.send(id, canceled, out);
+    }
+
+    /// Cancels each watcher of a stream if `may_read` returns false for the watcher's range.
+    pub fn cancel_unauthorized(
+        &mut self,
+        id: StreamId,
+        may_read: impl Fn(KeyRange<'_>) -> bool,
+        out: &mut Vec<Outgoing>,
+    ) {
+        let slots: Vec<Slot> = self.stream_mut(id).watchers.values().copied().collect();
+        for slot in slots {
+            let watcher = &self.watchers[slot];
+            if watcher.state != State::Inactive && !may_read(watcher.range.as_range()) {
+                self.cancel_with_reason(slot, PERMISSION_DENIED.to_owned(), out);
+            }
+        }
+    }
+
+    /// Cancels a watcher because its events cannot be read.
+    fn cancel_after_read_error(&mut self, slot: Slot, error: &mvcc::Error, out: &mut Vec<Outgoing>) {
+        let from_revision = self.watchers[slot].next_revision;
+        tracing::error!(from_revision, "a watch was canceled because its events cannot be read: {error}");
+        self.cancel_with_reason(slot, error.to_string(), out);
+    }
+
+    fn cancel_with_reason(&mut self, slot: Slot, cancel_reason: String, out: &mut Vec<Outgoing>) {
+        let Watcher { stream, id: watch_id, .. } = self.watchers[slot];
+        self.stop_deliveries(slot);
+        let header = Some(self.header(self.revision));
+        self.send(stream, WatchResponse { header, watch_id, canceled: true, cancel_reason, ..Default::default() }, out);
+    }
+
+    fn send_events(&mut self, slot: Slot, revision: i64, events: Vec<RawEvent>, out: &mut Vec<Outgoing>) {
+        assert!(!events.is_empty(), "a response with events must not be empty");
+        self.events_sent += events.len() as u64;
+        let header = self.header(revision);
+        let watcher = &mut self.watchers[slot];
+        watcher.had_no_events = false;
+        let id = watcher.stream;
+        let response = WatchResponse { header: Some(header), watch_id: watcher.id, events, ..Default::default() };
+        if watcher.options.fragment && response.events.len() > 1 && response.encoded_len() >= self.config.fragment_bytes
+        {
+            for fragment in responses::fragments(response, self.config.fragment_bytes) {
+                self.send(id, fragment, out);
+            }
+        } else {
+            self.send(id, response, out);
+        }
+    }
+
+    fn send(&mut self, id: StreamId, response: WatchResponse, out: &mut Vec<Outgoing>) {
+        let bytes = response.encoded_len();
+        self.queued_bytes += bytes;
+        let stream = self.stream_mut(id);
+        stream.queued_bytes += bytes;
+        if !stream.watchers_behind.is_empty() {
+            self.update_catch_up_streams(id);
+        }
+        out.push(Outgoing { stream: id, response, bytes });
+    }
+
+    fn stream_mut(&mut self, id: StreamId) -> &mut Stream {
+        self.streams.get_mut(&id).expect("the hub uses only ids of open streams")
+    }
+
+    fn header(&self, revision: i64) -> ResponseHeader {
+        let HubConfig { cluster_id, member_id, .. } = self.config;
+        ResponseHeader { cluster_id, member_id, revision, raft_term: self.raft_term }
+    }
+
+    /// Whether the hub contains no data of streams, watchers and queued responses. This must be true when all streams
+    /// are closed.
+    #[cfg(test)]
+    pub(super) fn is_clean(&self) -> bool {
+        let streams = [&self.catch_up_streams, &self.progress_requests].iter().all(|streams| streams.is_empty());
+        let watchers = self.waiting.is_empty() && self.watchers.is_empty() && self.watcher_index.is_empty();
+        let counts = self.behind_count == 0 && self.queued_bytes == 0;
+        streams && watchers && counts && self.streams.is_empty() && self.next_progress_reports.is_empty()
+    }
+}
+
+/// Maps a number to a pseudo-random one. This is one step of the generator splitmix64.
+pub(super) fn splitmix64(n: u64) -> u64 {
+    let n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let n = (n ^ (n >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    n ^ (n >> 31)
+}

@@ -1,0 +1,76 @@
+//! Watches: sends changes of keys to the clients that have subscribed to them.
+//!
+//! There is one [`Hub`] for each runtime that serves RPCs. It manages the watchers of all streams of this runtime. The
+//! hub contains only logic: no clock, no locks, and no I/O except reads through [`History`]. The code in `shell.rs`,
+//! called the shell, runs the hub and manages connections, permissions and the final status of streams.
+//!
+//! # Revisions
+//!
+//! The hub has a revision *H*. All changes up to *H* have been sent to the watchers, except to watchers that are
+//! *behind*. Each watcher has a next revision: the first revision that it still needs. If the next revision is greater
+//! than *H*, the watcher receives the changes that are published from now on. If not, the watcher is behind: it catches
+//! up by reading earlier changes from the store, until its next revision is greater than *H*. The next revision is
+//! compared with *H* when the watcher is created, after each step of catching up, and when the hub skips revisions.
+//!
+//! A watcher that catches up may get ahead of the hub. It then ignores published changes below its next revision, so no
+//! event is sent twice.
+//!
+//! # How the shell uses the hub
+//!
+//! * Call [`Hub::on_published`] for each published view, in order. The first call sets the revision of a new hub. The
+//!   applier (the actor in `apply`) updates the current view before it sends a published view to the hub, so
+//!   [`History::view`] is never older than the hub. While the queue to the hub is full, the applier drops messages. The
+//!   hub then skips their revisions, and watchers that may need them fall behind. To process a large message in small
+//!   steps, call [`Hub::on_revision`] for each of its revisions, and then [`Hub::on_published`].
+//!   Views without changes of [`Hub::watched_keys`] may be passed later, but before the next request or tick.
+//! * Call [`Hub::open_stream`], [`Hub::on_request`] and [`Hub::close_stream`] for clients. While
+//!   [`Hub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read the
+//!   responses.
+//! * Call [`Hub::on_dequeued`] when the HTTP/2 connection has taken responses from the queue of a stream.
+//! * Call [`Hub::on_tick`] at the time that [`Hub::next_tick`] returns.
+//! * Call [`Hub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
+//!   keys.
+//! * Call [`Hub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
+//!   number of changes for one watcher, so the shell can do other work between two steps.
+//!
+//! The hub appends responses to `out`. The shell must send them in this order. The queues of the shell need no limit,
+//! because the hub limits the queued bytes of each stream. If the events of a watcher cannot be read, the hub cancels
+//! the watcher and states the reason.
+//!
+//! # Catching up
+//!
+//! Rows are stored in the order of their revisions, which is also the order of events. So the cost per event does not
+//! depend on how far a watcher is behind. Recently read changes are cached for other watchers that need the same
+//! revisions. If a range rarely changes, the hub reads only the rows of this range, which it finds with the key index
+//! of the store (`mvcc::replay`).
+//!
+//! # Memory
+//!
+//! The queue of a stream is limited by [`HubConfig::stream_budget_bytes`]. The queue can exceed this limit by one
+//! response with events, which may be large because revisions are not split. It can also exceed the limit by small
+//! responses: one per request, and one progress report per watcher and tick.
+
+pub mod catch_up;
+mod hub;
+mod queues;
+mod responses;
+mod shell;
+mod stream;
+mod watcher;
+mod watcher_index;
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
+
+pub use catch_up::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
+pub use hub::{Hub, HubConfig, HubStats, Outgoing};
+pub use queues::{HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues};
+pub use shell::{Requests, Responses, run};
+pub use stream::StreamId;
+pub use watcher::watched_range;
+
+pub use crate::apply::PublishedView;

@@ -1,0 +1,231 @@
+//! The inbox of a watch hub:
+//!
+//! * In the data lane, the applier sends published views. It never waits: if the lane is full, it drops the message. The hub
+//!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
+//!   sends no messages to it. If nobody watches the changed keys, the applier queues the message without waking the hub.
+//! * In the control lane, RPC handlers send the requests of clients. They run in the same thread as the hub. This lane
+//!   contains at most one client request per stream.
+//!
+//! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
+//! that was woken without an event gives the applier the set of its watched keys (`watch::queues`). The applier still
+//! queues all changes, but without a wake-up if they are not in this set. The hub reads them before its next request or
+//! progress report, and after at most 32 messages, which do not count for its depth or capacity. A new watcher, or a
+//! progress request that must wait, removes the set. So no change is left out, and a wrong set could only delay events.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+};
+
+use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse};
+use actd_kit::actor::{Inbox, Message, Sender, Stats, inbox::Refused};
+use arc_swap::ArcSwapOption;
+use futures_channel::mpsc;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::PublishedView;
+use crate::{
+    apply,
+    mvcc::{KeyRange, KeySet},
+};
+
+/// Maximum number of queued messages from the applier. It sends about one message per millisecond, so the queue covers
+/// a quarter of a second.
+pub const QUEUED_VIEWS_MAX: usize = 256;
+
+/// A message with more changes or bytes always wakes the hub. To search the keys would delay the applier, and the values
+/// would stay in memory while the hub sleeps.
+const UNWATCHED_CHANGES_MAX: usize = 16;
+const UNWATCHED_BYTES_MAX: usize = 64 << 10;
+
+impl Message for PublishedView {
+    const KINDS: &'static [&'static str] = &["changes"];
+}
+
+pub(super) type HubSender = Sender<PublishedView, HubRequest>;
+
+#[derive(Clone)]
+pub struct PublishedViewSender {
+    active: Arc<AtomicBool>,
+    watched_keys: Arc<ArcSwapOption<KeySet>>,
+    published: HubSender,
+    /// Number of messages that the applier has dropped because the queue was full.
+    pub dropped_messages: Arc<AtomicU64>,
+}
+
+impl apply::Hub for PublishedViewSender {
+    /// Whether the hub has streams and needs messages. When the first stream opens, the hub sets this flag and then
+    /// reads the current view. The applier replaces the current view and then reads the flag. With this order the hub
+    /// misses no view: it reads the new view itself, or the applier sends it.
+    fn is_active(&self) -> bool {
+        self.active.load(Ordering::SeqCst)
+    }
+
+    fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool {
+        let changes = published.changes.clone();
+        let may_wait = has_only_key_changes
+            && changes.len() <= UNWATCHED_CHANGES_MAX
+            && changes.iter().map(|change| change.kv.0.len()).sum::<usize>() <= UNWATCHED_BYTES_MAX;
+        let is_unwatched = || {
+            let watched_keys = self.watched_keys.load();
+            watched_keys.as_ref().is_some_and(|keys| !changes.iter().any(|change| keys.contains(&change.key)))
+        };
+        let published = match may_wait && is_unwatched() {
+            true => match self.published.try_send_uncounted(published) {
+                // Check again, because the hub may have a new watcher by now. The hub first clears `watched_keys` and then
+                // reads its queue. So either the hub finds this message, or this check makes the caller wake it.
+                Ok(()) => return !is_unwatched(),
+                Err(published) => published,
+            },
+            false => published,
+        };
+        if let Err(Refused(rejected, _)) = self.published.try_send_later(published) {
+            // The hub checks this counter when its queue is empty, and then reads the newest view.
+            self.dropped_messages.fetch_add(1, Ordering::SeqCst);
+            // The hub may have emptied its queue before the counter changed. In that case the queue has free space now.
+            // Send the message again, so that the hub checks the counter once more.
+            let _ = self.published.try_send_later(rejected);
+        }
+        true
+    }
+
+    fn wake(&self) {
+        // The answers of the same batch may have woken the runtime already, and the hub has then taken its messages.
+        if self.published.queued_count() > 0 {
+            self.published.wake();
+        }
+    }
+}
+
+/// Returns whether the client of a stream may read a key range, according to the users and roles in the given view.
+pub type MayRead = Box<dyn Fn(&apply::View, KeyRange<'_>) -> bool + Send>;
+
+/// Sends the responses of one stream. Each response is in a box, which keeps the elements of the channel small: even an
+/// empty channel reserves memory for one element.
+pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse>, Box<Status>>>;
+
+/// Messages from RPC handlers to the hub.
+pub(super) enum HubRequest {
+    Open {
+        may_read: MayRead,
+        responses: ResponseSender,
+        stream_id_tx: oneshot::Sender<super::StreamId>,
+    },
+    Request {
+        stream: super::StreamId,
+        request: WatchRequest,
+        permission_error: Option<String>,
+        /// Tells the RPC handler that it may read the client's next request. The value contains the number of watchers
+        /// of the stream, and the memory that they need.
+        continue_tx: oneshot::Sender<(usize, usize)>,
+    },
+    /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
+    Dequeued {
+        stream: super::StreamId,
+        bytes: usize,
+    },
+    Close {
+        stream: super::StreamId,
+    },
+}
+
+/// A response with its encoded size.
+#[derive(Debug)]
+pub(super) struct QueuedResponse {
+    pub response: WatchResponse,
+    pub bytes: usize,
+}
+
+/// Sends messages of RPC handlers to the hub.
+#[derive(Clone)]
+pub struct HubClient {
+    pub(super) sender: HubSender,
+    /// Each time the connection of a stream has taken responses of this total size, the stream reports them to the hub.
+    pub(super) report_threshold_bytes: usize,
+    lag: Arc<Lag>,
+}
+
+impl HubClient {
+    /// Number of revisions that the slowest watcher still has to receive. Computed at most twice per second.
+    pub fn lag(&self) -> u64 {
+        self.lag.revisions.load(Ordering::Relaxed)
+    }
+
+    /// Number of watchers that are behind because their client does not read. Computed together with [`Self::lag`].
+    pub fn blocked_watchers(&self) -> usize {
+        self.lag.blocked_watchers.load(Ordering::Relaxed)
+    }
+
+    /// Returns a function that wakes the hub. The registry of actors calls it after a change of the hub's settings.
+    pub fn wake_callback(&self) -> impl Fn() + Send + Sync + 'static {
+        let sender = self.sender.clone();
+        move || sender.wake()
+    }
+}
+
+/// How far watchers are behind, for metrics.
+#[derive(Debug, Default)]
+pub(super) struct Lag {
+    pub revisions: AtomicU64,
+    pub blocked_watchers: AtomicUsize,
+}
+
+/// Receives the messages for a hub.
+pub struct HubInbox {
+    pub stats: Arc<Stats>,
+    pub(super) lag: Arc<Lag>,
+    pub(super) active: Arc<AtomicBool>,
+    /// Only changes of these keys wake the hub. `None` if all changes do.
+    pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
+    pub(super) dropped_messages: Arc<AtomicU64>,
+    pub(super) lanes: Inbox<PublishedView, HubRequest>,
+}
+
+impl HubInbox {
+    pub fn has_published_views(&self) -> bool {
+        self.lanes.queued_count() > 0
+    }
+
+    pub fn try_recv_published(&self) -> Option<PublishedView> {
+        self.lanes.try_recv()
+    }
+
+    /// Number of messages that the applier has dropped because the queue was full.
+    pub fn dropped_messages(&self) -> u64 {
+        self.dropped_messages.load(Ordering::SeqCst)
+    }
+
+    /// Sets whether the applier sends messages to this hub. IMPORTANT: when the first stream opens, call this before
+    /// reading the view. `PublishedViewSender::is_active` explains why.
+    pub fn set_active(&self, active: bool) {
+        self.active.store(active, Ordering::SeqCst);
+    }
+}
+
+/// Creates the queues of the hub `name`. `stream_budget_bytes` must have the same value as in its
+/// [`HubConfig`](super::HubConfig). `queued_views_max` is the maximum number of queued messages from the applier.
+pub fn create_hub_queues(
+    name: &'static str,
+    stream_budget_bytes: usize,
+    queued_views_max: usize,
+) -> (PublishedViewSender, HubClient, HubInbox) {
+    let active = Arc::new(AtomicBool::new(false));
+    let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
+    let dropped_messages = Arc::new(AtomicU64::new(0));
+    let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
+    let lag = Arc::<Lag>::default();
+    (
+        PublishedViewSender {
+            active: active.clone(),
+            watched_keys: watched_keys.clone(),
+            published: sender.clone(),
+            dropped_messages: dropped_messages.clone(),
+        },
+        // A stream reports to the hub each time its connection has taken a quarter of the budget, because a report for
+        // each response would cost too many messages. Until the hub receives the report, it counts these responses as
+        // queued.
+        HubClient { sender, report_threshold_bytes: stream_budget_bytes / 4, lag: lag.clone() },
+        HubInbox { stats: lanes.stats.clone(), lag, active, watched_keys, dropped_messages, lanes },
+    )
+}

@@ -1,0 +1,110 @@
+//! A watcher: the subscription of a client to a key or range. A stream can have many watchers, each with its own
+//! watch id.
+
+use std::sync::Arc;
+
+use actd_client::pb::etcdserverpb::{WatchCreateRequest, watch_create_request::FilterType};
+
+use super::stream::StreamId;
+use crate::mvcc::{KeyRange, change::Change};
+
+/// The keys that a create request asks for. An empty key means the first possible key, `"\0"`. Check permissions for
+/// this range, not for the fields of the request.
+pub fn watched_range(create: &WatchCreateRequest) -> KeyRange<'_> {
+    let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
+    KeyRange::new(key, &create.range_end)
+}
+
+/// An owned [`KeyRange`]. All watchers of the same range and the watcher index share its bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SharedRange {
+    pub key: Arc<[u8]>,
+    pub end: Arc<[u8]>,
+}
+
+impl SharedRange {
+    pub fn new(range: KeyRange<'_>) -> Self {
+        let end = if range.end.is_empty() { Arc::default() } else { range.end.into() };
+        Self { key: range.key.into(), end }
+    }
+
+    pub fn as_range(&self) -> KeyRange<'_> {
+        KeyRange::new(&self.key, &self.end)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// The watcher receives published changes.
+    Live,
+    /// Like `Live`, but the hub must not report progress to the watcher yet, see [`Watcher::min_progress_revision`].
+    Waiting,
+    /// The watcher has missed changes and reads them from history.
+    Behind,
+    /// The watcher receives no events, because the hub has cancelled it. Its id remains in use until the client cancels
+    /// the watcher, too. This is also the initial state of each watcher.
+    Inactive,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Options {
+    pub prev_kv: bool,
+    pub fragment: bool,
+    pub progress_notify: bool,
+    pub no_put: bool,
+    pub no_delete: bool,
+}
+
+impl Options {
+    pub fn from_request(create: &WatchCreateRequest) -> Self {
+        Self {
+            prev_kv: create.prev_kv,
+            fragment: create.fragment,
+            progress_notify: create.progress_notify,
+            no_put: create.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: create.filters.contains(&(FilterType::Nodelete as i32)),
+        }
+    }
+}
+
+/// Index of a value in a slab. After the value is removed, the slab reuses the index.
+pub(super) type Slot = usize;
+
+#[derive(Debug)]
+pub(super) struct Watcher {
+    pub stream: StreamId,
+    pub id: i64,
+    pub range: SharedRange,
+    /// The next revision that the watcher needs. Not updated while the watcher is live or waiting, because it then
+    /// receives all changes.
+    pub next_revision: i64,
+    /// The watcher receives no progress reports until the hub has reached this revision. Otherwise it could get a
+    /// report that is older than its start revision, or older than events that it has already read from the store. The
+    /// store can be ahead of the hub.
+    pub min_progress_revision: i64,
+    pub state: State,
+    pub options: Options,
+    /// The watcher has received no events since the last tick of its stream.
+    pub had_no_events: bool,
+}
+
+/// Memory of a watcher without its range.
+const WATCHER_BYTES: usize = 200;
+
+impl Watcher {
+    /// Memory that the watcher needs.
+    pub fn memory(&self) -> usize {
+        WATCHER_BYTES + self.range.key.len() + self.range.end.len()
+    }
+
+    /// Whether the watcher's filters let `change` pass.
+    pub fn passes_filters(&self, change: &Change) -> bool {
+        if change.is_delete { !self.options.no_delete } else { !self.options.no_put }
+    }
+
+    /// Whether the watcher receives `change` when it is published.
+    pub fn receives(&self, change: &Change) -> bool {
+        let is_current = matches!(self.state, State::Live | State::Waiting);
+        is_current && self.next_revision <= change.revision.main && self.passes_filters(change)
+    }
+}
