@@ -11,8 +11,8 @@ use super::describe;
 /// After [`Self::NoLeader`], [`Self::Timeout`] and [`Self::Unavailable`] it is unknown whether a write was executed.
 ///
 /// ```no_run
-/// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
-/// use crate::{Error, RangeRequest};
+/// # async fn example(client: actd_client::Client) -> Result<(), actd_client::Error> {
+/// use actd_client::{Error, RangeRequest};
 ///
 /// match client.get(RangeRequest::from("greeting").at_revision(5)).await {
 ///     Err(Error::Compacted(_)) => println!("the value at revision 5 no longer exists"),

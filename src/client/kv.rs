@@ -18,8 +18,8 @@ impl Client {
     /// Reads several keys, for example those with a prefix:
     ///
     /// ```no_run
-    /// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
-    /// use crate::RangeRequest;
+    /// # async fn example(client: actd_client::Client) -> Result<(), actd_client::Error> {
+    /// use actd_client::RangeRequest;
     ///
     /// for user in client.list(RangeRequest::prefix("users/").with_limit(10)).await? {
     ///     println!("{:?}: {}", user.key, user.as_str()?);

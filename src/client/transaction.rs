@@ -38,8 +38,8 @@ impl Isolation {
 /// A transaction in progress.
 ///
 /// ```no_run
-/// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
-/// use crate::Isolation;
+/// # async fn example(client: actd_client::Client) -> Result<(), actd_client::Error> {
+/// use actd_client::Isolation;
 ///
 /// let mut txn = client.transaction(Isolation::Serializable);
 /// loop {

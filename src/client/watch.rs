@@ -137,8 +137,8 @@ impl Client {
     /// reports all later changes.
     ///
     /// ```no_run
-    /// # async fn example(client: crate::Client) -> Result<(), crate::Error> {
-    /// use crate::WatchCreateRequest;
+    /// # async fn example(client: actd_client::Client) -> Result<(), actd_client::Error> {
+    /// use actd_client::WatchCreateRequest;
     ///
     /// let mut changes = client.watch(WatchCreateRequest::prefix("users/")).await?;
     /// while let Some(change) = changes.try_next().await? {

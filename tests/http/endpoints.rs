@@ -168,7 +168,7 @@ fn go_tool_pprof_can_read_the_cpu_profile() {
         .expect("run go tool pprof");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
-    assert!(text.contains("Type: cpu\n") && text.contains("http::metrics::render"), "{text}");
+    assert!(text.contains("Type: cpu\n") && text.contains("admin::metrics::render"), "{text}");
 }
 
 #[test]

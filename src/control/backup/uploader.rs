@@ -1,6 +1,7 @@
 //! Reads and writes the target for the actor `backup`. All functions block. The [`Uploader`] writes changes, and
 //! [`Wiring::run`] does the slow work.
 
+use actd_replica::backup::record::Mark;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
@@ -38,7 +39,7 @@ use super::{
     messages::{BaseJob, BaseStep},
     queue::{Block, Changes},
     thinning::{self, SeriesSummary},
-    timeline::{ROUND_GAP_MAX, Timeline},
+    timeline::{ClockState, ROUND_GAP_MAX, Timeline},
 };
 use crate::metrics::Metrics;
 
@@ -65,8 +66,7 @@ pub struct Wiring {
     /// Blocks until this member has applied all entries that its cluster has committed.
     pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     pub budgets_unless: BudgetsReader,
-    /// Returns whether a quorum has the same time as this member.
-    pub is_clock_agreed: Box<dyn Fn() -> bool + Send + Sync>,
+    pub clock_state: Box<dyn Fn() -> ClockState + Send + Sync>,
     pub metrics: Metrics,
 }
 
@@ -239,6 +239,10 @@ impl Uploader {
             // This member may have applied the changes of `previous` late, but they are from before these seconds.
             let late = marks.iter_mut().filter(|mark| mark.position.index < previous.to.index);
             late.for_each(|mark| mark.position = previous.to);
+        }
+        if current_second() < object.to_second || (member.clock_state)() == ClockState::Wrong {
+            // A clock that is behind notes changes too early. This mark tells the next member that they may be from any time.
+            marks.push(Mark { second: u64::MAX, position: object.to });
         }
         let mut writer = Writer::new(&member.target, &object)?;
         if let Some(hash) = member.row_hash(object.to.revision)? {
@@ -533,7 +537,8 @@ impl StoreState {
         let (position, second) = (Position { index, revision, epoch }, current_second());
         // The others may not have noticed a step of the clock yet, but the timeline has.
         let has_jumped = member.timeline.last_second().abs_diff(second) > ROUND_GAP_MAX.as_secs();
-        let is_second_confirmed = !has_jumped && (member.is_clock_agreed)() || sim::has(Bug::BaseTrustsOwnClock);
+        let is_second_confirmed =
+            !has_jumped && (member.clock_state)() == ClockState::Agreed || sim::has(Bug::BaseTrustsOwnClock);
         Ok(Self { rows, position, compact_revision, second, is_second_confirmed })
     }
 

@@ -149,7 +149,7 @@ fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> up
             let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
             (current.version != version).then(|| (current.version, to_json()))
         }),
-        is_clock_agreed: Box::new(move || clock.clock_state() == ClockState::Agreed),
+        clock_state: Box::new(move || clock.clock_state()),
         metrics: replica.metrics().control.clone(),
     }
 }
