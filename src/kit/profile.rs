@@ -245,26 +245,25 @@ mod tests {
         drop(Recording::start(Duration::ZERO).expect("the recording starts"));
     }
 
-    /// Parts of the cryptography are written in assembly, and their unwind tables are wrong at some instructions.
+    /// The key exchange of TLS is partly written in assembly, and its unwind tables are wrong at some instructions.
     #[test]
     fn samples_in_assembly_code_do_not_crash_the_process() {
         let _only_recording = ONLY_RECORDING.lock().expect("the other test has passed");
         let sampler = Sampler::start(20_000).expect("the sampler starts");
-        let signer = std::thread::spawn(|| {
-            for algorithm in
-                [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P521_SHA512, &rcgen::PKCS_ED25519].repeat(100)
-            {
-                let key = rcgen::KeyPair::generate_for(algorithm).expect("a key");
-                rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
+        let worker = std::thread::spawn(|| {
+            let exchange = rustls::crypto::aws_lc_rs::kx_group::X25519MLKEM768;
+            for _ in 0..1000 {
+                let client = exchange.start().expect("a key");
+                exchange.start_and_complete(client.pub_key()).expect("a shared secret");
             }
         });
         // The timer alone would need many seconds to hit one of those instructions.
-        while !signer.is_finished() {
+        while !worker.is_finished() {
             // SAFETY: the thread has not been joined, so its id is valid.
-            unsafe { libc::pthread_kill(std::os::unix::thread::JoinHandleExt::as_pthread_t(&signer), libc::SIGPROF) };
+            unsafe { libc::pthread_kill(std::os::unix::thread::JoinHandleExt::as_pthread_t(&worker), libc::SIGPROF) };
             std::thread::park_timeout(Duration::from_micros(50));
         }
-        signer.join().expect("no panic");
+        worker.join().expect("no panic");
         assert!(sampler.finish().0.iter().any(|sample| sample.stack.len() > 1));
     }
 
