@@ -70,12 +70,14 @@ impl Environment<SnapshotterActor> for Threads {
             }
             Effect::Run(job) => {
                 let (kind, storage, metrics) = (job.kind(), self.storage.clone(), self.metrics.clone());
-                let run = move || {
-                    threads::lower_priority();
-                    match job {
-                        Job::Send(job) => transfer::send_database(&*storage, *job),
-                        Job::Receive(job) => job.run(),
-                        Job::Backup(mut client) => send_backup(&*storage, &mut *client, &metrics),
+                // Transfers between members keep the normal priority. With a low one, a follower on a busy machine needs
+                // ten times as long to catch up, and the cluster tolerates one failure less for all that time.
+                let run = move || match job {
+                    Job::Send(job) => transfer::send_database(&*storage, *job),
+                    Job::Receive(job) => job.run(),
+                    Job::Backup(mut client) => {
+                        threads::lower_priority();
+                        send_backup(&*storage, &mut *client, &metrics);
                     }
                 };
                 if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
