@@ -4,8 +4,6 @@
 //! This is how Kubernetes uses its store: it renews leases and writes objects while it lists or watches other objects
 //! on the same connection.
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod comparison;
 
 use std::{
@@ -51,7 +49,7 @@ enum BulkTraffic {
 }
 
 fn main() {
-    let Some(args) = comparison::Args::parse(env!("CARGO_BIN_EXE_actd")) else { return };
+    let args = comparison::Args::parse();
     let (keys, value_bytes) = (args.number("--keys", 100, 10_000), args.number("--value-bytes", 1_000, 1_000));
     let watched_keys = args.number("--watched", 100, 150_000);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();

@@ -1,9 +1,6 @@
 //! Compares the CPU time of a put on a server with 10,000 idle watch streams and on a server without any. See
 //! `benches/README.md`.
 
-#[path = "../tests/common/mod.rs"]
-mod common;
-
 use std::{
     fs,
     path::PathBuf,
@@ -23,7 +20,7 @@ fn main() {
     let tiny = !std::env::args().any(|arg| arg == "--bench");
     let (streams, rounds, round_time) =
         if tiny { (20, 1, Duration::from_millis(50)) } else { (10_000, 10, Duration::from_secs(1)) };
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let servers = [(); 2].map(|()| Server::start(&program, &[]));
     block_on(async {
         let mut watches = Vec::new();

@@ -1,7 +1,5 @@
 //! Latency of puts while clients log in 500 times a second, compared with etcd. See `benches/README.md`.
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 mod comparison;
 
 use std::{
@@ -52,7 +50,7 @@ impl Logins {
 }
 
 fn main() {
-    let Some(args) = comparison::Args::parse(env!("CARGO_BIN_EXE_actd")) else { return };
+    let args = comparison::Args::parse();
     let (users, rate) = (args.number("--users", 2, 50), args.number("--rate", 50, 500));
     let names = ["actd", "etcd"];
     let servers = [&args.actd, &args.etcd].map(|program| Server::start_in(&args.data, program, &["--bcrypt-cost=10"]));

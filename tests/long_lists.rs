@@ -2,12 +2,7 @@
 //! sends the response, and limits the memory that all these responses use together. The client receives the same
 //! messages as from etcd.
 
-mod common;
-
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use actd_client::pb::etcdserverpb::{
     CompactionRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
@@ -15,7 +10,7 @@ use actd_client::pb::etcdserverpb::{
 };
 use bytes::Bytes;
 use common::{
-    Client, Server,
+    Client, Server, eventually_async,
     raw::{RawCodec, channel},
 };
 use http::uri::PathAndQuery;
@@ -23,7 +18,7 @@ use prost::Message;
 use tonic::{Code, Status, Streaming, transport::Channel};
 
 fn start() -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &["--quota-backend-bytes=0"])
+    Server::start(&common::server_under_test(), &["--quota-backend-bytes=0"])
 }
 
 /// Starts a range request. The test reads the response later. Until then, the server can send only as much as the
@@ -290,15 +285,6 @@ fn gate_metric(server: &Server, gate: &str, name: &str) -> u64 {
     line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).expect("the value is a number") as u64
 }
 
-/// Waits up to 30 s for a condition.
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 fn get_all_descending() -> RangeRequest {
     RangeRequest { sort_order: 2, ..get_all() }
 }
@@ -324,8 +310,10 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         let mut kv = Client::connect(&server).await.kv.max_decoding_message_size(usize::MAX);
         unread_parts.push(kv.range_stream(get_all()).await.expect("the stream opens").into_inner());
     }
-    wait_until("the memory for pieces is used up", || {
-        gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") > 60 << 20
+    eventually_async(async || {
+        ({ gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") > 60 << 20 })
+            .then_some(())
+            .ok_or("the memory for pieces is used up")
     })
     .await;
 
@@ -357,7 +345,12 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         }
         assert_eq!(keys, KEYS);
     }
-    wait_until("the memory is released", || gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") == 0).await;
+    eventually_async(async || {
+        (gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") == 0)
+            .then_some(())
+            .ok_or("the memory is released")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -377,7 +370,7 @@ async fn unread_responses_are_cancelled_if_memory_is_needed() {
     assert_eq!(used(&server), reserved, "the response must be kept while no other request needs the memory");
     let message = slow.message().await.expect("a response").expect("the stream contains a message");
     assert_eq!(RangeResponse::decode(message).expect("a range response").kvs.len(), KEYS);
-    wait_until("the memory is released", || used(&server) == 0).await;
+    eventually_async(async || (used(&server) == 0).then_some(()).ok_or("the memory is released")).await;
 
     let before = read_memory_kib(&server, "VmRSS");
     let mut unread = Vec::new();
@@ -395,7 +388,7 @@ async fn unread_responses_are_cancelled_if_memory_is_needed() {
     }
     let grown = read_memory_kib(&server, "VmHWM").saturating_sub(before) >> 10;
     assert!(grown < GROWTH_MIB_MAX, "grew by {grown} MiB");
-    wait_until("the memory is released", || used(&server) == 0).await;
+    eventually_async(async || (used(&server) == 0).then_some(()).ok_or("the memory is released")).await;
 }
 
 #[tokio::test]
@@ -418,5 +411,5 @@ async fn cancelled_reads_stay_within_the_memory_limit() {
     // At most one response is in memory: as records, and in its encoded form. Everything else may use 100 MiB.
     assert!(grown < 2 * LIST_MIB + 100, "grew by {grown} MiB");
     let used = || gate_metric(&server, "answers_whole", "actd_gate_bytes_used");
-    wait_until("the memory is released", || used() == 0).await;
+    eventually_async(async || (used() == 0).then_some(()).ok_or("the memory is released")).await;
 }

@@ -1,8 +1,6 @@
 //! Tests the dashboards and alert rules in `dashboards/` with a real Prometheus that scrapes two members. Every query
 //! must return data, and no alert may fire on a healthy cluster.
 
-mod common;
-
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -27,8 +25,9 @@ fn dashboards() -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn alerts_fire_when_they_should() {
-    let Some(promtool) = common::require_tool("promtool") else { return };
+    let promtool = common::tool("promtool");
     let output = Command::new(promtool)
         .args(["test", "rules", "rules_test.yml"])
         .current_dir(dashboards())
@@ -103,9 +102,10 @@ async fn send_various_requests(server: &Server) {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn every_panel_has_data_and_no_alert_fires() {
-    let Some(prometheus) = common::require_tool("prometheus") else { return };
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let prometheus = common::tool("prometheus");
+    let program = common::server_under_test();
     // On a disk that others use, slow syncs would rightly cause alerts.
     let server = Server::start_in(&common::memory_dir(), &program, &["--metrics=extensive"]);
     let mut second = Server::prepare_in(&common::memory_dir(), &program, &["--metrics=extensive"]);

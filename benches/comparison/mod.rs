@@ -3,8 +3,6 @@
 
 use std::{collections::HashMap, fs, path::PathBuf, str::FromStr, thread, time::Duration};
 
-use crate::common;
-
 /// The options that all benchmarks with servers have in common, and functions to read further options.
 pub struct Args {
     args: Vec<String>,
@@ -20,26 +18,21 @@ pub struct Args {
 }
 
 impl Args {
-    /// Reads the command line. `built_actd` is the server of this build, which is measured by default. Returns `None`
-    /// if etcd is missing, except in CI, where this panics.
-    pub fn parse(built_actd: &str) -> Option<Self> {
-        let mut args = Self::without_etcd(built_actd);
-        args.etcd = match args.text("--etcd") {
-            Some(path) => PathBuf::from(path),
-            None => common::require_tool("etcd")?,
-        };
-        Some(args)
+    /// Reads the command line of a benchmark that compares with etcd.
+    pub fn parse() -> Self {
+        let args = Self::without_etcd();
+        Self { etcd: args.text("--etcd").map_or_else(|| common::tool("etcd"), PathBuf::from), ..args }
     }
 
     /// Reads the command line of a benchmark that measures only `actd`.
-    pub fn without_etcd(built_actd: &str) -> Self {
+    pub fn without_etcd() -> Self {
         let args: Vec<String> = std::env::args().skip(1).collect();
         // `cargo bench` passes `--bench`, `cargo test --benches` does not.
         let tiny = args.iter().any(|arg| arg == "--test") || !args.iter().any(|arg| arg == "--bench");
         let seconds: f64 = parse_option(&args, "--seconds").unwrap_or(if tiny { 0.2 } else { 3.0 });
         Self {
             tiny,
-            actd: option_value(&args, "--actd").map_or_else(|| common::server_under_test(built_actd), PathBuf::from),
+            actd: option_value(&args, "--actd").map_or_else(common::server_under_test, PathBuf::from),
             etcd: PathBuf::new(),
             // Use the temporary directory of cargo, which is on a disk. The system's temporary directory is often in
             // memory.

@@ -8,12 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{Server, free_ports, tls::Authority};
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::{
     api::{Api, TOKEN},
-    common::{Server, free_ports, tls::Authority},
     programs::Programs,
 };
 

@@ -2,8 +2,6 @@
 //! and memory of the two stores, and the latencies that the API server measures. See `benches/README.md`.
 
 mod api;
-#[path = "../../tests/common/mod.rs"]
-mod common;
 #[path = "../comparison/mod.rs"]
 mod comparison;
 mod control_plane;
@@ -19,7 +17,7 @@ use phases::Workload;
 use programs::Programs;
 
 fn main() -> ExitCode {
-    let args = Args::without_etcd(env!("CARGO_BIN_EXE_actd"));
+    let args = Args::without_etcd();
     let programs = match Programs::find(&args) {
         Ok(programs) => programs,
         // CI has no Kubernetes, so this is not an error there either.

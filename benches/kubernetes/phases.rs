@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{Server, http_get};
 use serde_json::{Value, json};
 
 use crate::{
     api::Api,
-    common::{Server, http_get},
     comparison::{cpu_time, memory_bytes},
     control_plane::{ControlPlane, sleep},
     metrics::{Latency, Metrics, label},

@@ -6,12 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::pause;
+
 use crate::{
     Goal::{Any, AtMost},
     MIB, NO_QUOTA, START_TIMEOUT,
     client::Connections,
     cluster::Cluster,
-    common::pause,
     load::{Measurement, alternate, closed_loop, sleep},
     options::Options,
     peak_memory_bytes, probe, report,

@@ -8,8 +8,6 @@ mod client;
 #[allow(dead_code)]
 #[path = "../versus_etcd/cluster.rs"]
 mod cluster;
-#[path = "../../tests/common/mod.rs"]
-mod common;
 #[path = "../comparison/mod.rs"]
 mod comparison;
 mod data;
@@ -61,7 +59,7 @@ const ROWS: [(&str, Measure); 7] = [
 ];
 
 fn main() {
-    let options = Options::new(Args::without_etcd(env!("CARGO_BIN_EXE_actd")));
+    let options = Options::new(Args::without_etcd());
     println!("| {:<60} | {:>9} | {:<8} | {:<7} | met |", "result", "actd", "unit", "goal");
     println!("|---|---:|---|---|---|");
     for (_, measure) in ROWS.iter().filter(|(name, _)| options.selects(name)) {

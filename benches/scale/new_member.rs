@@ -6,16 +6,16 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, RangeRequest};
+use common::{
+    Client, Server,
+    calls::{block_on, get_all},
+};
 
 use crate::{
     Goal::{Any, AtLeast, AtMost},
     NO_QUOTA, START_TIMEOUT,
     client::{Connections, within_timeout},
     cluster::{Cluster, read_status},
-    common::{
-        Client, Server,
-        calls::{block_on, get_all},
-    },
     load::{Measurement, closed_loop, settle, sleep},
     options::Options,
     report,

@@ -5,10 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::calls::{self, block_on};
+
 use crate::{
     client::{Call, Client},
     cluster::Cluster,
-    common::calls::{self, block_on},
     load::Stop,
 };
 

@@ -1,7 +1,5 @@
 //! How much a few greedy clients slow down the others, compared with etcd. See `benches/README.md`.
 
-#[path = "../../tests/common/mod.rs"]
-mod common;
 #[path = "../comparison/mod.rs"]
 mod comparison;
 mod disk;
@@ -64,7 +62,7 @@ struct Outcome {
 }
 
 fn main() {
-    let Some(args) = comparison::Args::parse(env!("CARGO_BIN_EXE_actd")) else { return };
+    let args = comparison::Args::parse();
     let sizes = Sizes {
         quiet_clients: args.number("--quiet", 10, 50),
         keys: args.number("--keys", 2_000, 100_000),

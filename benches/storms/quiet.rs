@@ -6,16 +6,13 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::LeaseKeepAliveRequest;
+use common::{
+    Client,
+    calls::{get, put},
+};
 use tokio::task::JoinSet;
 
-use crate::{
-    QUIET_ADDRESS,
-    common::{
-        Client,
-        calls::{get, put},
-    },
-    connect,
-};
+use crate::{QUIET_ADDRESS, connect};
 
 /// Pause of a client between two requests.
 const PAUSE: Duration = Duration::from_millis(50);

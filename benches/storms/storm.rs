@@ -9,20 +9,16 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use common::{
+    Client, EventRecord,
+    calls::{WatchStream, get_range, put},
+    raw::RawCodec,
+};
 use futures_util::future::{BoxFuture, join_all};
 use tokio::task::JoinSet;
 use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 
-use crate::{
-    GREEDY_ADDRESS, Sizes,
-    common::{
-        Client, EventRecord,
-        calls::{WatchStream, get_range, put},
-        raw::RawCodec,
-    },
-    connect,
-    disk::Disk,
-};
+use crate::{GREEDY_ADDRESS, Sizes, connect, disk::Disk};
 
 /// The prefix that has a budget.
 pub const FULL_PREFIX: &str = "/full/";

@@ -3,6 +3,7 @@
 use std::{sync::LazyLock, thread, time::Duration};
 
 use bytes::Bytes;
+use common::{calls::block_on, raw::RawCodec};
 use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::{
@@ -12,10 +13,7 @@ use tokio::{
 use tokio_stream::Stream;
 use tonic::{Request, Status, Streaming, client::Grpc, transport::Channel};
 
-use crate::{
-    cluster::Cluster,
-    common::{calls::block_on, raw::RawCodec},
-};
+use crate::cluster::Cluster;
 
 const LOAD_THREADS: usize = 2;
 const CONNECTIONS_MAX: usize = 10;

@@ -8,10 +8,10 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{StatusRequest, StatusResponse};
+use common::{Client, Server, calls::block_on, pause, prepare_cluster_in, start_all, tls::TlsConnector};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    common::{Client, Server, calls::block_on, pause, prepare_cluster_in, start_all, tls::TlsConnector},
     comparison::{ContextSwitches, cpu_time, memory_bytes},
     options::Options,
 };

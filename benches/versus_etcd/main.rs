@@ -9,8 +9,6 @@
 mod benchmark_tool;
 mod client;
 mod cluster;
-#[path = "../../tests/common/mod.rs"]
-mod common;
 #[path = "../comparison/mod.rs"]
 mod comparison;
 mod idle;
@@ -34,7 +32,7 @@ use rows::{SECTIONS, Section};
 const PLOT: &str = "latency plot";
 
 fn main() {
-    let Some(args) = Args::parse(env!("CARGO_BIN_EXE_actd")) else { return };
+    let args = Args::parse();
     let options = Options::new(args);
     let mut report = Report::begin(&options);
     let selected = |section: &&Section| section.rows.iter().any(|row| options.selects(row.name));

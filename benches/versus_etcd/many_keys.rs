@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use actd_client::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use common::{
+    Client,
+    calls::{Op, get_all, unconditional_txn},
+};
 use rustix::process::Signal;
 
 use crate::{
     client::{Call, Connections, within_timeout},
     cluster::{Cluster, start_each},
-    common::{
-        Client,
-        calls::{Op, get_all, unconditional_txn},
-    },
     load::{Measurement, alternate, closed_loop, nanos_since, settle, sleep},
     options::Options,
     requests::{Operation, calls, key, put_request},

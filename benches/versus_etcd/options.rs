@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{common::tls::Authority, comparison::Args};
+use common::tls::Authority;
+
+use crate::comparison::Args;
 
 pub struct Options {
     pub args: Args,

@@ -35,8 +35,6 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::common;
-
 const TABLE: &str = include_str!("../data/errors.tsv");
 
 // Reasons why the test does not trigger an error.
@@ -114,7 +112,7 @@ const NOT_TRIGGERED: &[(&str, &str, &str)] = &[
 ];
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Returns whether the text of an error matches `template`, the text in a row of the table. In a template, `<…>` stands
@@ -463,7 +461,7 @@ async fn trigger_membership_errors(errors: &mut TriggeredErrors) {
     let last = c.cluster.member_remove(MemberRemoveRequest { id: own_id }).await;
     errors.add("etcdserver: re-configuration failed due to not enough started members", last);
 
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let mut learner = Server::prepare_in(&std::env::temp_dir(), Path::new(&program), &[]);
     let url = format!("http://127.0.0.1:{}", learner.peer_port);
     let added = c.cluster.member_add(member_add_request(&url, true)).await.expect("add a learner").into_inner();

@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -27,14 +26,12 @@ use common::{
 };
 use tonic::Code;
 
-use crate::common;
-
 const PODS: &str = "/registry/pods/";
 const PODS_END: &str = "/registry/pods0";
 
 /// Starts a server and runs the test with a client.
 fn with_client<F: Future<Output = ()>>(test: impl FnOnce(Client) -> F) {
-    let server = Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     block_on(async { test(Client::connect(&server).await).await });
 }
 
@@ -338,7 +335,7 @@ fn a_cache_that_lists_and_watches_stays_equal_to_the_store() {
 fn progress_is_reported_on_request_and_periodically() {
     // Reference: semantics.md K-24, K-29, W-40, W-42
     let flags = ["--watch-progress-notify-interval=200ms"];
-    let server = Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &flags);
+    let server = Server::start(&common::server_under_test(), &flags);
     block_on(async {
         let mut c = Client::connect(&server).await;
         let cache = Cache::list(&mut c).await;

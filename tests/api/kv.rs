@@ -1,8 +1,6 @@
 //! Tests the KV service: revisions, ranges, puts, deletes and compaction. Transactions are in `txn.rs`. Codes such as
 //! KV-14 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use std::path::Path;
-
 use actd_client::pb::{
     etcdserverpb::{
         LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
@@ -19,10 +17,8 @@ use common::{
 };
 use tonic::{Code, Status};
 
-use crate::common;
-
 fn start() -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[])
+    Server::start(&common::server_under_test(), &[])
 }
 
 /// Starts a server and runs the test with a client.

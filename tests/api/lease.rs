@@ -1,10 +1,7 @@
 //! Tests the Lease service of a single member. The tests wait until leases really expire. Codes such as L-14 name rules
 //! of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use actd_client::pb::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -19,8 +16,6 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use crate::common;
-
 /// Minimum TTL in seconds if the server has the default election timeout.
 const MIN_TTL: i64 = 2;
 /// TTL in seconds of leases that a test keeps alive. It is long enough for renewals on a busy machine.
@@ -30,7 +25,7 @@ const RENEWED_TTL: i64 = 4;
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Starts a server and runs the test with a client.

@@ -5,7 +5,6 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::TcpStream,
-    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -21,16 +20,10 @@ use common::{
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
-use crate::common;
-
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
-
 fn start(flags: &[&str]) -> Server {
-    Server::start(&program(), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -261,7 +254,7 @@ fn the_limit_on_concurrent_streams_is_enforced() {
 fn a_second_server_on_the_same_port_fails_to_start() {
     let server = start(&[]);
     let folder = tempfile::tempdir().expect("create a directory");
-    let output = std::process::Command::new(program())
+    let output = std::process::Command::new(common::server_under_test())
         .args(["--data-dir", &folder.path().display().to_string()])
         .args(["--listen-client-urls", &server.endpoint(), "--advertise-client-urls", &server.endpoint()])
         .output()
@@ -282,7 +275,7 @@ fn a_second_server_on_the_same_data_directory_fails_to_start() {
         .map(|entry| entry.expect("an entry").path())
         .find(|path| path.join("member").is_dir())
         .expect("find the data directory");
-    let output = std::process::Command::new(program())
+    let output = std::process::Command::new(common::server_under_test())
         .args(["--data-dir", &data.display().to_string()])
         .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
         .output()
@@ -294,7 +287,7 @@ fn a_second_server_on_the_same_data_directory_fails_to_start() {
 
 #[test]
 fn connections_do_not_use_up_the_file_descriptors_for_the_write_ahead_log() {
-    let program = program();
+    let program = common::server_under_test();
     let [metrics, _] = common::free_ports();
     let listen_metrics = format!("--listen-metrics-urls=http://127.0.0.1:{metrics}");
     let mut server = Server::start_with_open_files_max(&program, 200, &[&listen_metrics]);
@@ -351,7 +344,7 @@ async fn run_call(mut client: Client, call_number: u64) -> Result<(), Status> {
 fn cancelled_calls_do_not_affect_their_connection() {
     let server = start(&[]);
     // With a second member, linearizable reads go through raft.
-    let mut second = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    let mut second = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     let rt =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("create the runtime");
     rt.block_on(async {

@@ -1,8 +1,6 @@
 //! Tests transactions of the KV service. Codes such as KV-49 name rules of etcd's behaviour in
 //! `tests/data/reference/semantics.md`.
 
-use std::path::Path;
-
 use actd_client::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
     compare::{
@@ -21,13 +19,11 @@ use common::{
 };
 use tonic::Code;
 
-use crate::common;
-
 const MAX_OPS: usize = 128;
 
 /// Starts a server and runs the test with a client.
 fn with_client<F: Future<Output = ()>>(test: impl FnOnce(Client) -> F) {
-    let server = Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     block_on(async { test(Client::connect(&server).await).await });
 }
 
@@ -488,7 +484,7 @@ fn transactions_are_visible_completely_or_not_at_all() {
 #[test]
 fn a_put_cannot_keep_a_value_that_its_transaction_has_deleted() {
     if std::env::var_os("ACTD_UNDER_TEST").is_some() {
-        return common::skip_test("this transaction ends etcd 3.7.1's process, on every member");
+        return; // this transaction ends etcd 3.7.1's process, on every member
     }
     with_client(|mut c| async move {
         let lease = c.grant(60).await;

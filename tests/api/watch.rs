@@ -1,7 +1,7 @@
 //! Tests the Watch service. Cancel reasons and streams without a leader are tested in `errors.rs`, large numbers of
 //! streams in `limits.rs`. Codes such as W-14 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, LeaseRevokeRequest, PutRequest, WatchCreateRequest, WatchResponse,
@@ -12,10 +12,8 @@ use common::{
     calls::{Op, WatchStream, block_on, delete, delete_range, put, text, unconditional_txn},
 };
 
-use crate::common;
-
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Starts a server and runs the test with a client.

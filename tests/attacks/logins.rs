@@ -11,15 +11,10 @@ use std::{
 use actd_client::pb::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserListRequest, AuthenticateRequest, auth_client::AuthClient,
 };
+use common::calls::{etcd_error, refusal};
 use tonic::{Code, transport::Endpoint};
 
-use crate::{
-    common::{
-        self,
-        calls::{etcd_error, refusal},
-    },
-    scene::{Protection, Scene},
-};
+use crate::attacks::scene::{Protection, Scene};
 
 #[test]
 fn wrong_passwords_from_another_address_hardly_delay_a_login() {

@@ -7,13 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    common::{
-        self,
-        frames::{Connection, DATA, END_HEADERS, END_STREAM, HEADERS, encode_call, encode_frame, resident_bytes},
-    },
-    scene::{Protection, Scene},
-};
+use common::frames::{Connection, DATA, END_HEADERS, END_STREAM, HEADERS, encode_call, encode_frame, resident_bytes};
+
+use crate::attacks::scene::{Protection, Scene};
 
 /// The limit for the memory that is held for clients.
 const MEMORY_MAX: u64 = 128 << 20;

@@ -13,12 +13,10 @@ use actd_client::{
         raftpb::{Entry, Message, MessageType},
     },
 };
+use common::{Server, start_cluster};
 use prost::Message as _;
 
-use crate::{
-    common::{Server, start_cluster},
-    scene::{Protection, Scene, program, wait_until_alone},
-};
+use crate::attacks::scene::{Protection, Scene, wait_until_alone};
 
 /// A member ID that no member of the cluster has.
 const STRANGER: u64 = 0xbad;
@@ -116,7 +114,7 @@ fn large_message(from: u64, to: u64) -> Vec<u8> {
 #[test]
 fn a_cluster_keeps_its_leader_during_attacks_on_the_peer_port() {
     let _alone = wait_until_alone();
-    let servers = start_cluster(&program(), 3);
+    let servers = start_cluster(&common::server_under_test(), 3);
     let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
     let _runtime = runtime.enter();
     let client_of = |server: &Server| Client::new([server.endpoint()]).expect("valid options");

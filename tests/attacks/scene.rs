@@ -33,9 +33,8 @@ use actd_client::{
         },
     },
 };
+use common::{Server, frames::resident_bytes, tls::Authority};
 use tokio::runtime::Runtime;
-
-use crate::common::{self, Server, frames::resident_bytes, tls::Authority};
 
 pub const ROOT_PASSWORD: &str = "correct horse";
 /// No write of another client may take longer than this during an attack.
@@ -76,7 +75,7 @@ impl Scene {
     pub fn start(protection: Protection, flags: &[&str]) -> Self {
         let alone = wait_until_alone();
         let authority = Authority::new();
-        let mut server = Server::prepare_in(&data_parent(), &program(), &[]);
+        let mut server = Server::prepare_in(&data_parent(), &common::server_under_test(), &[]);
         if protection == Protection::TlsAndUsers {
             authority.sign("server");
             server.accept_tls(&authority.server_flags("server"));
@@ -166,10 +165,6 @@ impl Scene {
 /// Waits until no other scene exists. No new one begins until the returned guard is dropped.
 pub fn wait_until_alone() -> MutexGuard<'static, ()> {
     ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
 }
 
 /// Returns a directory in memory if there is one with enough room. In containers, it often has only 64 MiB.

@@ -11,12 +11,10 @@ use actd_client::{
     },
     prefix_end,
 };
+use common::calls::{Op, compare, refusal, unconditional_txn};
 use tonic::Code;
 
-use crate::{
-    common::calls::{Op, compare, refusal, unconditional_txn},
-    scene::{Protection, Scene, for_each_protection},
-};
+use crate::attacks::scene::{Protection, Scene, for_each_protection};
 
 /// A transaction may contain 128 operations.
 const OPERATIONS: usize = 125;

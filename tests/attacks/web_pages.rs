@@ -9,7 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 use tonic::codegen::Service;
 
-use crate::scene::{Protection, Scene, for_each_protection};
+use crate::attacks::scene::{Protection, Scene, for_each_protection};
 
 /// How often the page sends each of its requests.
 const ROUNDS: usize = 3;

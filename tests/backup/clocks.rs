@@ -1,18 +1,17 @@
 //! Members whose clocks are wrong.
 
-use crate::{
-    common::{self, Server, clock::Clock},
-    support::*,
-};
+use common::{Server, clock::Clock, eventually};
+
+use crate::backup::support::*;
 
 /// Takes effect at the next start of the server.
 fn clock_of(server: &mut Server) -> Option<Clock> {
-    Clock::new(&program(), server.dir()).inspect(|clock| server.env.extend(clock.env))
+    Clock::new(&common::server_under_test(), server.dir()).inspect(|clock| server.env.extend(clock.env))
 }
 
 #[test]
 fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
-    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 3);
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
     let Some(clock) = clock_of(&mut servers[2]) else { return };
     clock.shift(-4);
     common::start_all(&mut servers);
@@ -29,7 +28,7 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
     run_on(&servers[0], &format!("undo --prefix=key --revision={good} --yes"));
 
     // The member has noticed that its clock was wrong, so it claims nothing about that time.
-    wait_until("the clocks are compared", || servers[2].log().matches("the clock of a peer differs").count() == 2);
+    eventually("the clocks are compared", || servers[2].log().matches("the clock of a peer differs").count() == 2);
     (0..2).for_each(|_| _ = next_second());
     clock.shift(0);
     assert_eq!(run_on(&servers[0], &get), "good\n");
@@ -38,13 +37,13 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
 #[test]
 fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
     let place = Place::directory();
-    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 2);
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 2);
     servers.iter_mut().for_each(|server| place.attach(server));
     let Some(clock) = clock_of(&mut servers[1]) else { return };
     clock.shift(2);
     common::start_all(&mut servers);
     let is_reported = |server: &Server| problems(server).contains("the clock of this member differs from the others");
-    wait_until("the problem is reported", || servers.iter().any(is_reported));
+    eventually("the problem is reported", || servers.iter().any(is_reported));
     (0..2).for_each(|_| _ = next_second());
     put(&servers[0], "key", "earlier");
     let second = next_second();
@@ -65,8 +64,11 @@ fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
 #[test]
 fn a_jump_of_the_clock_deletes_nothing() {
     let place = Place::directory();
-    let mut server =
-        Server::prepare_in(&std::env::temp_dir(), &program(), &["--backup-keep=every 1s for 1h, every 2s for 1h"]);
+    let mut server = Server::prepare_in(
+        &std::env::temp_dir(),
+        &common::server_under_test(),
+        &["--backup-keep=every 1s for 1h, every 2s for 1h"],
+    );
     place.attach(&mut server);
     let Some(clock) = clock_of(&mut server) else { return };
     server.restart();

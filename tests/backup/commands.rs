@@ -6,11 +6,9 @@ use std::{
 };
 
 use actd_replica::backup::format_second;
+use common::Server;
 
-use crate::{
-    common::{self, Server},
-    support::*,
-};
+use crate::backup::support::*;
 
 /// Writes some keys, and then makes a mess of them. Returns the second in between.
 fn write_and_damage(server: &Server) -> u64 {
@@ -48,7 +46,7 @@ fn check_looks_at_the_past(server: &Server, second: u64) {
 
 #[test]
 fn the_past_is_read_from_the_store_without_a_backup() {
-    let server = Server::start(&program(), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     let second = write_and_damage(&server);
     check_looks_at_the_past(&server, second);
     run_on(&server, "compaction now");
@@ -127,13 +125,14 @@ fn restored_members_keep_logins_and_can_raise_their_revision() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_starts_on_a_restored_directory() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     // The cluster comes from this etcd, so it still has a version that this etcd can read.
     let (place, mut server) = (Place::directory(), Server::start(&etcd, &[]));
     run_on(&server, "put written-by etcd");
     server.terminate();
-    server.set_program(&program());
+    server.set_program(&common::server_under_test());
     place.attach(&mut server);
     server.restart();
     place.wait_for_revision(2);

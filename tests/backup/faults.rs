@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use actd_replica::backup::current_second;
+use common::{Server, eventually};
 #[cfg(feature = "cloud")]
 use rand::RngExt;
 use rustix::{
@@ -10,10 +11,7 @@ use rustix::{
     process::{Pid, Signal, kill_process},
 };
 
-use crate::{
-    common::{self, Server},
-    support::*,
-};
+use crate::backup::support::*;
 
 #[test]
 fn the_backup_catches_up_after_its_target_was_away() {
@@ -28,14 +26,14 @@ fn the_backup_catches_up_after_its_target_was_away() {
     let overwritten = put(&server, "key", "first");
     let newest = put(&server, "key", "second");
     run_on(&server, "compaction --physical now");
-    wait_until("the problem is reported", || {
+    eventually("the problem is reported", || {
         problems(&server).contains("The continuous backup is late: nothing was written for")
     });
     assert_eq!(server.metric(r#"actd_problem{problem="backup_late",severity="warning"}"#), Some(1.0));
 
     exchange();
     place.wait_for_revision(newest);
-    wait_until("the problem ends", || !problems(&server).contains("backup"));
+    eventually("the problem ends", || !problems(&server).contains("backup"));
     assert_eq!(value(&place.restore(&format!("--revision={overwritten}")), "key"), "first");
     let restored = place.restore("");
     assert_eq!(value(&restored, "key"), "second");
@@ -82,7 +80,7 @@ fn a_member_that_has_lost_its_disk_neither_deletes_nor_hides_its_earlier_data() 
     server.restart();
     write_until_bases(&server, 1);
     let own_base = place.files("/bases/").into_iter().find(|base| !old_files.contains(base)).expect("a new base");
-    wait_until("the new cluster deletes its own old objects", || {
+    eventually("the new cluster deletes its own old objects", || {
         put(&server, "key", "new");
         !own_base.exists()
     });
@@ -111,7 +109,7 @@ fn damage_is_found_and_never_restored() {
     let mut server = place.start_server(&["--backup-keep=every 1s for 1h, every 2s for 1h"]);
     place.wait_for_revision(put(&server, "key", "first"));
     let second = put(&server, "key", "second");
-    wait_until("a base with both puts", || {
+    eventually("a base with both puts", || {
         place.series()[0]["bases"].as_array().is_some_and(|bases| bases.iter().any(|base| base["revision"] == second))
     });
     server.terminate();
@@ -140,7 +138,7 @@ fn old_objects_are_deleted() {
     put(&server, "key", "kept");
     let (first_base, first_changes) = (place.files("/bases/")[0].clone(), place.files("/changes/")[0].clone());
     let first_second = next_second();
-    wait_until("the first objects are deleted", || {
+    eventually("the first objects are deleted", || {
         put(&server, "clock", &current_second().to_string());
         !first_base.exists() && !first_changes.exists() && current_second() > first_second + 9
     });
@@ -162,7 +160,7 @@ fn nothing_is_deleted_while_the_base_that_replaces_it_is_damaged() {
     bases[1..].iter().for_each(|base| flip_a_bit(base));
     server.add_flags(&["--backup-keep=every 1s for 4s, every 2s for 2s"]);
     server.restart();
-    wait_until("the damage is reported", || {
+    eventually("the damage is reported", || {
         assert!(bases[0].exists(), "the only good base of that time was deleted");
         problems(&server).contains("is damaged: a checksum is wrong")
     });
@@ -194,9 +192,10 @@ fn an_encrypted_backup_needs_its_key() {
 
 #[cfg(feature = "cloud")]
 #[test]
+#[ignore = "needs minio"]
 fn wrong_credentials_are_reported_but_not_shown() {
-    let Some((place, _minio)) = s3::start() else { return };
-    let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    let (place, _minio) = s3::start();
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     place.attach(&mut server);
     server.env.extend([("AWS_ACCESS_KEY_ID", s3::ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", "wrong-key-of-the-test")]);
     server.restart();
@@ -209,7 +208,7 @@ fn wrong_credentials_are_reported_but_not_shown() {
             client.put(key.to_string(), value).await.expect("put");
         }
     });
-    wait_until("the problem is reported", || problems(&server).contains("SignatureDoesNotMatch"));
+    eventually("the problem is reported", || problems(&server).contains("SignatureDoesNotMatch"));
     let pages = ["/metrics", "/debug/vars", "/cluster", "/revision"]
         .map(|path| common::http_get(server.client_port, path).expect(path));
     assert!(!(pages.concat() + &server.log()).contains("key-of-the-test"));
@@ -234,7 +233,7 @@ fn a_paused_member_gives_no_wrong_times() {
     let is_shipping = |i: usize| {
         i != paused && servers[i].metric("actd_backup_newest_timestamp_seconds") > Some(paused_at as f64 + 3.0)
     };
-    wait_until("another member ships", || {
+    eventually("another member ships", || {
         let value = values.len().to_string();
         let is_written = actdctl(&format!("put key {value} --endpoints={}", other.endpoint()))
             .output()

@@ -2,7 +2,9 @@
 
 use std::{path::Path, process::Command};
 
-use crate::{common::Server, support::*};
+use common::{Server, eventually};
+
+use crate::backup::support::*;
 
 const SHORT_RULE: &str = "--backup-keep=every 1s for 1s, every 2s for 2s";
 
@@ -12,7 +14,7 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// Prepares a server that has the same ids as `original`.
 fn twin_of(original: &Server, place: &Place) -> Server {
-    let mut twin = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    let mut twin = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     let url = format!("http://127.0.0.1:{}", original.peer_port);
     twin.add_flags(&[format!("--initial-advertise-peer-urls={url}"), format!("--initial-cluster=m0={url}")]);
     place.attach(&mut twin);
@@ -61,7 +63,7 @@ fn the_writes_of_a_copied_disk_are_not_mixed_with_those_of_the_original() {
     // Now only the backup knows this second. Each cluster reads its own.
     for (server, name) in [(&mut original, "a"), (&mut copy, "b")] {
         let shipped = || server.metric("actd_backup_newest_timestamp_seconds");
-        wait_until("the second is shipped", || shipped() >= Some(second as f64));
+        eventually("the second is shipped", || shipped() >= Some(second as f64));
         put(server, "later", "value");
         run_on(server, "compaction now");
         let keys = run_on(server, &format!("get a --from-key --keys-only --at=@{second}"));
@@ -90,7 +92,7 @@ fn a_copy_that_continues_the_series_of_a_running_member_gets_a_branch() {
     place.wait_for_revision(put(&copy, "b", "value"));
     copy.terminate();
     put(&original, "a", "value");
-    wait_until("the other cluster is reported", || {
+    eventually("the other cluster is reported", || {
         put(&original, "a", "value");
         problems(&original).contains("Another cluster writes to the same backup")
     });
@@ -160,8 +162,9 @@ fn a_restored_cluster_continues_the_history_without_a_question() {
 
 #[test]
 fn another_cluster_at_the_client_url_of_a_member_does_not_decide_what_a_time_means() {
-    let other = Server::start(&program(), &[]);
-    let server = Server::start(&program(), &[&format!("--advertise-client-urls={}", other.endpoint())]);
+    let other = Server::start(&common::server_under_test(), &[]);
+    let server =
+        Server::start(&common::server_under_test(), &[&format!("--advertise-client-urls={}", other.endpoint())]);
     (0..3).for_each(|_| _ = put(&other, "key", "value"));
     put(&server, "key", "good");
     let second = next_second();
@@ -174,7 +177,7 @@ fn write_until_thinned(server: &Server, place: &Place) {
     let earlier = place.files("/bases/");
     write_until_bases(server, 1);
     let own_base = place.files("/bases/").into_iter().find(|base| !earlier.contains(base)).expect("a new base");
-    wait_until("the member deletes its own old objects", || {
+    eventually("the member deletes its own old objects", || {
         put(server, "clock", "tick");
         !own_base.exists()
     });
@@ -197,7 +200,7 @@ fn a_copy_does_not_delete_the_past_that_it_shares_with_the_original() {
     copy.terminate();
     original.restart();
     put(&original, "key", "newest");
-    wait_until("the original writes, too", || original.log().contains("belongs to another history"));
+    eventually("the original writes, too", || original.log().contains("belongs to another history"));
     copy.add_flags(&[SHORT_RULE]);
     copy.restart();
     write_until_thinned(&copy, &place);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::{common, support::*};
+use crate::backup::support::*;
 
 #[test]
 fn another_member_ships_while_the_disk_of_the_shipper_hangs() {

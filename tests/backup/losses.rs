@@ -7,13 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{Server, calls::block_on, eventually};
 use rand::RngExt;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{
-    common::{self, Server, calls::block_on},
-    support::*,
-};
+use crate::backup::support::*;
 
 const WRITERS: usize = 4;
 
@@ -83,7 +81,7 @@ fn lose_all_members(place: &Place, signal: Signal, rounds: usize) {
     let mut before = all_keys(&servers[0]).1;
     for round in 0..rounds {
         let has_base = |series: &&serde_json::Value| series["bases"][0].is_object();
-        wait_until("a base of this cluster", || place.series().iter().filter(has_base).count() > round);
+        eventually("a base of this cluster", || place.series().iter().filter(has_base).count() > round);
         place.wait_for_revision(all_keys(&servers[0]).0);
         let (acknowledged, ended_at) = write_until_signal(&mut servers, &format!("round{round}"), signal);
         wipe_and_restore(place, &mut servers);
@@ -131,8 +129,9 @@ fn a_directory_restores_a_lost_cluster() {
 
 #[cfg(feature = "cloud")]
 #[test]
+#[ignore = "needs minio"]
 fn a_bucket_restores_a_lost_cluster() {
-    let Some((mut place, _minio)) = s3::start() else { return };
+    let (mut place, _minio) = s3::start();
     place.encrypt_with("k");
     lose_all_members(&place, Signal::KILL, rounds());
 }

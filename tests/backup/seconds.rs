@@ -8,15 +8,14 @@ use actd_client::{
     pb::etcdserverpb::CompactionRequest,
 };
 use actd_replica::backup::current_second;
+use common::{
+    Server,
+    calls::{TIMEOUT, block_on, text},
+    eventually,
+};
 use rand::{RngExt, seq::IteratorRandom};
 
-use crate::{
-    common::{
-        self, Server,
-        calls::{TIMEOUT, block_on, text},
-    },
-    support::*,
-};
+use crate::backup::support::*;
 
 const WRITES_PER_SECOND: usize = 10;
 
@@ -55,7 +54,7 @@ fn replace_shipper(servers: &mut [Server], is_killed: bool) {
     }
     let ended_at = current_second() as f64;
     let is_shipping = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(ended_at);
-    wait_until("another member ships", || {
+    eventually("another member ships", || {
         block_on(async { write_something(&client(&servers[(shipper + 1) % 3..][..1])).await });
         servers.iter().any(is_shipping)
     });

@@ -6,19 +6,18 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    time::Instant,
 };
 
 use actd_client::{Client, KeyValue, RangeRequest};
 use actd_replica::backup::{current_second, format_second};
+use common::{
+    Server,
+    calls::{TIMEOUT, block_on},
+    eventually,
+};
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::Value;
 use tempfile::TempDir;
-
-use crate::common::{
-    self, Server,
-    calls::{TIMEOUT, block_on},
-};
 
 pub fn is_long_run() -> bool {
     std::env::var("ACTD_BACKUP").as_deref() == Ok("all")
@@ -26,19 +25,6 @@ pub fn is_long_run() -> bool {
 
 pub fn random() -> StdRng {
     StdRng::seed_from_u64(RandomState::new().hash_one(0))
-}
-
-pub fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
-
-#[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 2 * TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        (0..5).for_each(|_| common::pause());
-    }
 }
 
 /// Waits for the beginning of the next second, and returns it.
@@ -87,16 +73,16 @@ impl Place {
 
     /// Starts a single server that writes its backup here, and waits for its first base.
     pub fn start_server(&self, flags: &[&str]) -> Server {
-        let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), flags);
+        let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), flags);
         self.attach(&mut server);
         server.restart();
-        wait_until("the first base", || server.log().contains("wrote a base"));
+        eventually("the first base", || server.log().contains("wrote a base"));
         server
     }
 
     /// Prepares three members that write their backup here.
     pub fn prepare_cluster(&self) -> Vec<Server> {
-        let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program(), 3);
+        let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
         servers.iter_mut().for_each(|server| self.attach(server));
         servers
     }
@@ -120,13 +106,13 @@ impl Place {
             let last = series["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
             last >= Some(&format_second(second))
         };
-        wait_until("the backup reaches the second", || self.series().iter().any(has_second));
+        eventually("the backup reaches the second", || self.series().iter().any(has_second));
     }
 
     pub fn wait_for_revision(&self, revision: i64) {
         let has_revision =
             |series: &Value| series["newest_revision"].as_i64() >= Some(revision) && series["bases"][0].is_object();
-        wait_until("the backup reaches the revision", || self.series().last().is_some_and(has_revision));
+        eventually("the backup reaches the revision", || self.series().last().is_some_and(has_revision));
     }
 
     /// Restores a single member with these flags of `restore`, and starts `program` on it.
@@ -140,7 +126,7 @@ impl Place {
     }
 
     pub fn restore(&self, flags: &str) -> Server {
-        self.restore_with(&program(), flags)
+        self.restore_with(&common::server_under_test(), flags)
     }
 
     /// Returns the files of the backup whose path contains `part`, from old to new.
@@ -162,7 +148,7 @@ pub fn files_below(dir: &Path) -> Vec<PathBuf> {
 
 /// Prepares a command of `actdctl`. `args` are separated by spaces.
 pub fn actdctl(args: &str) -> Command {
-    let mut tool = Command::new(program());
+    let mut tool = Command::new(common::server_under_test());
     tool.arg0("actdctl").args(args.split_whitespace()).stdin(Stdio::null());
     tool
 }
@@ -189,7 +175,7 @@ pub fn put(server: &Server, key: &str, value: &str) -> i64 {
 pub fn write_until_bases(server: &Server, count: usize) {
     let bases = || server.log().matches("wrote a base").count();
     let before = bases();
-    wait_until("further bases are written", || {
+    eventually("further bases are written", || {
         put(server, "clock", "tick");
         bases() >= before + count
     });
@@ -255,9 +241,9 @@ pub mod s3 {
         }
     }
 
-    /// Starts an S3 server with one bucket. Returns `None` if `minio` or `curl` is missing.
-    pub fn start() -> Option<(Place, Minio)> {
-        let (minio, curl) = common::require_tool("minio").zip(common::require_tool("curl"))?;
+    /// Starts an S3 server with one bucket.
+    pub fn start() -> (Place, Minio) {
+        let (minio, curl) = (common::tool("minio"), common::tool("curl"));
         let (dir, [port, console_port]) = (tempfile::tempdir().expect("create a directory"), common::free_ports());
         let mut command = Command::new(minio);
         command.arg("server").arg(dir.path().join("minio")).arg("--certs-dir").arg(dir.path().join("certs"));
@@ -280,7 +266,7 @@ pub mod s3 {
         ]);
         create_bucket.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
         create_bucket.args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}"), &format!("{endpoint}/bucket")]);
-        wait_until("minio creates the bucket", || create_bucket.status().expect("run curl").success());
+        eventually("minio creates the bucket", || create_bucket.status().expect("run curl").success());
         // The credentials are in a profile, as the tool `aws` stores them.
         let profile = dir.path().join("credentials");
         let text = format!("[backup]\naws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}\n");
@@ -290,6 +276,6 @@ pub mod s3 {
             ("AWS_SHARED_CREDENTIALS_FILE", &*profile.display().to_string().leak()),
             ("AWS_PROFILE", "backup"),
         ];
-        Some((Place { url: "s3://bucket/etcd/main".to_owned(), env, dir, key_file: None }, server))
+        (Place { url: "s3://bucket/etcd/main".to_owned(), env, dir, key_file: None }, server)
     }
 }

@@ -1,6 +1,8 @@
 //! `undo` writes what it says, or refuses and names what works.
 
-use crate::{common::Server, support::*};
+use common::Server;
+
+use crate::backup::support::*;
 
 #[test]
 fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
@@ -26,7 +28,7 @@ fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
     assert_eq!(run_on(&server, "get /app/ --prefix --print-value-only"), "oops\n1\n3\n");
 
     // The revisions in the backup mean nothing to another cluster.
-    let other = Server::start(&program(), &[]);
+    let other = Server::start(&common::server_under_test(), &[]);
     (0..=good).for_each(|_| _ = put(&other, "/app/key", "other"));
     run_on(&other, "compaction now");
     let text = refused_by(&other, &format!("{undo} --yes --backup-url={}", place.url));
@@ -35,7 +37,7 @@ fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
 
 #[test]
 fn after_a_compaction_undo_names_the_oldest_time_that_works() {
-    let server = Server::start(&program(), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     let too_old = next_second();
     let revision = put(&server, "/app/key", "good");
     run_on(&server, "compaction now");

@@ -2,13 +2,11 @@
 
 use std::{fs, mem::MaybeUninit, path::PathBuf};
 
+use common::{Server, eventually};
 use rand::RngExt;
 use rustix::fs::{CWD, RenameFlags, inotify, renameat_with};
 
-use crate::{
-    common::{self, Server},
-    support::*,
-};
+use crate::backup::support::*;
 
 #[test]
 fn a_local_time_at_a_change_of_the_clocks_is_refused() {
@@ -60,8 +58,9 @@ fn verify_goes_on_after_a_series_with_an_older_key() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn no_member_starts_on_a_directory_whose_restore_was_interrupted() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     let place = Place::directory();
     let mut server = place.start_server(&[]);
     put(&server, "key", "value");
@@ -70,16 +69,16 @@ fn no_member_starts_on_a_directory_whose_restore_was_interrupted() {
     let restore = format!("restore --initial-cluster=a=http://a:1,b=http://b:1 --data-dir={}", parent.display());
     // The tool is killed when it locks the store of the first member.
     let tool = place.dir.path().join("actdctl");
-    std::os::unix::fs::symlink(program(), &tool).expect("create a link");
+    std::os::unix::fs::symlink(common::server_under_test(), &tool).expect("create a link");
     let mut killed = std::process::Command::new(strace);
     killed.args(["-f", "-o", "/dev/null", "-e", "trace=flock", "-e", "inject=flock:signal=KILL"]).arg(tool);
     failure(killed.args(restore.split(' ')).arg(format!("--from={}", place.url)).output().expect("run strace"));
 
     for name in ["a.etcd", "b.etcd"] {
         let flag = format!("--data-dir={}", parent.join(name).display());
-        let mut member = Server::prepare_in(&std::env::temp_dir(), &program(), &[&flag]);
+        let mut member = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[&flag]);
         member.spawn();
-        wait_until("the member refuses to start", || {
+        eventually("the member refuses to start", || {
             assert!(common::http_get(member.client_port, "/health").is_none(), "{name} starts without data");
             member.log().contains("a restore into it was interrupted")
         });
@@ -98,11 +97,11 @@ fn a_new_base_follows_a_hole_in_the_changes() {
     let exchange = || renameat_with(CWD, &other, CWD, place.path(), RenameFlags::EXCHANGE).expect("exchange the paths");
     exchange();
     let hidden = put(&server, "hidden", "value");
-    wait_until("the change is written", || place.series().iter().any(|series| series["newest_revision"] == hidden));
+    eventually("the change is written", || place.series().iter().any(|series| series["newest_revision"] == hidden));
     exchange();
     place.wait_for_revision(put(&server, "key", "after"));
     let get = format!("restore --data-dir={}/restored", place.dir.path().display());
-    wait_until("the newest state can be restored", || place.run(&get).status.success());
+    eventually("the newest state can be restored", || place.run(&get).status.success());
     assert_eq!(all_keys(&place.restore("")), all_keys(&server));
 }
 
@@ -125,7 +124,7 @@ fn an_interrupted_deletion_of_old_objects_leaves_no_hole() {
     (0..4).for_each(|_| _ = next_second());
     server.add_flags(&["--backup-keep=every 1s for 1s, every 2s for 2s"]);
     server.restart();
-    wait_until("the old changes are deleted", || {
+    eventually("the old changes are deleted", || {
         put(&server, "key", "value");
         !changes.iter().any(|file| file.exists())
     });
@@ -162,7 +161,7 @@ fn a_member_without_the_key_writes_nothing_into_an_encrypted_backup() {
     server.add_flags(&["--backup-key-file="]);
     server.restart();
     put(&server, "password", "correct-horse");
-    wait_until("the problem is reported", || {
+    eventually("the problem is reported", || {
         assert!(!has_plain_text(&place), "an object is not encrypted");
         problems(&server).contains("it is encrypted; set --backup-key-file")
     });
@@ -190,7 +189,7 @@ fn members_with_other_settings_are_reported_and_write_no_plain_text() {
     ] {
         servers[2].add_flags(&[flag]);
         servers[2].restart();
-        wait_until(text, || problems(&servers[0]).contains(text));
+        eventually(text, || problems(&servers[0]).contains(text));
     }
 }
 
@@ -221,14 +220,14 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     servers[damaged].restart();
 
     let writer = &servers[(damaged + 1) % 3];
-    wait_until("the member reports the damage", || {
+    eventually("the member reports the damage", || {
         put(writer, "key", "value");
         let text = problems(&servers[damaged]);
         assert!(!text.contains("backup is late"), "{text}");
         text.contains("[!]critical") && text.contains("A file of the store is damaged")
     });
     let revision = put(writer, "key", "last");
-    wait_until("another member writes a base, and this one stops shipping", || {
+    eventually("another member writes a base, and this one stops shipping", || {
         put(writer, "clock", "tick");
         let bases = place.series()[0]["bases"].as_array().cloned().unwrap_or_default();
         let log = servers[damaged].log();

@@ -18,8 +18,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Request, transport::Channel};
 
-use crate::{
-    common,
+use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
     run,
 };
@@ -179,9 +178,10 @@ async fn read_auth_rows(member: &Member, replace_hashes: bool) -> BTreeMap<(Vec<
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn actd_and_etcd_members_share_users_roles_and_tokens() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
-    let ours = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let etcd = common::tool("etcd");
+    let ours = common::server_under_test();
     run(|| async {
         let mut cluster = Cluster::start_programs(&[etcd.clone(), etcd, ours], &[]).await;
         let mut auth = AuthClient::new(cluster.members[0].channel());

@@ -1,7 +1,6 @@
 //! Members with `--initial-cluster-state=auto`, which join and leave their cluster by themselves.
 
 use std::{
-    path::Path,
     process::Command,
     sync::{
         Arc,
@@ -14,19 +13,16 @@ use actd_client::{
     Client,
     pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, StatusRequest},
 };
+use common::Server;
 
-use crate::{
-    common::{self, Server},
-    run,
-};
+use crate::cluster::run;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 
 /// Creates the members n0, n1 and so on. The first `founders` of them are in the `--initial-cluster` of all.
 fn prepare(members: usize, founders: usize) -> Vec<Server> {
     let mut servers: Vec<Server> =
-        (0..members).map(|_| Server::prepare_in(&std::env::temp_dir(), Path::new(ACTD), &[])).collect();
+        (0..members).map(|_| Server::prepare_in(&std::env::temp_dir(), common::actd(), &[])).collect();
     let cluster: Vec<String> =
         (0..founders).map(|i| format!("n{i}=http://127.0.0.1:{}", servers[i].peer_port)).collect();
     for (i, server) in servers.iter_mut().enumerate() {
@@ -66,7 +62,7 @@ async fn start_three() -> (Vec<Server>, Client) {
 }
 
 fn leave(server: &Server) -> Result<(), String> {
-    let command = Command::new(env!("CARGO_BIN_EXE_actdctl"))
+    let command = Command::new(common::actdctl())
         .args(["--endpoints", &server.endpoint(), "member", "leave"])
         .output()
         .expect("actdctl runs");
@@ -97,6 +93,7 @@ async fn wait_for_log(servers: &[Server], text: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
     run(|| async {
         let mut servers = prepare(5, 3);
@@ -153,8 +150,9 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
 
 /// The leader hands over while its successor has not applied the removal of the first member yet.
 #[test]
+#[ignore = "needs strace"]
 fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     run(|| async {
         let mut servers = prepare(3, 2);
         servers.iter_mut().for_each(|server| server.add_flags(&["--election-timeout=3000"]));
@@ -218,6 +216,7 @@ fn members_that_were_removed_or_lost_their_data_join_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_without_data_creates_no_second_cluster() {
     run(|| async {
         let (mut servers, all) = start_three().await;
@@ -233,6 +232,7 @@ fn a_member_without_data_creates_no_second_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_that_left_create_no_second_cluster() {
     run(|| async {
         let (mut servers, all) = start_three().await;

@@ -3,14 +3,10 @@
 use std::time::{Duration, Instant};
 
 use actd_replica::backup::current_second;
+use common::eventually_async;
 use serde_json::Value;
 
-use crate::{
-    common,
-    relay::Link,
-    run,
-    site::{Site, eventually},
-};
+use crate::cluster::{relay::Link, run, site::Site};
 
 /// A learner ships if there is one.
 const STANDBY: usize = 3;
@@ -24,7 +20,7 @@ async fn disturb_the_shipper(link: Link) {
     site.members[STANDBY].add_flag("--standby");
     site.members[STANDBY].start();
     let ships = |log: String| log.rfind("this member ships the backup") > log.rfind("another member ships the backup");
-    eventually(async || {
+    eventually_async(async || {
         site.write(0, 1).await;
         let shipping: Vec<usize> = (0..4).filter(|i| ships(site.members[*i].log())).collect();
         (shipping == [STANDBY]).then_some(()).ok_or(shipping)
@@ -38,13 +34,13 @@ async fn disturb_the_shipper(link: Link) {
     let began = Instant::now();
     site.write(0, 1).await;
     let second = current_second() + 1;
-    eventually(async || {
+    eventually_async(async || {
         site.write(0, 1).await;
         (0..3).any(|i| ships(site.members[i].log())).then_some(()).ok_or("no voter ships")
     })
     .await;
     println!("a voter has taken over after {:?}", began.elapsed());
-    eventually(async || (current_second() > second + 1).then_some(()).ok_or("the second has not passed")).await;
+    eventually_async(async || (current_second() > second + 1).then_some(()).ok_or("the second has not passed")).await;
     let answer = common::http_get(site.members[STANDBY].client_port, &format!("/revision?at={second}"));
     let answer: Value = serde_json::from_str(&answer.expect("an answer")).expect("JSON");
     assert_eq!(answer["revision"], Value::Null, "the standby claims to know a second");
@@ -52,7 +48,7 @@ async fn disturb_the_shipper(link: Link) {
     let restored = tempfile::tempdir().expect("create a directory");
     let flags =
         [format!("--from={url}"), format!("--at=@{second}"), format!("--data-dir={}", restored.path().display())];
-    eventually(async || {
+    eventually_async(async || {
         let listed = site.actdctl(0, &["backup", "list", "-w", "json", &flags[0]], "")?;
         let listed: Value = serde_json::from_str(&listed).expect("JSON");
         let last = listed["series"][0]["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
@@ -63,16 +59,19 @@ async fn disturb_the_shipper(link: Link) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_ships_the_backup_while_the_standby_is_cut_off() {
     run(|| disturb_the_shipper(Link { is_cut: true, delay: Duration::ZERO, reset_probability: 0.0 }));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_ships_the_backup_while_the_link_of_the_standby_is_slow() {
     run(|| disturb_the_shipper(Link { is_cut: false, delay: Duration::from_millis(700), reset_probability: 0.0 }));
 }
 
 #[test]
+#[ignore = "slow"]
 fn recover_says_that_the_backup_has_newer_data_than_the_survivor() {
     run(|| async {
         let dir = tempfile::tempdir().expect("create a directory");
@@ -82,7 +81,7 @@ fn recover_says_that_the_backup_has_newer_data_than_the_survivor() {
         site.write(0, 5).await;
         site.members[0].terminate().await;
         site.members[1].terminate().await;
-        let printed = eventually(async || site.actdctl(2, &["recover"], "")).await;
+        let printed = eventually_async(async || site.actdctl(2, &["recover"], "")).await;
         assert!(printed.contains("THE BACKUP HAS NEWER DATA") && printed.contains(&url), "{printed}");
     });
 }

@@ -17,17 +17,17 @@ use std::{
 use actd_client::{Client, Event, WatchCreateRequest, pb::etcdserverpb::CompactionRequest};
 use actd_control::backup::timeline::ROUND_GAP_MAX;
 use actd_replica::backup::{current_second, unix_time};
+use common::{calls::text, clock::Clock, eventually_async};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::{
-    common::{self, calls::text, clock::Clock},
+use crate::cluster::{
     members::{Member, TIMEOUT},
     relay::Link,
     run,
-    site::{Site, eventually},
+    site::Site,
 };
 
 /// Time that the cluster gets after a fault to choose a shipper, to compare clocks, and to write a new base.
@@ -70,7 +70,7 @@ impl Scene {
         let dir = tempfile::tempdir().expect("create a directory");
         let url = format!("--backup-url=file://{}/backup", dir.path().display());
         let site = Site::prepare(3, 3, &[&url, "--backup-keep=every 1s for 2h, every 30s for 2h"]);
-        let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+        let program = common::server_under_test();
         let clock_of = |member: &Member| Clock::new(&program, member.data_dir().parent()?);
         let clocks = site.members.iter().map(clock_of).collect::<Option<_>>()?;
         let client = Client::new(site.members.iter().map(Member::endpoint)).expect("a client");
@@ -106,7 +106,7 @@ impl Scene {
 
     /// Watches all changes up to now, and then compacts them.
     async fn watch_and_compact(&mut self) {
-        let revision = eventually(async || self.client.put("compacted", "").await).await;
+        let revision = eventually_async(async || self.client.put("compacted", "").await).await;
         let next = self.events.last().map_or(2, |event| event.revision + 1);
         let mut watch = self.client.watch(WatchCreateRequest::prefix("").from_revision(next)).await.expect("a watch");
         while self.events.last().is_none_or(|event| event.revision < revision) {
@@ -178,7 +178,7 @@ impl Scene {
     /// Runs a command that reads the backup while no member runs. Returns its output, or its error.
     fn read_backup(&self, args: &str) -> Result<String, String> {
         let url_flag = if args.starts_with("get") { "backup-url" } else { "from" };
-        let program = common::server_under_test(env!("CARGO_BIN_EXE_actd")).with_file_name("actdctl");
+        let program = common::server_under_test().with_file_name("actdctl");
         let mut command = Command::new(program);
         command.args(args.split(' ')).arg(format!("--{url_flag}=file://{}", self.path("backup").display()));
         let output = command.args(["--endpoints=unix:///nowhere", "--command-timeout=1ms"]).output().expect("it runs");
@@ -244,6 +244,7 @@ fn time_error(writes: &[Write], second: u64, revision: i64) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_second_is_restored_or_refused() {
     use Fault::*;
     let minutes = std::env::var("BACKUP_FAULT_MINUTES").map_or(0, |minutes| minutes.parse::<u64>().expect("a number"));
@@ -253,7 +254,7 @@ fn each_second_is_restored_or_refused() {
         let identity = serde_json::from_str::<Value>(&answer).expect("JSON")["identity"].as_str().map(str::to_owned);
         let (writes, mut writers) = (Arc::new(Mutex::new(Vec::new())), tokio::task::JoinSet::new());
         scene.site.members.iter().for_each(|member| _ = writers.spawn(keep_writing(member.endpoint(), writes.clone())));
-        eventually(async || scene.read_backup(&format!("get k --at=@{}", current_second() - 1))).await;
+        eventually_async(async || scene.read_backup(&format!("get k --at=@{}", current_second() - 1))).await;
 
         let (first_second, mut faults, mut counts) = (current_second(), Vec::new(), BTreeMap::<String, usize>::new());
         let mut quiet_seconds = BTreeSet::new();

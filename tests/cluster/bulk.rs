@@ -3,12 +3,13 @@
 use actd_client::pb::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
 
-use crate::{members::Cluster, rounds, run};
+use crate::cluster::{members::Cluster, rounds, run};
 
 const CLIENTS: usize = 64;
 const VALUE_BYTES: usize = 1_000_000;
 
 #[test]
+#[ignore = "slow"]
 fn large_values_cause_no_election() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;

@@ -11,14 +11,13 @@ use actd_client::pb::{
 };
 use actd_replica::backup::current_second;
 use actd_store::storage::{Bucket, Options, Storage, StoreDir, WriteBatch};
+use common::{calls::text, eventually_async};
 use prost::Message;
 use tonic::Code;
 
-use crate::{
-    common::{self, calls::text},
+use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
     run,
-    site::eventually,
 };
 
 /// Timeout for a member that compares its own data with that of the others. If a busy machine needs a tenth of a second
@@ -103,6 +102,7 @@ fn corrupted_data_raises_an_alarm_and_stops_writes() {
 const COMPACTION_CHECK_FLAGS: [&str; 2] = ["--compact-hash-check-time=1s", "--feature-gates=CompactHashCheck=true"];
 
 #[test]
+#[ignore = "slow"]
 fn corrupted_data_is_detected_after_a_compaction() {
     // Reference: semantics.md M-30, M-31, limits.md 12
     run(|| async {
@@ -161,6 +161,7 @@ async fn start_with_different_data(flags: &[&str]) -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_member_is_blamed_if_all_hashes_differ() {
     // Reference: semantics.md M-31, limits.md 12
     run(|| async {
@@ -199,6 +200,7 @@ async fn check_that_a_wrong_member_ends(mut cluster: Cluster, member: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_differs_from_a_quorum_ends() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
@@ -208,6 +210,7 @@ fn a_member_that_differs_from_a_quorum_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
     run(|| async {
         let dir = tempfile::tempdir().expect("create a directory");
@@ -220,7 +223,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
         let wrong = (0..3).filter(|i| *i != leader).min_by_key(|i| cluster.members[*i].id).expect("a follower");
         corrupt_member(&mut cluster, wrong).await;
         let read = |second: u64| {
-            let program = common::server_under_test(env!("CARGO_BIN_EXE_actd")).with_file_name("actdctl");
+            let program = common::server_under_test().with_file_name("actdctl");
             let args =
                 format!("get k --print-value-only --at=@{second} --backup-url={url} --endpoints=unix:///nowhere");
             let output = Command::new(program).args(args.split(' ')).arg("--command-timeout=1ms").output();
@@ -228,7 +231,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
         };
         let mut kv = cluster.members[leader].client().kv;
         let mut wait_for_value = async |expected: &str| {
-            eventually(async || {
+            eventually_async(async || {
                 let _ = kv.put(common::calls::put("other", "")).await;
                 let second = current_second() - 1;
                 let found = read(second);
@@ -241,7 +244,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
         // Another member may take over during the restart, and write a base before it hands the backup back.
         let mut lost_dirs = (0..).map(|n| dir.path().join(format!("lost-{n}")));
         let mut kv = cluster.members[leader].client().kv;
-        eventually(async || {
+        eventually_async(async || {
             let _ = kv.put(common::calls::put("other", "")).await;
             let found = read(current_second() - 1);
             if found.starts_with("right") && shipping() == [wrong] {
@@ -259,9 +262,10 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_member_that_differs_from_members_of_etcd_ends() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
-    let actd = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let etcd = common::tool("etcd");
+    let actd = common::server_under_test();
     run(|| async {
         let cluster = Cluster::start_programs(&[actd, etcd.clone(), etcd], &[]).await;
         check_that_a_wrong_member_ends(cluster, 0).await;
@@ -269,6 +273,7 @@ fn a_member_that_differs_from_members_of_etcd_ends() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_member_ends_if_all_differ() {
     run(|| async {
         let mut cluster = start_with_different_data(&[]).await;

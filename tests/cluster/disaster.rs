@@ -1,14 +1,12 @@
 //! Lost disks: a cluster that has lost its quorum is rebuilt from the data of one member, and a member that has lost
 //! acknowledged data cannot return with its old ID.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Instant};
 
 use actd_client::pb::etcdserverpb::{HashKvRequest, LeaseGrantRequest, MemberListRequest, PutRequest, RangeRequest};
+use common::eventually_async;
 
-use crate::{
+use crate::cluster::{
     SHORT_LOG_FLAGS,
     members::{Cluster, TIMEOUT},
     run,
@@ -122,6 +120,7 @@ async fn wait_until_ended_because_of_lost_data(cluster: &mut Cluster, member: us
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_without_its_data_must_join_with_a_new_id() {
     // Reference: semantics.md D-26
     run(|| async {
@@ -152,6 +151,7 @@ fn a_member_without_its_data_must_join_with_a_new_id() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_an_old_copy_of_its_data_does_not_start() {
     run(|| async {
         // The election timeout is long, so that the leader does not step down while both followers are stopped.
@@ -185,11 +185,10 @@ fn a_member_with_an_old_copy_of_its_data_does_not_start() {
         let elections_before = elections(&cluster);
         cluster.members[leader].kill();
         cluster.restart(lagging);
-        let deadline = Instant::now() + TIMEOUT;
-        while elections(&cluster) == elections_before {
-            assert!(Instant::now() < deadline, "the remaining member starts no election");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || {
+            (elections(&cluster) != elections_before).then_some(()).ok_or("the remaining member starts no election")
+        })
+        .await;
         cluster.restart(leader);
         let leader = cluster.wait_for_leader().await;
         assert_eq!(count_keys(&cluster, leader).await, 6);

@@ -5,20 +5,19 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::Instant,
 };
 
 use actd_client::pb::etcdserverpb::{
     PutRequest,
     compare::{CompareResult, TargetUnion},
 };
+use common::{
+    calls::{Op, compare, conditional_txn, put},
+    eventually,
+};
 
-use crate::{
-    common::{
-        self,
-        calls::{Op, compare, conditional_txn, put},
-    },
-    members::{Cluster, Member, TIMEOUT},
+use crate::cluster::{
+    members::{Cluster, Member},
     run,
 };
 
@@ -31,8 +30,7 @@ const FAILING_READS: (&str, &str) = ("pread64", "error=EIO:when=1");
 pub struct DiskFault(Child);
 
 impl DiskFault {
-    /// Returns `None` if this user may not trace other processes.
-    pub fn start(strace: &Path, pid: u32, (call, effect): (&str, &str)) -> Option<Self> {
+    pub fn start(strace: &Path, pid: u32, (call, effect): (&str, &str)) -> Self {
         let child = Command::new(strace)
             .args(["-f", "-qq", "-e", &format!("trace={call}"), "-e", &format!("inject={call}:{effect}")])
             .args(["-o", "/dev/null"])
@@ -41,16 +39,12 @@ impl DiskFault {
             .spawn()
             .expect("run strace");
         let mut fault = Self(child);
-        let deadline = Instant::now() + TIMEOUT;
-        while !is_every_thread_traced(pid) {
-            if fault.0.try_wait().expect("wait for strace").is_some() {
-                common::skip_test("strace may not attach to other processes; run the test as root");
-                return None;
-            }
-            assert!(Instant::now() < deadline, "strace does not attach to the process");
-            common::pause();
-        }
-        Some(fault)
+        eventually("strace attaches to the process", || {
+            let has_ended = fault.0.try_wait().expect("wait for strace").is_some();
+            assert!(!has_ended, "strace may not attach to other processes; run the test as root");
+            is_every_thread_traced(pid)
+        });
+        fault
     }
 }
 
@@ -95,8 +89,9 @@ async fn expect_end(member: &mut Member, nth: usize) {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     run(|| async {
         // Without this flag, members hash all their data after ten seconds, which puts the old value into the cache.
         let mut cluster = Cluster::start(3, &["--corrupt-check-time=1h"]).await;
@@ -118,9 +113,7 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
         cluster.members[failing].terminate().await;
         cluster.restart(failing);
         cluster.wait_for_agreement().await;
-        let Some(failing_reads) = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS) else {
-            return;
-        };
+        let failing_reads = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS);
         assert!(client.txn(change_if_old("q1")).await.expect("the others are healthy").succeeded);
         expect_end(&mut cluster.members[failing], 1).await;
         drop(failing_reads);
@@ -142,8 +135,7 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
         cluster.members[failing].terminate().await;
         cluster.restart(failing);
         cluster.wait_for_agreement().await;
-        let failing_reads = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS)
-            .expect("strace has attached before");
+        let failing_reads = DiskFault::start(&strace, cluster.members[failing].pid(), FAILING_READS);
         let request = PutRequest { prev_kv: true, ..put("k", "new") };
         cluster.members[failing].client().put(request).await.expect_err("the previous record cannot be read");
         expect_end(&mut cluster.members[failing], 3).await;

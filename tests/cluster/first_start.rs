@@ -6,12 +6,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
-    common,
-    members::Member,
-    run,
-    site::{Site, eventually},
-};
+use common::eventually_async;
+
+use crate::cluster::{members::Member, run, site::Site};
 
 const ALL_THREE: &str = "m0 m1 m2";
 const SAVED_KEYS: usize = 20;
@@ -19,7 +16,7 @@ const SPLIT: &str = "Two clusters with different data have the same ID";
 
 /// Waits until the member `i` logs that it waits because of `reason`. Fails if it serves instead.
 async fn expect_waiting(site: &mut Site, i: usize, reason: &str) {
-    let has_logged = eventually(async || match site.members[i].log().contains(reason) {
+    let has_logged = eventually_async(async || match site.members[i].log().contains(reason) {
         true => Ok(true),
         false => site.read(i).await.map(|_| false).map_err(|_| format!("m{i} does not log {reason:?}")),
     });
@@ -74,6 +71,7 @@ fn an_empty_member_gets_the_data_of_a_restored_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn empty_members_wait_beside_a_restored_minority() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
@@ -89,6 +87,7 @@ fn empty_members_wait_beside_a_restored_minority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
@@ -107,6 +106,7 @@ fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_share() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;
@@ -116,7 +116,7 @@ fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_shar
             let _ = std::fs::remove_file(identity);
         }
         start(&mut site, &[0, 1, 2]);
-        eventually(async || files.iter().all(|file| file.exists()).then_some(()).ok_or("no identity yet")).await;
+        eventually_async(async || files.iter().all(|file| file.exists()).then_some(()).ok_or("no identity yet")).await;
         expect_serving(&mut site, &[0, 1, 2]).await;
         site.acknowledged.retain(|key| key["key/".len()..].parse().is_ok_and(|number: usize| number < SAVED_KEYS));
         site.members[2].kill();
@@ -124,7 +124,8 @@ fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_shar
         [0, 1].into_iter().for_each(|i| site.restore(i, &file));
         // Without a quorum, this member has no random identity yet.
         start(&mut site, &[0]);
-        eventually(async || common::http_get(site.members[0].peer_port, "/members").ok_or("it has not started")).await;
+        eventually_async(async || common::http_get(site.members[0].peer_port, "/members").ok_or("it has not started"))
+            .await;
         start(&mut site, &[2]);
         site.wait_for_doctor(2, SPLIT).await;
         site.members[2].kill();
@@ -134,6 +135,7 @@ fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_shar
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unrelated_cluster_at_the_address_of_a_lost_member_does_not_join() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -151,6 +153,7 @@ fn an_unrelated_cluster_at_the_address_of_a_lost_member_does_not_join() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_of_an_earlier_cluster_does_not_mix_with_a_new_one() {
     run(|| async {
         let mut site = Site::start(3, 3, &["--initial-cluster-state=new"]).await;
@@ -168,12 +171,14 @@ fn a_member_of_an_earlier_cluster_does_not_mix_with_a_new_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_view_gives_no_wiped_member_its_id() {
     run(|| async {
         let mut site = Site::prepare(3, 3, &[]);
         start(&mut site, &[0, 1, 2]);
         let has_log = |i: usize| site.members[i].data_dir().join("member/wal").exists();
-        eventually(async || (has_log(2) && (has_log(0) || has_log(1))).then_some(()).ok_or("no cluster yet")).await;
+        eventually_async(async || (has_log(2) && (has_log(0) || has_log(1))).then_some(()).ok_or("no cluster yet"))
+            .await;
         // This member never learns that the others have started.
         site.cut_off(&[2]);
         site.write(0, 20).await;
@@ -190,8 +195,9 @@ fn an_old_view_gives_no_wiped_member_its_id() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_first_start_completes_although_members_are_killed_at_each_sync() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     /// After the log is created, a start needs this many syncs until the token is deleted and the store exists.
     const SYNCS_WITH_LOG: usize = 4;
     run(|| async {
@@ -201,7 +207,8 @@ fn a_first_start_completes_although_members_are_killed_at_each_sync() {
         let mut steps = [(false, 0); 3];
         while steps.iter().any(|step| *step <= (true, SYNCS_WITH_LOG)) {
             let is_due = |member: &mut Member| !member.is_running() || member.has_ended();
-            let i = eventually(async || site.members.iter_mut().position(is_due).ok_or("no member is killed")).await;
+            let i =
+                eventually_async(async || site.members.iter_mut().position(is_due).ok_or("no member is killed")).await;
             let member = &mut site.members[i];
             let has_log = member.data_dir().join("member/wal").exists();
             steps[i] = (has_log, if steps[i].0 == has_log { steps[i].1 + 1 } else { 1 });
@@ -218,6 +225,7 @@ fn a_first_start_completes_although_members_are_killed_at_each_sync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_only_initial_member_creates_no_second_cluster() {
     run(|| async {
         let mut site = Site::start(3, 1, &[]).await;
@@ -231,7 +239,7 @@ fn the_only_initial_member_creates_no_second_cluster() {
         // An operator removes the lost member before it returns.
         let id = format!("{:x}", site.id_of(0).await);
         wipe(&mut site, &[0]);
-        eventually(async || site.actdctl(1, &["member", "remove", &id], "")).await;
+        eventually_async(async || site.actdctl(1, &["member", "remove", &id], "")).await;
         start(&mut site, &[0]);
         expect_serving(&mut site, &[0, 1, 2]).await;
 
@@ -243,6 +251,7 @@ fn the_only_initial_member_creates_no_second_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn voters_that_return_empty_join_the_standby_that_has_recovered_the_cluster() {
     run(|| async {
         let mut site = Site::start(4, 3, &[]).await;
@@ -251,12 +260,13 @@ fn voters_that_return_empty_join_the_standby_that_has_recovered_the_cluster() {
         site.write(0, 10).await;
         site.wait_for_members(0, "m0 m1 m2 m3?").await;
         let get = ["get", "key/9", "--consistency=s"];
-        eventually(async || site.actdctl(3, &get, "").ok().filter(|found| !found.is_empty()).ok_or("too old")).await;
+        eventually_async(async || site.actdctl(3, &get, "").ok().filter(|found| !found.is_empty()).ok_or("too old"))
+            .await;
         wipe(&mut site, &[0, 1, 2]);
         recover(&site, 3, ALL_THREE);
         start(&mut site, &[0, 1, 2]);
         // Two of them become voters again. Learners do not serve.
-        eventually(async || {
+        eventually_async(async || {
             let serving = site.check().await;
             (serving.len() >= 3).then_some(()).ok_or(serving)
         })
@@ -265,6 +275,7 @@ fn voters_that_return_empty_join_the_standby_that_has_recovered_the_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wiped_initial_members_wait_for_the_later_ones() {
     run(|| async {
         let mut site = Site::start(3, 2, &[]).await;
@@ -290,7 +301,7 @@ fn wiped_initial_members_wait_for_the_later_ones() {
 
 /// Waits until the backup has this number of series with a base. Returns their names, oldest first.
 async fn wait_for_series(backup: &Path, count: usize) -> Vec<String> {
-    eventually(async || {
+    eventually_async(async || {
         let dirs = std::fs::read_dir(backup).expect("the directory exists").flatten();
         // The name of an incomplete upload contains `#`.
         let is_complete = |base: std::fs::DirEntry| !base.file_name().to_string_lossy().contains('#');
@@ -305,6 +316,7 @@ async fn wait_for_series(backup: &Path, count: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_blocks_a_new_cluster_until_it_is_abandoned() {
     run(|| async {
         let backup = tempfile::tempdir().expect("a directory");
@@ -330,6 +342,7 @@ fn a_backup_blocks_a_new_cluster_until_it_is_abandoned() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unreachable_backup_only_delays_a_new_cluster() {
     run(|| async {
         let mut site = Site::start(1, 1, &["--backup-url=/dev/null/backup"]).await;
@@ -339,6 +352,7 @@ fn an_unreachable_backup_only_delays_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_cluster_does_not_continue_the_backup_of_an_equal_one() {
     run(|| async {
         let backup = tempfile::tempdir().expect("a directory");
@@ -353,6 +367,7 @@ fn a_new_cluster_does_not_continue_the_backup_of_an_equal_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_majority_that_was_only_cut_off_keeps_its_data_after_a_recovery() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -370,7 +385,7 @@ fn a_majority_that_was_only_cut_off_keeps_its_data_after_a_recovery() {
 
         // The majority removes the recovered member, which goes on and still reports the split.
         let remove = ["member", "remove", &format!("{:x}", site.id_of(0).await)].map(str::to_owned);
-        eventually(async || site.actdctl(1, &remove.each_ref().map(String::as_str), "")).await;
+        eventually_async(async || site.actdctl(1, &remove.each_ref().map(String::as_str), "")).await;
         site.members[0].kill();
         start(&mut site, &[0]);
         site.wait_for_doctor(0, SPLIT).await;
@@ -384,8 +399,9 @@ fn a_majority_that_was_only_cut_off_keeps_its_data_after_a_recovery() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_recovery_completes_although_the_survivor_is_killed() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
         site.write(0, 5).await;
@@ -401,7 +417,7 @@ fn a_recovery_completes_although_the_survivor_is_killed() {
         let data_dir = format!("--data-dir={}", site.members[0].data_dir().display());
         let mut command = site.actdctl_command(0, &["recover", &data_dir]).spawn().expect("actdctl starts");
         command.stdin.take().expect("a pipe").write_all(b"m1 m2\n").expect("it reads the names");
-        eventually(async || (identity() != before).then_some(()).ok_or("the recovery has not begun")).await;
+        eventually_async(async || (identity() != before).then_some(()).ok_or("the recovery has not begun")).await;
         site.members[0].kill();
         start(&mut site, &[0]);
         site.wait_until_serving(0).await;
@@ -411,6 +427,7 @@ fn a_recovery_completes_although_the_survivor_is_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_newer_writes_keeps_them_after_a_recovery() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;

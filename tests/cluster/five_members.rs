@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{
+use crate::cluster::{
     SHORT_LOG_FLAGS, WRITE_PAUSE_MAX, WRITERS, WRITES_PER_STEP, load::Load, members::Cluster,
     restart_members_under_load, rounds, run, run_without_fault,
 };
 
 #[test]
+#[ignore = "slow"]
 fn killing_two_of_five_members_loses_no_writes() {
     run(|| async {
         let mut cluster = Cluster::start(5, &SHORT_LOG_FLAGS).await;
@@ -41,6 +42,7 @@ fn killing_two_of_five_members_loses_no_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_of_five_recovers_from_a_partition() {
     run(|| async {
         let cluster = Cluster::start(5, &SHORT_LOG_FLAGS).await;
@@ -73,6 +75,7 @@ fn a_cluster_of_five_recovers_from_a_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_of_five_members_transfers_leadership() {
     // Reference: semantics.md C-44
     run(|| restart_members_under_load(5, 17));

@@ -6,16 +6,12 @@ use actd_client::pb::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     MoveLeaderRequest, alarm_request::AlarmAction,
 };
+use common::{Client, calls::put};
 use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    common::{self, Client, calls::put},
-    disk_errors::DiskFault,
-    members::Cluster,
-    rounds, run,
-};
+use crate::cluster::{disk_errors::DiskFault, members::Cluster, rounds, run};
 
 const TTL: i64 = 10;
 /// Number of streams for renewals. Each stream renews an equal part of the leases.
@@ -72,6 +68,7 @@ fn a_new_leader_knows_all_leases() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn renewals_through_a_follower_reuse_connections() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
@@ -105,6 +102,7 @@ async fn renew_lease(client: &Client, id: i64) -> i64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn renewals_of_expired_leases_do_not_delay_other_renewals() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
@@ -153,16 +151,17 @@ fn renewals_of_expired_leases_do_not_delay_other_renewals() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn slow_syncs_of_the_leader_neither_extend_leases_nor_starve_renewals() {
     const SHORT_TTL: i64 = 5;
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     run(|| async {
         // With this timeout, the leader does not hand over because of its disk.
         let cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
         let (leader, term) = cluster.wait_for_agreement().await;
         let mut client = cluster.members[(leader + 1) % 3].client();
         let slow_syncs = ("fdatasync", "delay_enter=570ms");
-        let Some(fault) = DiskFault::start(&strace, cluster.members[leader].pid(), slow_syncs) else { return };
+        let fault = DiskFault::start(&strace, cluster.members[leader].pid(), slow_syncs);
         let renewed = join_all((0..30).map(async |_| client.clone().grant(TTL).await)).await;
         let (abandoned, began) = (client.grant(SHORT_TTL).await, Instant::now());
         let (sender, requests) = tokio::sync::mpsc::channel(renewed.len());

@@ -18,12 +18,12 @@ use actd_client::pb::{
     record::KeyValue,
 };
 use bytes::Bytes;
+use common::{Client, EventRecord};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{sync::mpsc::Sender, task::JoinSet};
 use tonic::{Code, Status};
 
-use crate::{
-    common::{Client, EventRecord},
+use crate::cluster::{
     history::{self, Call, Event, Operation, Outcome, Record},
     members::{Cluster, Member, TIMEOUT},
 };

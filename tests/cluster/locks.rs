@@ -5,7 +5,7 @@ use actd_client::pb::{
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 
-use crate::{
+use crate::cluster::{
     members::{Cluster, TIMEOUT},
     run,
 };

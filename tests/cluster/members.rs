@@ -11,15 +11,13 @@ use actd_client::pb::etcdserverpb::{
     HashKvRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
 };
 use actd_store::cluster::bootstrap::InitialCluster;
+use common::Client;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{
-    common::{self, Client},
-    relay::Network,
-};
+use crate::cluster::relay::Network;
 
 /// Timeout for everything that a test waits for.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
@@ -260,7 +258,7 @@ impl Drop for Member {
 impl Cluster {
     /// Starts a new cluster of `n` members and waits for a leader.
     pub async fn start(n: usize, flags: &[&str]) -> Self {
-        Self::start_program(common::server_under_test(env!("CARGO_BIN_EXE_actd")), n, flags).await
+        Self::start_program(common::server_under_test(), n, flags).await
     }
 
     /// Like `start`, but with this program instead of actd.

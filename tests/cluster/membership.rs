@@ -11,11 +11,11 @@ use actd_client::pb::etcdserverpb::{
 };
 use actd_replica::peer::client::{Client as PeerClient, Error};
 use actd_store::{cluster::Refusal, request};
+use common::Client;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Status};
 
-use crate::{
-    common::Client,
+use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
     problems::set_state,
     run,
@@ -173,6 +173,7 @@ fn invalid_downgrades_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unsafe_membership_changes_are_refused() {
     // Reference: semantics.md C-9, C-10, C-15
     run(|| async {
@@ -205,6 +206,7 @@ fn unsafe_membership_changes_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_member_forwards_promotions_to_the_leader() {
     // Reference: semantics.md C-22, http.md 4.3
     // Every member returns the errors of the leader.
@@ -225,6 +227,7 @@ fn every_member_forwards_promotions_to_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_that_lags_cannot_be_promoted_because_it_is_no_learner() {
     // Reference: semantics.md C-21
     run(|| async {
@@ -242,6 +245,7 @@ fn a_voter_that_lags_cannot_be_promoted_because_it_is_no_learner() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_member_joins_although_some_members_do_not_list_it_yet() {
     run(|| async {
         let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]).await;
@@ -379,6 +383,7 @@ fn removed_members_exit_and_cannot_be_restarted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_without_a_quorum_return_errors() {
     // Reference: semantics.md C-3, D-12, D-16, G-8, KV-26, KV-31, W-54
     run(|| async {
@@ -434,6 +439,7 @@ fn members_without_a_quorum_return_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn streams_that_require_a_leader_fail_without_a_leader() {
     // Reference: semantics.md W-47, W-48, W-49
     run(|| async {
@@ -494,6 +500,7 @@ fn streams_that_require_a_leader_fail_without_a_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_leader_exits_and_cannot_be_restarted() {
     // Reference: semantics.md C-16, C-17
     run(|| async {
@@ -572,6 +579,7 @@ fn writes_to_one_member_are_visible_on_all_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_warn_if_they_apply_entries_with_different_settings() {
     run(|| async {
         let mut cluster = Cluster::start(2, &[]).await;

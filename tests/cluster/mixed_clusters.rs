@@ -7,8 +7,8 @@ use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
 
-use crate::{
-    SHORT_LOG_FLAGS, WRITERS, WRITES_PER_STEP, common,
+use crate::cluster::{
+    SHORT_LOG_FLAGS, WRITERS, WRITES_PER_STEP,
     load::Load,
     members::{Cluster, TIMEOUT},
     run,
@@ -68,14 +68,15 @@ async fn transfer_leadership(cluster: &Cluster, target: usize) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn actd_joins_a_cluster_of_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     run(|| async {
         let mut cluster = Cluster::start_program(etcd, 2, &["--snapshot-count=50"]).await;
         for i in 0..100 {
             put_with_retries(&cluster, i % 2, &format!("early-{i}"), "x").await;
         }
-        cluster.program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+        cluster.program = common::server_under_test();
         cluster.flags = SHORT_LOG_FLAGS.map(str::to_owned).to_vec();
         let actd_member = cluster.add(0, false).await;
         cluster.wait_until_equal().await;
@@ -110,12 +111,13 @@ fn actd_joins_a_cluster_of_etcd() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn actd_and_etcd_start_a_cluster_together() {
     // Reference: semantics.md C-36
     // Before the cluster version is set, actd must write only entries that the oldest release in the cluster can read,
     // because etcd 3.4 exits on unknown entries.
-    let Some(etcd) = common::require_tool("etcd") else { return };
-    let actd = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let etcd = common::tool("etcd");
+    let actd = common::server_under_test();
     run(|| async {
         for actd_member in 0..3 {
             let mut programs = [etcd.clone(), etcd.clone(), etcd.clone()];
@@ -175,13 +177,14 @@ async fn put_until_snapshot_needed(cluster: &Cluster, leader: usize) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_members_can_be_replaced_by_actd_under_load() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     run(|| async {
         let mut cluster = Cluster::start_program(etcd, 3, &["--snapshot-count=50"]).await;
         let leader = cluster.wait_for_leader().await;
         put_until_snapshot_needed(&cluster, leader).await;
-        cluster.program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+        cluster.program = common::server_under_test();
         cluster.flags = SHORT_LOG_FLAGS.map(str::to_owned).to_vec();
         let load = Load::start_without_progress_requests(&cluster, WRITERS, 13);
         for round in 0..3 {

@@ -7,13 +7,10 @@ use std::{
 };
 
 use actd_client::admin::problems::Problem;
+use common::calls::{delete, put};
 use serde_json::Value;
 
-use crate::{
-    common::{
-        self,
-        calls::{delete, put},
-    },
+use crate::cluster::{
     load::Load,
     members::{Cluster, Member, TIMEOUT},
     run,
@@ -80,13 +77,14 @@ async fn expect_problems(member: &Member, expected: &[&str]) -> String {
 /// Runs `actdctl doctor` with one endpoint. Its first line must appear within two seconds.
 fn doctor(endpoint: &str) -> String {
     let began = Instant::now();
-    let output = Command::new(env!("CARGO_BIN_EXE_actdctl")).args(["--endpoints", endpoint, "doctor"]).output();
+    let output = Command::new(common::actdctl()).args(["--endpoints", endpoint, "doctor"]).output();
     let output = output.expect("actdctl runs");
     println!("  doctor: {:?} in {:?}", output.status.code(), began.elapsed());
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_tool_reports_the_problems_of_a_cluster() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
@@ -166,10 +164,11 @@ pub fn set_state(port: u16, actor: &str, state: &str) -> bool {
     let endpoint = format!("http://127.0.0.1:{port}");
     let setting = format!("state={state}");
     let args = ["--endpoints", &endpoint, "actors", "set", actor, &setting];
-    Command::new(env!("CARGO_BIN_EXE_actdctl")).args(args).status().expect("actdctl runs").success()
+    Command::new(common::actdctl()).args(args).status().expect("actdctl runs").success()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
@@ -217,6 +216,7 @@ fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mixed_load_causes_no_false_alarm() {
     run(|| async {
         // The full form takes a minute.

@@ -20,7 +20,7 @@ use tokio::{
     sync::watch,
 };
 
-use crate::sockets::{self, Owner};
+use crate::cluster::sockets::{self, Owner};
 
 /// The state of a link from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq)]

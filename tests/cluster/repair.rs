@@ -9,20 +9,14 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{LeaseTimeToLiveRequest, MoveLeaderRequest};
+use common::{
+    calls::{delete_range, put},
+    disk::SmallFileSystem,
+    eventually_async,
+};
 use tokio::time::timeout;
 
-use crate::{
-    SHORT_LOG_FLAGS,
-    common::{
-        self,
-        calls::{delete_range, put},
-        disk::SmallFileSystem,
-    },
-    problems::set_state,
-    relay::Link,
-    run,
-    site::{Site, eventually},
-};
+use crate::cluster::{SHORT_LOG_FLAGS, problems::set_state, relay::Link, run, site::Site};
 
 /// Long enough that a busy machine does not make a running member look gone.
 const REPLACE_SOON: &str = "--replace-after=4s";
@@ -50,7 +44,7 @@ async fn start_with_standby(flags: &[&str]) -> Site {
 
 async fn make_leader(site: &Site, i: usize) {
     let target_id = site.id_of(i).await;
-    eventually(async || {
+    eventually_async(async || {
         for member in site.members.iter().filter(|member| member.is_running()) {
             let mut client = member.client().maintenance;
             // Only the leader accepts the request.
@@ -66,11 +60,12 @@ async fn write_bulk(site: &Site, count: usize, bytes: usize) {
     let mut value = vec![0; bytes];
     fs::File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut value)).expect("random bytes");
     for n in 0..count {
-        eventually(async || site.members[0].client().put(put(format!("bulk/{n}"), value.clone())).await).await;
+        eventually_async(async || site.members[0].client().put(put(format!("bulk/{n}"), value.clone())).await).await;
     }
 }
 
 #[test]
+#[ignore = "slow"]
 fn standbys_join_while_max_learners_differs_between_members() {
     run(|| async {
         let mut site = Site::start(6, 3, &[]).await;
@@ -95,6 +90,7 @@ fn standbys_join_while_max_learners_differs_between_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lease_has_the_same_ttl_on_members_with_different_settings() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -109,7 +105,7 @@ fn a_lease_has_the_same_ttl_on_members_with_different_settings() {
             let ask = async || {
                 site.members[1].client().lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await
             };
-            assert_eq!(eventually(ask).await.into_inner().granted_ttl, 55);
+            assert_eq!(eventually_async(ask).await.into_inner().granted_ttl, 55);
             // Without its data, the member applies the whole log again.
             make_leader(&site, 0).await;
             site.wipe(1);
@@ -121,6 +117,7 @@ fn a_lease_has_the_same_ttl_on_members_with_different_settings() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_refuses_its_own_removal_while_another_one_is_down() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -134,6 +131,7 @@ fn a_member_refuses_its_own_removal_while_another_one_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_leaves_only_when_the_others_have_a_quorum() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -142,7 +140,7 @@ fn a_member_leaves_only_when_the_others_have_a_quorum() {
         // The connections of this member stay open.
         site.members[2].pause();
         let mut leave = site.actdctl_command(0, &["member", "leave"]).spawn().expect("actdctl starts");
-        eventually(async || {
+        eventually_async(async || {
             assert_eq!(leave.try_wait().expect("actdctl exists"), None, "the member has left");
             site.members[0].log().contains("cannot leave the cluster yet").then_some(()).ok_or("it does not wait")
         })
@@ -157,6 +155,7 @@ fn a_member_leaves_only_when_the_others_have_a_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_stays_if_leave_was_killed_without_a_quorum() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -168,7 +167,7 @@ fn a_member_stays_if_leave_was_killed_without_a_quorum() {
         site.wait_for_log(0, "leaving the cluster, as a client requested").await;
         leave.kill().and_then(|()| leave.wait()).expect("actdctl ends");
         site.members[1..].iter_mut().for_each(|member| member.start());
-        eventually(async || {
+        eventually_async(async || {
             assert!(!site.members[0].has_ended(), "the member has left");
             site.members[0].log().contains("stopped leaving the cluster").then_some(()).ok_or("it still tries")
         })
@@ -183,7 +182,7 @@ fn a_member_stays_if_leave_was_killed_without_a_quorum() {
 /// Checks that the standby takes the place of m2, so that the cluster survives the next failure.
 async fn expect_replacement_of_bad_disk(mut site: Site) {
     // Right after its start, a member with a full disk still stores entries, because the quorum may need it.
-    eventually(async || {
+    eventually_async(async || {
         site.write(0, 1).await;
         let printed = site.actdctl(0, &["doctor"], "").unwrap_or_else(|printed| printed);
         if printed.contains("m2 stored nothing for") { Ok(()) } else { Err(printed) }
@@ -197,6 +196,7 @@ async fn expect_replacement_of_bad_disk(mut site: Site) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_whose_disk_hangs_is_replaced() {
     run(|| async {
         let site = start_with_standby(&[REPLACE_SOON]).await;
@@ -206,6 +206,7 @@ fn a_voter_whose_disk_hangs_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_whose_disk_is_full_is_replaced() {
     run(|| async {
         let mut site = start_with_standby(&[REPLACE_SOON]).await;
@@ -217,6 +218,7 @@ fn a_voter_whose_disk_is_full_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_that_receives_a_slow_snapshot_is_not_replaced() {
     run(|| async {
         let mut site = start_with_standby(&[REPLACE_SOON, SHORT_LOG_FLAGS[0], SHORT_LOG_FLAGS[1]]).await;
@@ -241,6 +243,7 @@ fn a_voter_that_receives_a_slow_snapshot_is_not_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wiped_voter_is_not_removed_while_its_successor_has_no_place() {
     run(|| async {
         let mut site = start_with_standby(&[]).await;
@@ -258,6 +261,7 @@ fn a_wiped_voter_is_not_removed_while_its_successor_has_no_place() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_standby_loses_its_place_and_returns_as_a_standby() {
     run(|| async {
         let mut site = start_with_standby(&[REPLACE_SOON]).await;
@@ -274,6 +278,7 @@ fn a_dead_standby_loses_its_place_and_returns_as_a_standby() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_is_not_removed_because_somebody_else_names_its_url() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;
@@ -294,10 +299,9 @@ fn a_voter_is_not_removed_because_somebody_else_names_its_url() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_with_a_full_disk_survives_the_loss_of_another_voter_and_the_advice_repairs_it() {
-    let Some(disk) = SmallFileSystem::new(200) else {
-        return common::skip_test("a small file system cannot be mounted here");
-    };
+    let disk = SmallFileSystem::new(200);
     run(|| async {
         let mut site = Site::prepare(3, 3, &[]);
         let data_dir = disk.0.path().join("data");
@@ -326,7 +330,7 @@ fn a_member_with_a_full_disk_survives_the_loss_of_another_voter_and_the_advice_r
         site.wait_for_doctor(0, "Start members that are missing").await;
         site.members[1].start();
         site.wait_for_doctor(0, "stop this member, empty its data directory").await;
-        eventually(async || delete_bulk(&site).await).await;
+        eventually_async(async || delete_bulk(&site).await).await;
         site.actdctl(0, &["compaction", "now"], "").expect("the others work");
         site.members[2].terminate().await;
         fs::remove_dir_all(&data_dir).expect("delete the data");

@@ -3,36 +3,20 @@
 
 use std::{
     collections::BTreeSet,
-    fmt::Debug,
     io::Write,
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest};
-use tokio::time::{sleep, timeout};
+use common::eventually_async;
+use tokio::time::timeout;
 
-use crate::{
-    common,
-    members::{Member, TIMEOUT},
-    relay::Network,
-};
+use crate::cluster::{members::Member, relay::Network};
 
 /// Time limit for one call to a member that may not serve.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Repeats `attempt` until it succeeds.
-pub async fn eventually<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
-            Ok(result) => return result,
-            Err(e) => assert!(Instant::now() < deadline, "{e:?}"),
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-}
 
 /// The members m0, m1 and so on. Their IDs change when they are replaced, so the relay knows them by their positions.
 pub struct Site {
@@ -108,7 +92,7 @@ impl Site {
     /// Writes `count` new keys through the member `i`, and waits until each one is acknowledged.
     pub async fn write(&mut self, i: usize, count: usize) {
         for _ in 0..count {
-            eventually(async || self.try_write(i).await).await;
+            eventually_async(async || self.try_write(i).await).await;
         }
     }
 
@@ -122,12 +106,12 @@ impl Site {
     }
 
     pub async fn wait_until_serving(&self, i: usize) {
-        eventually(async || self.read(i).await.map_err(|e| format!("m{i} does not serve: {e}"))).await;
+        eventually_async(async || self.read(i).await.map_err(|e| format!("m{i} does not serve: {e}"))).await;
     }
 
     /// Waits until the member `i` lists exactly these members, sorted by name. The names of learners end with `?`.
     pub async fn wait_for_members(&self, i: usize, expected: &str) {
-        eventually(async || {
+        eventually_async(async || {
             let mut cluster = self.members[i].client().cluster;
             let list = timeout(CALL_TIMEOUT, cluster.member_list(MemberListRequest { linearizable: true })).await;
             let members = list.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?.into_inner().members;
@@ -141,18 +125,18 @@ impl Site {
 
     /// Returns the ID that the member `i` has in its cluster now.
     pub async fn id_of(&self, i: usize) -> u64 {
-        let status = eventually(async || self.members[i].status().await.ok_or("no status")).await;
+        let status = eventually_async(async || self.members[i].status().await.ok_or("no status")).await;
         status.header.expect("a header").member_id
     }
 
     pub async fn wait_for_log(&self, i: usize, text: &str) {
         let is_logged = || self.members[i].log().contains(text);
-        eventually(async || is_logged().then_some(()).ok_or_else(|| format!("m{i} does not log {text:?}"))).await;
+        eventually_async(async || is_logged().then_some(()).ok_or_else(|| format!("m{i} does not log {text:?}"))).await;
     }
 
     /// Waits until `actdctl doctor` prints `text` for the member `i`. Returns all that it has printed.
     pub async fn wait_for_doctor(&self, i: usize, text: &str) -> String {
-        eventually(async || {
+        eventually_async(async || {
             let printed = self.actdctl(i, &["doctor"], "").unwrap_or_else(|printed| printed);
             if printed.contains(text) { Ok(printed) } else { Err(format!("expected {text:?} in: {printed}")) }
         })
@@ -187,7 +171,7 @@ impl Site {
             self.write(*i, 1).await;
         }
         for i in &serving {
-            let found = eventually(async || self.read(*i).await).await;
+            let found = eventually_async(async || self.read(*i).await).await;
             let missing = self.acknowledged.difference(&found).count();
             assert_eq!(missing, 0, "m{i} lacks {missing} of {} acknowledged writes", self.acknowledged.len());
         }
@@ -196,5 +180,5 @@ impl Site {
 }
 
 fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
+    common::server_under_test()
 }

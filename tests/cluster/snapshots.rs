@@ -16,7 +16,7 @@ use actd_client::pb::etcdserverpb::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::task::JoinSet;
 
-use crate::{
+use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
     rounds, run,
 };
@@ -232,6 +232,7 @@ async fn wait_until_consistent(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_receiver_recovers_after_a_crash_at_any_stage() {
     // Reference: semantics.md D-26
     run(|| async {
@@ -288,6 +289,7 @@ fn a_receiver_recovers_after_a_crash_at_any_stage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_followers_can_receive_snapshots_at_the_same_time() {
     run(|| async {
         let mut cluster = Cluster::start(5, &SNAPSHOT_FLAGS).await;
@@ -323,6 +325,7 @@ fn two_followers_can_receive_snapshots_at_the_same_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_snapshot_can_arrive_during_the_first() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SNAPSHOT_FLAGS).await;
@@ -396,8 +399,9 @@ impl Measurement {
     }
 }
 
-/// Prints how a snapshot affects concurrent puts. Checks nothing.
+/// Prints how a snapshot affects concurrent puts. Checks that it arrives although clients write without a pause.
 #[test]
+#[ignore = "slow"]
 fn measure_puts_during_a_snapshot() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SNAPSHOT_FLAGS).await;

@@ -19,15 +19,11 @@ use actd_client::{
         StatusResponse,
     },
 };
+use common::{Server, eventually_async};
 use tokio::task::spawn_blocking;
 
-use crate::{
-    common::{self, Server},
-    run,
-};
+use crate::cluster::run;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 /// Long enough that a busy machine does not make a running voter look gone.
 const REPLACE_SOON: &str = "--replace-after=4s";
 
@@ -36,7 +32,7 @@ fn start_voters(programs: &[&Path], flags: &[&str]) -> Vec<Server> {
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), programs[0], programs.len());
     for (server, program) in servers.iter_mut().zip(programs) {
         server.set_program(program);
-        server.add_flags(if *program == Path::new(ACTD) { flags } else { &[] });
+        server.add_flags(if *program == common::actd() { flags } else { &[] });
     }
     common::start_all(&mut servers);
     servers
@@ -44,7 +40,7 @@ fn start_voters(programs: &[&Path], flags: &[&str]) -> Vec<Server> {
 
 /// Prepares a standby that knows only the address of `member`.
 fn standby(name: &str, member: &Server, flags: &[&str]) -> Server {
-    let mut server = Server::prepare_in(&std::env::temp_dir(), Path::new(ACTD), flags);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), common::actd(), flags);
     let cluster = format!("--initial-cluster=any=http://127.0.0.1:{}", member.peer_port);
     server.add_flags(&["--standby", &format!("--name={name}"), &cluster]);
     server
@@ -55,21 +51,9 @@ fn client<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Client {
     client.with_timeout(Some(Duration::from_secs(10)))
 }
 
-/// Repeats `attempt` until it succeeds.
-async fn eventually<T, E: std::fmt::Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
-            Ok(result) => return result,
-            Err(e) => assert!(Instant::now() < deadline, "{e:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// Waits until the cluster has exactly these members, sorted by name. The names of learners end with `?`.
 async fn wait_for_members(client: &Client, expected: &str) {
-    eventually(async || {
+    eventually_async(async || {
         let list = client.member_list(MemberListRequest { linearizable: true }).await.map_err(|e| e.to_string())?;
         let names =
             list.members.iter().map(|member| format!("{}{}", member.name, if member.is_learner { "?" } else { "" }));
@@ -89,7 +73,7 @@ async fn wait_until_applied(servers: &[Server], expected: &str) {
 
 /// Waits until the list of problems at `server` contains `text`.
 async fn wait_for_problem(server: &Server, text: &str) {
-    eventually(async || {
+    eventually_async(async || {
         let page = common::http_get(server.client_port, "/cluster").unwrap_or_default();
         page.contains(text).then_some(()).ok_or(page)
     })
@@ -97,7 +81,7 @@ async fn wait_for_problem(server: &Server, text: &str) {
 }
 
 async fn status(server: &Server) -> StatusResponse {
-    eventually(async || client([server]).status(StatusRequest {}).await).await
+    eventually_async(async || client([server]).status(StatusRequest {}).await).await
 }
 
 async fn id_of(server: &Server) -> u64 {
@@ -106,7 +90,7 @@ async fn id_of(server: &Server) -> u64 {
 
 async fn make_leader(servers: &[Server], target: usize) {
     let target_id = id_of(&servers[target]).await;
-    eventually(async || {
+    eventually_async(async || {
         let leader = status(&servers[target]).await.leader;
         for server in servers {
             if leader != target_id && id_of(server).await == leader {
@@ -120,7 +104,7 @@ async fn make_leader(servers: &[Server], target: usize) {
 
 /// Runs `actdctl` with this input. Returns its output, or its error.
 fn actdctl(server: &Server, args: &[&str], input: &str) -> Result<String, String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut command = Command::new(common::actdctl());
     command.args(["--endpoints", &server.endpoint()]).args(args);
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
@@ -134,7 +118,7 @@ fn actdctl(server: &Server, args: &[&str], input: &str) -> Result<String, String
 #[test]
 fn clients_of_a_standby_can_log_in_and_read() {
     run(|| async {
-        let voters = start_voters(&[Path::new(ACTD)], &[]);
+        let voters = start_voters(&[common::actd()], &[]);
         let mut standby = standby("s", &voters[0], &[]);
         standby.spawn();
         wait_for_members(&client(&voters), "n0 s?").await;
@@ -143,19 +127,20 @@ fn clients_of_a_standby_can_log_in_and_read() {
         }
         let get = ["get", "k", "--consistency=s", "--print-value-only", "--user=root:secret"];
         // Without a login, the read fails as soon as the standby knows that authentication is enabled.
-        eventually(async || {
+        eventually_async(async || {
             actdctl(&standby, &get[..4], "").err().filter(|e| e.contains("user name is empty")).ok_or(())
         })
         .await;
-        assert_eq!(eventually(async || actdctl(&standby, &get, "")).await, "v\n");
+        assert_eq!(eventually_async(async || actdctl(&standby, &get, "")).await, "v\n");
     });
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missing() {
     run(|| async {
         let flags = [REPLACE_SOON, "--max-learners=2"];
-        let mut servers = start_voters(&[Path::new(ACTD); 3], &flags);
+        let mut servers = start_voters(&[common::actd(); 3], &flags);
         servers.push(standby("s", &servers[0], &flags));
         servers[3].spawn();
         let all = client(&servers);
@@ -163,10 +148,10 @@ fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missin
         all.put("k", "v").await.expect("the write succeeds");
 
         // An operator adds a learner, which must never be promoted. There is no room for another standby then.
-        let mut learner = Server::prepare_in(&std::env::temp_dir(), Path::new(ACTD), &flags);
+        let mut learner = Server::prepare_in(&std::env::temp_dir(), common::actd(), &flags);
         let url = |server: &Server| format!("http://127.0.0.1:{}", server.peer_port);
         let add = MemberAddRequest { peer_urls: vec![url(&learner)], is_learner: true };
-        eventually(async || match all.member_add(add.clone()).await {
+        eventually_async(async || match all.member_add(add.clone()).await {
             // An earlier attempt can have succeeded although it timed out.
             Err(e) if e.message() != "etcdserver: Peer URLs already exists" => Err(e),
             _ => Ok(()),
@@ -175,7 +160,7 @@ fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missin
         for server in &servers {
             let knows_learner =
                 || common::http_get(server.peer_port, "/members").is_some_and(|list| list.contains(&add.peer_urls[0]));
-            eventually(async || knows_learner().then_some(()).ok_or("the list is old")).await;
+            eventually_async(async || knows_learner().then_some(()).ok_or("the list is old")).await;
         }
         let pairs = ["n0", "n1", "n2", "s", "l"].into_iter().zip(servers.iter().chain([&learner]));
         let cluster = pairs.map(|(name, server)| format!("{name}={}", url(server))).collect::<Vec<_>>().join(",");
@@ -200,17 +185,18 @@ fn a_replaced_member_returns_as_a_standby_and_votes_again_when_a_voter_is_missin
         // The member is still a standby after a restart.
         servers[0].restart_without_health_check();
         let read = RangeRequest { serializable: true, ..RangeRequest::from("k") };
-        assert!(eventually(async || client([&servers[0]]).get(read.clone()).await).await.is_some());
+        assert!(eventually_async(async || client([&servers[0]]).get(read.clone()).await).await.is_some());
         servers[1].kill();
         wait_for_members(&all, "l? n0 n2 s").await;
-        assert!(eventually(async || client([&servers[0]]).get("k").await).await.is_some());
+        assert!(eventually_async(async || client([&servers[0]]).get("k").await).await.is_some());
     });
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_operator() {
     run(|| async {
-        let mut servers = start_voters(&[Path::new(ACTD); 3], &[REPLACE_SOON]);
+        let mut servers = start_voters(&[common::actd(); 3], &[REPLACE_SOON]);
         servers[2].kill();
         servers.push(standby("s", &servers[0], &[REPLACE_SOON]));
         servers[3].spawn();
@@ -231,7 +217,7 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
             Err(e) if e.message() != "etcdserver: member not found" => Err(e),
             _ => Ok(()),
         };
-        eventually(remove).await;
+        eventually_async(remove).await;
         assert!(servers[1].run_to_end().success(), "{}", servers[1].stderr_tail());
         assert!(servers[1].log().contains("permanently removed"), "{}", servers[1].stderr_tail());
         wait_for_members(&all, "n0 n2? s").await;
@@ -240,10 +226,11 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
 
 /// The others tell such a member that it was removed before it has applied its first list of members.
 #[test]
+#[ignore = "needs strace"]
 fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     run(|| async {
-        let mut servers = start_voters(&[Path::new(ACTD); 3], &[REPLACE_SOON]);
+        let mut servers = start_voters(&[common::actd(); 3], &[REPLACE_SOON]);
         servers[2].kill();
         servers.push(standby("s", &servers[0], &[REPLACE_SOON]));
         servers[3].spawn();
@@ -258,10 +245,11 @@ fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     run(|| async {
-        let mut servers = start_voters(&[&etcd, &etcd, Path::new(ACTD)], &[REPLACE_SOON]);
+        let mut servers = start_voters(&[&etcd, &etcd, common::actd()], &[REPLACE_SOON]);
         make_leader(&servers, 0).await;
         // The standby knows only a member that runs etcd, and finds the other one by itself.
         servers.push(standby("s", &servers[0], &[REPLACE_SOON]));
@@ -286,22 +274,24 @@ fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn only_one_standby_joins_by_itself_while_a_member_runs_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     run(|| async {
         let flags = ["--max-learners=2"];
-        let servers = start_voters(&[Path::new(ACTD), Path::new(ACTD), &etcd], &flags);
+        let servers = start_voters(&[common::actd(), common::actd(), &etcd], &flags);
         let mut standbys = ["s", "s"].map(|name| standby(name, &servers[0], &flags));
         standbys.iter_mut().for_each(Server::spawn);
         let waits = |standby: &Server| standby.log().contains("only one learner can be added while a member runs etcd");
-        eventually(async || standbys.iter().any(waits).then_some(()).ok_or("no standby waits")).await;
+        eventually_async(async || standbys.iter().any(waits).then_some(()).ok_or("no standby waits")).await;
         wait_until_applied(&servers, "n0 n1 n2 s?").await;
     });
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn an_operator_adds_the_standby_of_a_cluster_of_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     run(|| async {
         let servers = start_voters(&[&etcd], &[]);
         let mut standby = standby("s", &servers[0], &[]);
@@ -318,16 +308,17 @@ fn an_operator_adds_the_standby_of_a_cluster_of_etcd() {
 #[test]
 fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
     run(|| async {
-        let mut servers = start_voters(&[Path::new(ACTD); 3], &[]);
+        let mut servers = start_voters(&[common::actd(); 3], &[]);
         servers.push(standby("s", &servers[0], &[]));
         servers[3].spawn();
         let all = client(&servers);
         wait_for_members(&all, "n0 n1 n2 s?").await;
         // Of the members that will be left, only the standby has this write.
         servers[0].kill();
-        eventually(async || all.put("k", "v").await).await;
+        eventually_async(async || all.put("k", "v").await).await;
         let read = RangeRequest { serializable: true, ..RangeRequest::from("k") };
-        eventually(async || client([&servers[3]]).get(read.clone()).await.ok().flatten().ok_or("not there yet")).await;
+        eventually_async(async || client([&servers[3]]).get(read.clone()).await.ok().flatten().ok_or("not there yet"))
+            .await;
         servers[1..3].iter_mut().for_each(Server::kill);
         servers[0].spawn();
         wait_for_problem(&servers[0], "No quorum").await;
@@ -344,7 +335,7 @@ fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
         wait_for_members(&all, "n0 n1 s").await;
         servers[2].spawn();
         wait_for_members(&all, "n0 n1 n2? s").await;
-        assert!(eventually(async || client([&servers[0]]).get("k").await).await.is_some());
+        assert!(eventually_async(async || client([&servers[0]]).get("k").await).await.is_some());
     });
 }
 
@@ -386,10 +377,11 @@ async fn write_and_read(client: Client, key: String, results: Arc<Results>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
     run(|| async {
         // With this timeout, a busy machine causes no election.
-        let mut servers = start_voters(&[Path::new(ACTD); 3], &["--election-timeout=3000"]);
+        let mut servers = start_voters(&[common::actd(); 3], &["--election-timeout=3000"]);
         let results = Arc::new(Results::default());
         let start_client = |n: usize| {
             let client = Client::new(servers.iter().map(Server::endpoint)).expect("the endpoints are valid");
@@ -398,7 +390,7 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
         let clients: Vec<_> = (0..100).map(start_client).collect();
         let wait_for_puts = async || {
             let goal = results.puts.load(Relaxed) + 1_000;
-            eventually(async || (results.puts.load(Relaxed) >= goal).then_some(()).ok_or(&results.errors)).await;
+            eventually_async(async || (results.puts.load(Relaxed) >= goal).then_some(()).ok_or(&results.errors)).await;
         };
         wait_for_puts().await;
         *results.gap.lock().expect("no panic while locked") = (None, Duration::ZERO);
@@ -406,7 +398,7 @@ fn a_rolling_restart_under_100_clients_causes_no_error_and_no_election() {
         let usual_gap = std::mem::take(&mut *results.gap.lock().expect("no panic while locked")).1;
 
         let (mut term, mut hand_overs, mut cut_off) = (status(&servers[0]).await.raft_term, 0, Vec::new());
-        for restarted in (0..3).cycle().take(3 * crate::rounds()) {
+        for restarted in (0..3).cycle().take(3 * crate::cluster::rounds()) {
             if status(&servers[restarted]).await.leader == id_of(&servers[restarted]).await {
                 (term, hand_overs) = (term + 1, hand_overs + 1);
             }

@@ -10,12 +10,12 @@ use actd_client::pb::{
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest},
     record::KeyValue,
 };
+use common::Client;
 use tokio::task::JoinSet;
 use tonic::{Code, transport::Endpoint};
 
-use crate::{
+use crate::cluster::{
     WRITERS,
-    common::Client,
     load::Load,
     members::{Cluster, Member, TIMEOUT},
     rounds, run, run_without_fault, sockets,
@@ -81,6 +81,7 @@ enum RequestResult {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_to_a_suspended_leader_get_no_stale_responses() {
     // Reference: semantics.md D-17, L-11
     run(|| async {

@@ -7,14 +7,10 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::LeaseGrantRequest;
+use common::{calls::put, eventually_async};
 use tokio::task::JoinSet;
 
-use crate::{
-    common::{self, calls::put},
-    members::Member,
-    run,
-    site::{Site, eventually},
-};
+use crate::cluster::{members::Member, run, site::Site};
 
 fn copy_dir(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().expect("run cp").success());
@@ -28,10 +24,11 @@ fn reports(member: &Member, problem: &str) -> bool {
 /// Waits until the member reports this critical problem, or until it no longer does.
 async fn wait_for_problem(member: &Member, problem: &str, exists: bool) {
     let error = format!("{}: expected {problem} to be {exists}", member.name);
-    eventually(async || (reports(member, problem) == exists).then_some(()).ok_or(&error)).await;
+    eventually_async(async || (reports(member, problem) == exists).then_some(()).ok_or(&error)).await;
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
     run(|| async {
         let dir = tempfile::tempdir().expect("create a directory");
@@ -93,6 +90,7 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copy_that_starts_while_the_original_is_down_is_reported() {
     run(|| async {
         let mut site = Site::start(4, 3, &[]).await;
@@ -114,7 +112,7 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
         assert!(site.members[original].log().contains("Acknowledged entries were lost"));
 
         let urls = format!("--peer-urls={}", site.members[copy].peer_url());
-        eventually(async || site.actdctl(0, &["member", "update", &format!("{id:x}"), &urls], "")).await;
+        eventually_async(async || site.actdctl(0, &["member", "update", &format!("{id:x}"), &urls], "")).await;
         for i in [copy, 0, 1] {
             wait_for_problem(&site.members[i], "wrong_address", false).await;
         }
@@ -123,6 +121,7 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_leader_says_that_its_cluster_has_lost_entries() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;

@@ -9,8 +9,6 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::common;
-
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A browser without a window, driven over the WebDriver protocol.
@@ -22,10 +20,9 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts the browser. Returns `None` and prints a note if no browser is installed.
-    pub fn start(width: u32) -> Option<Self> {
-        let (chromium, driver) = (common::require_tool("chromium")?, common::require_tool("chromedriver")?);
-        let [port] = common::free_ports();
+    pub fn start(width: u32) -> Self {
+        let (chromium, driver) = (crate::tool("chromium"), crate::tool("chromedriver"));
+        let [port] = crate::free_ports();
         let profile = tempfile::tempdir().expect("create a directory");
         let driver = Command::new(driver)
             .arg(format!("--port={port}"))
@@ -37,7 +34,7 @@ impl Browser {
         // chromedriver accepts connections a moment before it can start a browser.
         while !browser.try_send("GET", "/status", &json!({})).is_ok_and(|status| status["ready"] == true) {
             assert!(Instant::now() < deadline, "chromedriver is not ready");
-            common::pause();
+            crate::pause();
         }
         let mut args = vec![
             "--headless".to_owned(),
@@ -59,7 +56,7 @@ impl Browser {
         let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": logs });
         let created = browser.send("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = created["sessionId"].as_str().unwrap_or_else(|| panic!("{created}")).to_owned();
-        Some(browser)
+        browser
     }
 
     fn send(&self, method: &str, path: &str, body: &Value) -> Value {
@@ -111,7 +108,7 @@ impl Browser {
         while self.run(&format!("return !!({expression})")) != json!(true) {
             let page = self.run("return document.body.innerText");
             assert!(Instant::now() < deadline, "not true in time: {expression}\n{}", page.as_str().unwrap_or_default());
-            common::pause();
+            crate::pause();
         }
     }
 

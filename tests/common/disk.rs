@@ -2,15 +2,16 @@
 
 use std::process::Command;
 
-/// A small file system for the test of a full disk. `new` returns `None` if the test has no permission to mount one.
+/// A small file system for the test of a full disk. Only root can mount one.
 pub struct SmallFileSystem(pub tempfile::TempDir);
 
 impl SmallFileSystem {
-    pub fn new(megabytes: u32) -> Option<Self> {
+    pub fn new(megabytes: u32) -> Self {
         let dir = tempfile::tempdir().expect("create a directory");
         let size = format!("size={megabytes}m");
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(dir.path()).output();
-        mount.is_ok_and(|output| output.status.success()).then_some(Self(dir))
+        assert!(mount.is_ok_and(|output| output.status.success()), "cannot mount a file system; run the test as root");
+        Self(dir)
     }
 
     pub fn grow(&self, megabytes: u32) {

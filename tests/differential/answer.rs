@@ -11,7 +11,7 @@ use actd_client::pb::{
 use bytes::Bytes;
 use tonic::Code;
 
-use crate::generate::{OWN_MEMBER, Request};
+use crate::differential::generate::{OWN_MEMBER, Request};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {

@@ -11,7 +11,7 @@ use actd_client::pb::etcdserverpb::{
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use crate::{
+use crate::differential::{
     answer::{Answer, Reply},
     known::EXCLUDED,
 };

@@ -6,7 +6,7 @@ use actd_client::pb::etcdserverpb::{
     AlarmRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op,
 };
 
-use crate::{
+use crate::differential::{
     answer::{Answer, Reply},
     generate::Request,
 };

@@ -6,7 +6,7 @@
 use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op, response_op};
 use tonic::Code;
 
-use crate::{
+use crate::differential::{
     answer::{Answer, Reply},
     generate::Request,
 };

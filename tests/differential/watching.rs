@@ -11,16 +11,14 @@ use actd_client::pb::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use bytes::Bytes;
+use common::{Client, EventRecord};
 use tokio::{
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     time::{Instant, timeout, timeout_at},
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::{
-    answer::Identity,
-    common::{Client, EventRecord},
-};
+use crate::differential::answer::Identity;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const PROGRESS_RETRY: Duration = Duration::from_millis(30);

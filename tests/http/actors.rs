@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     io::{Read, Write},
     net::TcpStream,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -14,17 +13,17 @@ use actd_client::pb::etcdserverpb::{
 };
 use common::{
     Client, Server,
+    browser::Browser,
     calls::{WatchStream, block_on},
+    eventually, eventually_async,
 };
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::{browser::Browser, common};
-
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Sends a request with `headers`. Adds a `Host` header if it is missing. Returns the status and the body.
@@ -116,7 +115,7 @@ fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
     for row in actd_kit::actor::placement::ACTORS {
         let dir = tempfile::tempdir().expect("create a directory");
         let flags = ["--auto-compaction-retention=1h", &format!("--backup-url=file://{}", dir.path().display())];
-        let mut server = Server::prepare_in(dir.path(), Path::new(env!("CARGO_BIN_EXE_actd")), &flags);
+        let mut server = Server::prepare_in(dir.path(), common::actd(), &flags);
         if row.kind == "peer" {
             server.add_flags(&[format!(
                 "--initial-cluster=m0=http://127.0.0.1:{},m1=http://127.0.0.1:1",
@@ -161,11 +160,12 @@ fn changed_settings_take_effect_without_losing_requests() {
         assert_eq!((status, &changed["changed"]["state"]["new"]), (200, &json!("paused")), "{changed}");
         let mut other = client.clone();
         let waiting_put = tokio::spawn(async move { other.kv.put(put("paused")).await });
-        let deadline = Instant::now() + TIMEOUT;
-        while get(&server, "/actors/apply")["messages"] == json!(0) {
-            assert!(Instant::now() < deadline, "the put does not arrive at the paused actor");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually_async(async || {
+            (get(&server, "/actors/apply")["messages"] != json!(0))
+                .then_some(())
+                .ok_or("the put does not arrive at the paused actor")
+        })
+        .await;
         assert!(!waiting_put.is_finished());
         let resume_time = Instant::now();
         patch(&server, "/actors/apply", &json!({ "state": "running", "batch": 1 }));
@@ -252,7 +252,7 @@ fn foreign_web_pages_and_ordinary_users_cannot_change_limits() {
 #[test]
 fn limits_in_the_configuration_file_are_read_again_after_sighup() {
     let dir = tempfile::tempdir().expect("create a directory");
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let [client, peer] = common::free_ports();
     let (file, log) = (dir.path().join("actd.yml"), dir.path().join("log"));
     let write = |limits: &str| {
@@ -296,11 +296,9 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
     // If the file is invalid, the server keeps its current limits.
     write("actors: 7\n");
     hangup();
-    let deadline = Instant::now() + TIMEOUT;
-    while !std::fs::read_to_string(&log).expect("read the log").contains("cannot read the limits again") {
-        assert!(Instant::now() < deadline, "the server has not read the invalid file");
-        common::pause();
-    }
+    eventually("the server has not read the invalid file", || {
+        std::fs::read_to_string(&log).expect("read the log").contains("cannot read the limits again")
+    });
     write("actors:\n  apply: {batch: 9}\n");
     hangup();
     wait_for("/actors/apply", "batch", 9);
@@ -338,8 +336,8 @@ pub fn start_puts(client: &Client) -> JoinSet<()> {
 
 #[test]
 fn a_paused_actor_is_named_as_the_bottleneck() {
-    let (server, browser) = (start(&[]), Browser::start(1280));
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let (server, browser) = (start(&[]), common::is_full_run().then(|| Browser::start(1280)));
+    let program = common::server_under_test();
     let mut second = Server::prepare_in(&std::env::temp_dir(), &program, &[]);
     block_on(async {
         let mut client = Client::connect(&server).await;
@@ -366,7 +364,7 @@ fn a_paused_actor_is_named_as_the_bottleneck() {
 
 #[test]
 fn clients_that_do_not_read_are_named_as_the_bottleneck() {
-    let (server, browser) = (start(&[]), Browser::start(1280));
+    let (server, browser) = (start(&[]), common::is_full_run().then(|| Browser::start(1280)));
     block_on(async {
         let mut client = Client::connect(&server).await;
         // A watcher that does not read its events.

@@ -10,8 +10,6 @@ use std::{
 use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, alarm_request::AlarmAction};
 use common::{Client, Server};
 
-use crate::common;
-
 /// Sends a request. Returns the status, the headers in lower case, and the body.
 fn request(server: &Server, method: &str, path: &str) -> (String, String, String) {
     let address = server.endpoint().trim_start_matches("http://").to_owned();
@@ -36,7 +34,7 @@ pub fn send_raw(port: u16, request: &str) -> String {
 }
 
 fn start() -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[])
+    Server::start(&common::server_under_test(), &[])
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -70,7 +68,7 @@ fn a_healthy_member_responds_like_etcd() {
 
 #[test]
 fn passwords_are_neither_served_nor_logged() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let flags = ["--enable-pprof", "--discovery-password", "hunter2", "--cors=http://me:hunter2@a.example:1"];
     let mut server = Server::prepare_in(&std::env::temp_dir(), &program, &flags);
     server.env = vec![("ETCD_DISCOVERY_USER", "me:hunter2"), ("ETCD_ROOT_PASSWORD", "hunter2")];
@@ -85,7 +83,7 @@ fn passwords_are_neither_served_nor_logged() {
 
 #[test]
 fn debug_variables_are_always_served_and_profiles_only_if_enabled() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let server = start();
     let (status, headers, body) = request(&server, "GET", "/debug/vars");
     assert_eq!(status, "200 OK");
@@ -125,7 +123,7 @@ fn debug_variables_are_always_served_and_profiles_only_if_enabled() {
 
 #[test]
 fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &["--enable-pprof"]);
+    let server = Server::start(&common::server_under_test(), &["--enable-pprof"]);
     let memory_map = std::fs::read_to_string(format!("/proc/{}/maps", server.pid())).expect("read the memory map");
     let code = memory_map.lines().find(|line| line.contains(" r-xp ")).expect("the program has code");
     let mut bounds = code.split(['-', ' ']).map(|text| usize::from_str_radix(text, 16).expect("an address"));
@@ -143,8 +141,9 @@ fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
 }
 
 #[test]
+#[ignore = "needs go"]
 fn go_tool_pprof_can_read_the_cpu_profile() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let server = Server::start(&program, &["--enable-pprof"]);
     let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).expect("the server accepts connections");
     socket.write_all(b"GET /debug/pprof/profile?seconds=2 HTTP/1.0\r\nHost: x\r\n\r\n").expect("write to the socket");
@@ -158,7 +157,7 @@ fn go_tool_pprof_can_read_the_cpu_profile() {
     let end = answer.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("the response has a head") + 4;
     let head = String::from_utf8_lossy(&answer[..end]);
     assert!(head.contains(" 200 OK\r\n") && head.to_lowercase().contains("application/octet-stream"), "{head}");
-    let Some(go) = common::require_tool("go") else { return };
+    let go = common::tool("go");
     let file = server.dir().join("profile");
     std::fs::write(&file, &answer[end..]).expect("write the profile");
     let output = std::process::Command::new(go)
@@ -266,8 +265,9 @@ fn each_metric_is_listed_once_with_its_type_and_current_value() {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn promtool_accepts_the_metrics() {
-    let Some(promtool) = common::require_tool("promtool") else { return };
+    let promtool = common::tool("promtool");
     let server = start();
     let (_, _, body) = request(&server, "GET", "/metrics");
     let mut child = std::process::Command::new(promtool)

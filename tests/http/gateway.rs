@@ -7,7 +7,6 @@ use bytes::Bytes;
 use common::{
     Server,
     calls::{TIMEOUT, block_on},
-    require_tool,
 };
 use futures_util::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
@@ -27,10 +26,8 @@ use tokio_tungstenite::{
     tungstenite::{Message, protocol::Role},
 };
 
-use crate::common;
-
 fn start(flags: &[&str]) -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Sends a request on a new connection, which closes when the response is dropped.
@@ -48,7 +45,7 @@ where
 /// Always starts `actd`, even if another server is under test. This is for tests that receive the beginning of a
 /// response before they have sent the whole request. etcd sends nothing before the request is complete.
 fn start_full_duplex() -> Server {
-    Server::start(env!("CARGO_BIN_EXE_actd").as_ref(), &[])
+    Server::start(common::actd(), &[])
 }
 
 fn post_request<B>(path: &str, body: B) -> Request<B> {
@@ -221,7 +218,7 @@ fn every_route_responds_like_etcd() {
     assert!(called.is_superset(&routes), "not called: {:?}", routes.difference(&called));
 
     let server = start(&[]);
-    let etcd = require_tool("etcd").map(|etcd| Server::start(&etcd, &[]));
+    let etcd = common::is_full_run().then(|| Server::start(&common::tool("etcd"), &[]));
     let etcd = etcd.filter(|etcd| etcd.version().starts_with("3.7."));
     block_on(async {
         for &(path, body, status) in CALLS {

@@ -6,12 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{Client, Server, calls::block_on};
 use serde_json::{Value, json};
 
-use crate::{
-    actors::{TIMEOUT, get, patch, put, send, start, start_puts},
-    common::{self, Client, Server, calls::block_on},
-};
+use crate::http::actors::{TIMEOUT, get, patch, put, send, start, start_puts};
 
 /// Returns the points of the last hour by time. Each point is a map from the names of the values to the values.
 fn points(server: &Server) -> BTreeMap<i64, Value> {

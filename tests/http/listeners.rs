@@ -16,12 +16,11 @@ use actd_client::pb::etcdserverpb::WatchCreateRequest;
 use common::{
     Client,
     calls::{TIMEOUT, WatchStream, block_on, put},
+    eventually,
 };
 use hyper_util::rt::TokioIo;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint, Uri};
-
-use crate::common;
 
 /// A server with client URLs chosen by the test. Dropping it kills the process.
 struct Member {
@@ -47,7 +46,7 @@ impl Member {
         let [peer] = common::free_ports();
         let peer = format!("http://127.0.0.1:{peer}");
         let log = File::options().create(true).append(true).open(dir.join("log")).expect("the log opens");
-        Command::new(common::server_under_test(env!("CARGO_BIN_EXE_actd")))
+        Command::new(common::server_under_test())
             .current_dir(dir)
             .args(["--name=m0", "--data-dir=data"])
             .args([format!("--listen-client-urls={client_urls}"), format!("--advertise-client-urls={client_urls}")])
@@ -209,17 +208,14 @@ fn clients_can_connect_over_a_unix_socket() {
         assert_eq!(Client::from_channel(connect().await).revision().await, 2);
     });
     kill_process(Pid::from_child(&member.child), Signal::TERM).expect("the child process exists");
-    let deadline = Instant::now() + TIMEOUT;
-    while member.child.try_wait().expect("the child process exists").is_none() {
-        assert!(Instant::now() < deadline, "the server ignores SIGTERM");
-        common::pause();
-    }
+    eventually("the server ignores SIGTERM", || member.child.try_wait().expect("the child process exists").is_some());
 }
 
 /// Go clients send the path or URL of the unix socket as `:authority`, and the server must accept it.
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_connects_over_a_unix_socket() {
-    let Some(etcdctl) = common::require_tool("etcdctl") else { return };
+    let etcdctl = common::tool("etcdctl");
     let member = Member::start("unix://client.sock:1", &[]);
     let endpoint = format!("unix://{}/client.sock:1", member.dir.path().display());
     for command in ["put k v", "get k", "endpoint health", "endpoint status"] {

@@ -5,8 +5,6 @@ use prost::Message;
 use prost_types::FileDescriptorProto;
 use tonic::transport::Endpoint;
 
-use crate::common;
-
 const SERVICES: [&str; 9] = [
     "etcdserverpb.Auth",
     "etcdserverpb.Cluster",
@@ -57,7 +55,7 @@ macro_rules! check_reflection {
 
 #[test]
 fn reflection_returns_services_and_their_proto_files() {
-    let server = Server::start(env!("CARGO_BIN_EXE_actd").as_ref(), &[]);
+    let server = Server::start(common::actd(), &[]);
     block_on(async {
         check_reflection!(v1, server);
         check_reflection!(v1alpha, server);

@@ -1,19 +1,15 @@
 //! Tests which web pages may use the server: `--cors` and `--host-whitelist`.
 
-use std::path::Path;
-
 use actd_client::pb::etcdserverpb::RangeRequest;
+use common::{Client, Server, calls::block_on};
 use tonic::Request;
 
-use crate::{
-    common::{self, Client, Server, calls::block_on},
-    endpoints::send_raw,
-};
+use crate::http::endpoints::send_raw;
 
 const CORS_HEADER: &str = "Access-Control-Allow-Origin: ";
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Sends a request as a browser does for a web page with this origin. Returns the response.

@@ -1,6 +1,6 @@
 //! The Helm chart in `config/helm`. Needs `helm`.
 //!
-//! With `ACTD_PACKAGES=all`, a cluster also runs in Kubernetes, while clients write all the time. Only the nodes are
+//! In `.ci/check-release`, a cluster also runs in Kubernetes, while clients write all the time. Only the nodes are
 //! simulated, see `kubernetes.rs`. This needs root, `ip`, `kubectl`, and the programs of the Kubernetes server.
 
 use std::{
@@ -16,12 +16,12 @@ use std::{
 
 use actd_client::{Client, Connector, Options, pb::etcdserverpb::MemberListRequest, tls};
 use actd_server::config::flags;
+use common::{calls::block_on, eventually};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{
-    common::{self, calls::block_on},
-    kubernetes::{Kubernetes, SERVICE_ADDRESS, output, own_namespaces, wait_until},
+use crate::packages::{
+    kubernetes::{Kubernetes, SERVICE_ADDRESS, output, own_namespaces},
     release::{self, VERSION},
 };
 
@@ -39,11 +39,11 @@ struct Chart {
 }
 
 impl Chart {
-    fn pack() -> Option<Self> {
-        let helm = common::require_tool("helm")?;
+    fn pack() -> Self {
+        let helm = common::tool("helm");
         let dir = tempfile::tempdir().expect("create a directory");
         let archive = pack(dir.path());
-        Some(Self { helm, dir, archive })
+        Self { helm, dir, archive }
     }
 
     fn helm(&self, command: &str, settings: &str) -> Command {
@@ -80,8 +80,9 @@ fn kinds(objects: &[Value]) -> BTreeSet<&str> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn archive_is_reproducible_and_valid() {
-    let Some(chart) = Chart::pack() else { return };
+    let chart = Chart::pack();
     let again = pack(&chart.dir.path().join("again"));
     assert_eq!(std::fs::read(&chart.archive).unwrap(), std::fs::read(again).unwrap());
     output(&mut chart.helm("lint --strict", ""));
@@ -93,8 +94,9 @@ fn archive_is_reproducible_and_valid() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn number_of_members_does_not_change_the_pods() {
-    let Some(chart) = Chart::pack() else { return };
+    let chart = Chart::pack();
     let [one, three, five] = [1, 3, 5].map(|count| {
         let objects = chart.render(&format!("replicaCount={count}"));
         let set = &find(&objects, "StatefulSet", "db-actd")["spec"];
@@ -106,8 +108,9 @@ fn number_of_members_does_not_change_the_pods() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn pods_have_only_settings_that_the_server_knows() {
-    let Some(chart) = Chart::pack() else { return };
+    let chart = Chart::pack();
     let known: BTreeSet<String> = flags::all().map(flags::Flag::env).collect();
     for settings in ["", "auth.client.enableAuthentication=true,auth.client.existingSecret=mine,abandonedBackup=1-c-a"]
     {
@@ -122,8 +125,9 @@ fn pods_have_only_settings_that_the_server_knows() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn values_select_the_objects() {
-    let Some(chart) = Chart::pack() else { return };
+    let chart = Chart::pack();
     let default = chart.render("");
     let expected = ["PodDisruptionBudget", "Role", "RoleBinding", "Secret", "Service", "ServiceAccount", "StatefulSet"];
     assert_eq!(kinds(&default), BTreeSet::from(expected));
@@ -153,8 +157,9 @@ fn values_select_the_objects() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn wrong_values_are_refused() {
-    let Some(chart) = Chart::pack() else { return };
+    let chart = Chart::pack();
     assert!(chart.refusal("replicas=3").contains("'replicas' not allowed"));
     assert!(chart.refusal("auth.rbac.enabled=true").contains("'enabled' not allowed"));
     assert!(chart.refusal("auth.client.enableAuthentication=true").contains("needs auth.client.existingSecret"));
@@ -216,7 +221,7 @@ impl Load {
     /// Waits until the clients have written something after this moment.
     fn wait_for_writes(&self) {
         let before = self.writes.load(Ordering::Relaxed);
-        wait_until("writes", || self.writes.load(Ordering::Relaxed) > before + 10 * CLIENTS as u64);
+        eventually("writes", || self.writes.load(Ordering::Relaxed) > before + 10 * CLIENTS as u64);
     }
 
     /// Stops the clients. Checks that no write has failed, and that the last value of each client is stored.
@@ -236,7 +241,7 @@ impl Load {
 fn wait_for_members(kubernetes: &Kubernetes, client: &Client, count: usize) {
     let expected: BTreeSet<String> = (0..count).map(|number| format!("db-actd-{number}")).collect();
     let list = || block_on(client.member_list(MemberListRequest { linearizable: true }));
-    wait_until(&format!("{count} members"), || {
+    eventually(&format!("{count} members"), || {
         kubernetes.ready_pods() == expected
             && list().is_ok_and(|found| {
                 let voters = found.members.iter().filter(|member| !member.is_learner);
@@ -247,12 +252,12 @@ fn wait_for_members(kubernetes: &Kubernetes, client: &Client, count: usize) {
 }
 
 #[test]
-fn cluster_in_kubernetes_changes_under_load() {
-    if std::env::var("ACTD_PACKAGES").as_deref() != Ok("all") {
+#[ignore = "only for .ci/check-release"]
+fn for_releases_cluster_in_kubernetes_changes_under_load() {
+    let Some(dir) = own_namespaces("packages::chart::for_releases_cluster_in_kubernetes_changes_under_load") else {
         return;
-    }
-    let Some(dir) = own_namespaces("chart::cluster_in_kubernetes_changes_under_load") else { return };
-    let mut chart = Chart::pack().expect("helm is installed");
+    };
+    let mut chart = Chart::pack();
     if let Some(released) = release::dir() {
         chart.archive = released.join(format!("actd-{VERSION}.tgz"));
     }
@@ -285,7 +290,7 @@ fn cluster_in_kubernetes_changes_under_load() {
     step("update all pods");
     let before = kubernetes.pod_ids();
     helm("upgrade db --reuse-values", "podAnnotations.changed=yes");
-    wait_until("new pods", || kubernetes.pod_ids().is_disjoint(&before) && kubernetes.ready_pods().len() == 5);
+    eventually("new pods", || kubernetes.pod_ids().is_disjoint(&before) && kubernetes.ready_pods().len() == 5);
     wait_for_members(&kubernetes, &client, 5);
 
     step("shrink to 1 member");
@@ -311,7 +316,7 @@ fn cluster_in_kubernetes_changes_under_load() {
 
     step("stop all pods, and start them again");
     helm("upgrade db --reuse-values", "replicaCount=0");
-    wait_until("no pods", || kubernetes.pod_ids().is_empty());
+    eventually("no pods", || kubernetes.pod_ids().is_empty());
     helm("upgrade db --reuse-values", "replicaCount=5");
     wait_for_members(&kubernetes, &client, 5);
 
@@ -322,7 +327,7 @@ fn cluster_in_kubernetes_changes_under_load() {
     kubectl("delete pod db-actd-0");
     helm("upgrade db --reuse-values", "replicaCount=3");
     // The new members must not create a second cluster without data.
-    wait_until("two members that wait", || {
+    eventually("two members that wait", || {
         let ids = kubernetes.pod_ids();
         ids.len() == 2 && ids.iter().all(|id| kubernetes.log(id).contains("cannot join or create the cluster yet"))
     });
@@ -344,7 +349,7 @@ fn cluster_in_kubernetes_changes_under_load() {
     step("uninstall, and install again");
     let password = kubernetes.secret("db-actd", "etcd-root-password");
     output(Command::new(&chart.helm).args(["uninstall", "db"]).env("KUBECONFIG", kubernetes.config()));
-    wait_until("no pods", || kubernetes.pod_ids().is_empty());
+    eventually("no pods", || kubernetes.pod_ids().is_empty());
     helm("install db", "");
     wait_for_members(&kubernetes, &client, 3);
     assert_eq!(kubernetes.secret("db-actd", "etcd-root-password"), password);

@@ -13,14 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::tls::Authority;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{
-    common::{self, tls::Authority},
-    release::{self, ARCH, VERSION},
-};
+use crate::packages::release::{self, ARCH, VERSION};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -49,16 +47,10 @@ pub struct Installation {
     pub client: &'static str,
 }
 
-/// The unpacked images, or `None` if this machine cannot run containers.
-pub static IMAGES: LazyLock<Option<Images>> = LazyLock::new(|| {
-    for tool in ["apt-get", "curl", "ip", "nsenter", "unshare"] {
-        common::require_tool(tool)?;
-    }
-    if !run("unshare --mount --net --pid --fork true").status.success() {
-        common::skip_test("containers need root and namespaces");
-        return None;
-    }
-    Some(Images::build())
+/// The unpacked images. Tests that use them need apt-get, curl, ip, nsenter and unshare.
+pub static IMAGES: LazyLock<Images> = LazyLock::new(|| {
+    assert!(run("unshare --mount --net --pid --fork true").status.success(), "containers need root and namespaces");
+    Images::build()
 });
 
 pub struct Images(TempDir);
@@ -68,7 +60,7 @@ impl Images {
         let dir = tempfile::tempdir().expect("create a directory");
         let packed = release::dir().unwrap_or_else(|| {
             let built = Command::new(".ci/packages/image")
-                .args([&release::programs(), Path::new(ARCH), dir.path()])
+                .args([&common::programs(), Path::new(ARCH), dir.path()])
                 .envs([("ACTD_VERSION", VERSION), ("ETCD_VERSION", "3.7.1"), ("SOURCE_DATE_EPOCH", "1790000000")])
                 .output()
                 .expect("the script starts");

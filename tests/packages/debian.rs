@@ -1,4 +1,4 @@
-//! The Debian package. With `ACTD_PACKAGES=all`, it is also installed in new Debian systems. This needs root, debootstrap
+//! The Debian package. In `.ci/check-release`, it is also installed in new Debian systems. This needs root, debootstrap
 //! and lintian, and takes three to ten minutes.
 
 use std::{
@@ -8,18 +8,14 @@ use std::{
     os::unix::{fs::PermissionsExt, net::UnixDatagram},
     path::{Path, PathBuf},
     process::{Child, Command},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use common::{eventually, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{
-    common::{free_ports, pause, require_tool},
-    release::{self, ARCH, VERSION},
-};
+use crate::packages::release::{self, ARCH, VERSION};
 
-const ACTD: &str = env!("CARGO_BIN_EXE_actd");
-const ACTDCTL: &str = env!("CARGO_BIN_EXE_actdctl");
 const UNIT: &str = "usr/lib/systemd/system/etcd.service";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -47,7 +43,7 @@ fn build(binaries: &Path, version: &str, out: &Path) -> PathBuf {
 
 /// Returns the directory with the programs that cargo has built.
 fn built() -> &'static Path {
-    Path::new(ACTD).parent().expect("the program is in a directory")
+    common::actd().parent().expect("the program is in a directory")
 }
 
 fn unpack(package: &Path, root: &Path) {
@@ -103,16 +99,12 @@ impl Service {
     }
 
     fn ctl(&self, args: &[&str]) -> String {
-        run(Command::new(ACTDCTL).arg("--endpoints").arg(&self.endpoint).args(args))
+        run(Command::new(common::actdctl()).arg("--endpoints").arg(&self.endpoint).args(args))
     }
 
     fn stop(mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).expect("signal the server");
-        let deadline = Instant::now() + TIMEOUT;
-        while self.process.try_wait().expect("wait for the server").is_none() {
-            assert!(Instant::now() < deadline, "the server does not stop");
-            pause();
-        }
+        eventually("the server does not stop", || self.process.try_wait().expect("wait for the server").is_some());
     }
 }
 
@@ -135,6 +127,7 @@ fn set_ports(root: &Path) {
 }
 
 #[test]
+#[ignore = "needs Debian's tools"]
 fn package_is_reproducible_and_complete() {
     let dir = tempfile::tempdir().expect("create a directory");
     let package = build(built(), "0.1.0", &dir.path().join("first"));
@@ -164,7 +157,7 @@ fn package_is_reproducible_and_complete() {
         .arg(". \"$0\" && complete -p etcdctl")
         .arg(share.join("bash-completion/completions/etcdctl")));
 
-    let Some(groff) = require_tool("groff") else { return };
+    let groff = common::tool("groff");
     for (page, text) in [
         ("actd", "--listen-client-urls="),
         ("etcd", "--listen-client-urls="),
@@ -185,6 +178,7 @@ fn package_is_reproducible_and_complete() {
 }
 
 #[test]
+#[ignore = "needs Debian's tools"]
 fn package_of_a_static_program_needs_no_library() {
     let dir = tempfile::tempdir().expect("create a directory");
     let source = dir.path().join("main.c");
@@ -195,8 +189,9 @@ fn package_of_a_static_program_needs_no_library() {
 }
 
 #[test]
+#[ignore = "needs Debian's tools"]
 fn service_starts_as_its_unit_says() {
-    let Some(systemd) = require_tool("systemd-analyze") else { return };
+    let systemd = common::tool("systemd-analyze");
     let dir = tempfile::tempdir().expect("create a directory");
     let root = dir.path().join("root");
     unpack(&build(built(), "0.1.0", dir.path()), &root);
@@ -235,10 +230,8 @@ fn install(root: &Path, package: &Path) {
 }
 
 #[test]
-fn package_works_in_new_debian_systems() {
-    if env::var("ACTD_PACKAGES").as_deref() != Ok("all") {
-        return;
-    }
+#[ignore = "only for .ci/check-release"]
+fn for_releases_package_works_in_new_debian_systems() {
     let dir = tempfile::tempdir().expect("create a directory");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("the mode can be set");
     let released = release::dir().map(|released| released.join(format!("actd_{VERSION}-1_{ARCH}.deb")));
@@ -252,7 +245,7 @@ fn package_works_in_new_debian_systems() {
     let (clean, replaced) = (dir.path().join("clean"), dir.path().join("replaced"));
     run(Command::new("debootstrap").args(["--variant=minbase", "bookworm"]).arg(&clean));
     run(Command::new("cp").arg("-a").args([&clean, &replaced]));
-    installs_upgrades_and_purges(&clean, &package, &build(&release::programs(), &format!("{VERSION}.1"), dir.path()));
+    installs_upgrades_and_purges(&clean, &package, &build(&common::programs(), &format!("{VERSION}.1"), dir.path()));
     replaces_etcd(&replaced, &package);
 }
 

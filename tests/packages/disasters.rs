@@ -17,8 +17,6 @@ use std::{
     sync::Mutex,
 };
 
-use crate::common;
-
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/DISASTERS.md");
 /// The entries mostly wait, so several run at the same time.
 const ENTRIES_AT_ONCE: usize = 3;
@@ -76,8 +74,8 @@ fn run(steps: &[Step]) -> Result<(), String> {
     let dir = tempfile::tempdir().expect("create a directory");
     let (test_dir, work_dir) = (dir.path(), dir.path().join("work"));
     fs::create_dir(&work_dir).expect("create a directory");
-    symlink(env!("CARGO_BIN_EXE_actd"), test_dir.join("actd")).expect("create a link");
-    symlink(env!("CARGO_BIN_EXE_actdctl"), test_dir.join("actdctl")).expect("create a link");
+    symlink(common::actd(), test_dir.join("actd")).expect("create a link");
+    symlink(common::actdctl(), test_dir.join("actdctl")).expect("create a link");
     let mut script = format!("ip link set lo up\nTEST={}\nPATH=$TEST:$PATH\n", test_dir.display());
     for (n, Step { command, output }) in steps.iter().enumerate() {
         let (begin, end) = if output.is_none() { ("set -e", "set +e") } else { ("", "") };
@@ -105,10 +103,12 @@ fn run(steps: &[Step]) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_commands_for_disasters_print_what_the_page_says() {
-    if !isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
-        return common::skip_test("`unshare` cannot create namespaces");
-    }
+    assert!(
+        isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()),
+        "`unshare` cannot create namespaces"
+    );
     let page = fs::read_to_string(PAGE).expect("read the page");
     let mut sections = page.split("\n## ").skip(1);
     let cluster = sections.next().expect("the page begins with its cluster");

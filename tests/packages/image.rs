@@ -1,11 +1,11 @@
 //! The container images, started as installations start etcd's image.
 //!
-//! With `ACTD_PACKAGES=all`, a Kubernetes API server also stores its objects in the image. This needs `kubeadm`,
+//! In `.ci/check-release`, a Kubernetes API server also stores its objects in the image. This needs `kubeadm`,
 //! `kube-apiserver` and `kubectl`, for example from the packages `kubernetes-server` and `kubernetes-client` of
 //! conda-forge.
 
 use std::{
-    env, fs,
+    fs,
     io::{BufRead, BufReader},
     process::{Command, Stdio},
     thread,
@@ -13,10 +13,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use crate::{
-    common,
-    container::{Container, IMAGES, Images, Installation, Network, expect_success, wait_until},
-};
+use crate::packages::container::{Container, IMAGES, Images, Installation, Network, expect_success, wait_until};
 
 fn installations() -> Vec<Installation> {
     vec![
@@ -214,8 +211,9 @@ socket-options: {}
 }
 
 #[test]
+#[ignore = "needs root"]
 fn installations_work_with_our_image() {
-    let Some(images) = &*IMAGES else { return };
+    let images = &*IMAGES;
     let mut first_half = installations();
     let second_half = first_half.split_off(first_half.len() / 2);
     thread::scope(|scope| {
@@ -242,8 +240,9 @@ fn check_installation(images: &Images, installation: Installation) {
 
 /// Pods of the chart bitnami/etcd form a cluster, and join it again after they were removed.
 #[test]
+#[ignore = "needs root"]
 fn pods_of_the_bitnami_chart_join_and_leave() {
-    let Some(images) = &*IMAGES else { return };
+    let images = &*IMAGES;
     let chart = installations().pop().expect("the last installation is the chart");
     let members = |count: usize| {
         let member = |n| format!("etcd-{n}=http://etcd-{n}.etcd-headless.default.svc.cluster.local:2380");
@@ -284,12 +283,10 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
 
 /// The manifest of a real kubeadm starts the image, and a real API server works with it.
 #[test]
-fn kubernetes_stores_its_objects() {
-    if env::var("ACTD_PACKAGES").as_deref() != Ok("all") {
-        return;
-    }
-    let tools = ["kubeadm", "kube-apiserver", "kubectl"].map(common::require_tool);
-    let ([Some(kubeadm), Some(api_server), Some(kubectl)], Some(images)) = (tools, &*IMAGES) else { return };
+#[ignore = "only for .ci/check-release"]
+fn for_releases_kubernetes_stores_its_objects() {
+    let [kubeadm, api_server, kubectl] = ["kubeadm", "kube-apiserver", "kubectl"].map(common::tool);
+    let images = &*IMAGES;
     let node = tempfile::tempdir().expect("create a directory");
     let config = "apiVersion: kubeadm.k8s.io/v1beta4
 kind: InitConfiguration

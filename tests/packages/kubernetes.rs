@@ -19,17 +19,15 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use common::{eventually, pause};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-
-use crate::{common::pause, release};
 
 /// The address of the API server, and of the service for clients.
 const HOST: &str = "10.9.0.1";
 /// Where clients connect. Each connection is passed on to a pod that is ready.
 pub const SERVICE_ADDRESS: &str = "10.9.0.1:2379";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// The user and group of the containers.
 const USER: u32 = 1001;
 
@@ -43,7 +41,12 @@ pub fn own_namespaces(name: &str) -> Option<PathBuf> {
     let dir = tempfile::tempdir().expect("create a directory");
     let mut run = Command::new("unshare");
     run.args(["--net", "--mount", "--pid", "--mount-proc", "--fork", "--kill-child"]);
-    run.arg(std::env::current_exe().expect("the path of this program")).args([name, "--exact", "--nocapture"]);
+    run.arg(std::env::current_exe().expect("the path of this program")).args([
+        name,
+        "--exact",
+        "--ignored",
+        "--nocapture",
+    ]);
     assert!(run.env(VARIABLE, dir.path()).status().expect("unshare runs").success(), "the test failed, see above");
     None
 }
@@ -58,14 +61,6 @@ pub fn output(command: &mut Command) -> String {
 
 fn shell(script: &str) {
     output(Command::new("sh").args(["-ec", script]));
-}
-
-pub fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        pause();
-    }
 }
 
 /// Sends an HTTP request. Returns the status and the body.
@@ -133,7 +128,7 @@ impl Kubernetes {
             command.args(flags).stdin(Stdio::null()).stdout(log.try_clone().expect("duplicate the handle")).stderr(log);
             processes.push(command.spawn().unwrap_or_else(|e| panic!("{program} does not start: {e}")));
         };
-        start(&release::programs().join("actd").to_string_lossy(), &[format!("--data-dir={}", file("store"))]);
+        start(&common::programs().join("actd").to_string_lossy(), &[format!("--data-dir={}", file("store"))]);
         start(
             "kube-apiserver",
             &[
@@ -154,7 +149,7 @@ impl Kubernetes {
             kubectl.arg(format!("--kubeconfig={}", file("config")));
             kubectl
         };
-        wait_until("the API server", || {
+        eventually("the API server", || {
             let ready = kubectl().args(["get", "--raw=/readyz"]).output();
             ready.is_ok_and(|answer| answer.status.success())
         });
@@ -170,7 +165,7 @@ impl Kubernetes {
             restarts: AtomicU32::new(0),
             _processes: processes,
         });
-        wait_until("the proxy", || kubernetes.try_api("GET", PODS, &Value::Null).is_ok());
+        eventually("the proxy", || kubernetes.try_api("GET", PODS, &Value::Null).is_ok());
         let (kubelet, service) = (kubernetes.clone(), kubernetes.clone());
         thread::spawn(move || kubelet.run_pods());
         thread::spawn(move || service.serve_clients());
@@ -461,7 +456,7 @@ fn create_image(root: &Path) {
     }
     fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("change the mode");
     for name in ["actd", "actdctl"] {
-        let program = release::programs().join(name);
+        let program = common::programs().join(name);
         fs::copy(&program, root.join("usr/local/bin").join(name)).expect("copy the program");
         // A static program has no libraries, and `ldd` fails.
         let libraries = Command::new("ldd").arg(program).output().expect("ldd runs");

@@ -7,8 +7,6 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{common, release};
-
 /// Commands that this test replaces, with the body of the script that runs instead of each. The script gets the
 /// arguments of the command.
 const REPLACED: [(&str, &str); 6] = [
@@ -44,6 +42,7 @@ fn commands(readme: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_commands_of_the_readme_work() {
     // The commands use fixed ports and end processes by name, so they get a network and process ids of their own.
     let isolated = || {
@@ -51,9 +50,10 @@ fn all_commands_of_the_readme_work() {
         command.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         command
     };
-    if !isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
-        return common::skip_test("`unshare` cannot create namespaces");
-    }
+    assert!(
+        isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()),
+        "`unshare` cannot create namespaces"
+    );
     let commands = commands(include_str!("../../README.md"));
     assert!(commands.lines().count() > 50, "the commands are not found:\n{commands}");
     let dir = tempfile::tempdir().expect("create a directory");
@@ -67,7 +67,7 @@ fn all_commands_of_the_readme_work() {
     for (name, body) in REPLACED {
         script(&if name.contains('/') { name.to_owned() } else { format!("bin/{name}") }, body);
     }
-    symlink(release::programs().join("actd"), dir.path().join("bin/actd")).expect("create a link");
+    symlink(common::programs().join("actd"), dir.path().join("bin/actd")).expect("create a link");
     // `actdctl doctor` fails if syncs are slow, which they are while the tests beside this one copy large files.
     let data = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
     symlink(data.path(), dir.path().join("default.etcd")).expect("create a link");
@@ -81,7 +81,7 @@ fn all_commands_of_the_readme_work() {
         .current_dir(dir.path())
         .env("PATH", path)
         .env("REPLACED", &replaced)
-        .env("ACTDCTL", release::programs().join("actdctl"))
+        .env("ACTDCTL", common::programs().join("actdctl"))
         .stdin(Stdio::null())
         .output()
         .expect("run the commands");

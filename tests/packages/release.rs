@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use crate::{common, kubernetes::output};
+use crate::packages::kubernetes::output;
 
 /// The architecture of this machine, as packages name it.
 pub const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -20,31 +20,28 @@ pub fn dir() -> Option<PathBuf> {
     env::var_os("ACTD_DIST").map(PathBuf::from)
 }
 
-/// Returns the directory with `actd` and `actdctl`.
-pub fn programs() -> PathBuf {
-    let built = Path::new(env!("CARGO_BIN_EXE_actd")).parent().expect("the programs have a directory");
-    env::var_os("ACTD_PROGRAMS").map_or_else(|| built.to_owned(), PathBuf::from)
-}
-
 /// The default URLs contain the name `localhost`.
 #[test]
+#[ignore = "needs root"]
 fn server_starts_without_a_hosts_file() {
     let isolated = || {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "--net", "--pid", "--fork", "--kill-child"]);
         command
     };
-    if !isolated().arg("true").output().is_ok_and(|done| done.status.success()) {
-        return common::skip_test("`unshare` cannot create namespaces");
-    }
+    assert!(
+        isolated().arg("true").output().is_ok_and(|done| done.status.success()),
+        "`unshare` cannot create namespaces"
+    );
     let dir = tempfile::tempdir().expect("create a directory");
     let script = r#"ip link set lo up; mount -t tmpfs none /etc
         "$0/actd" &
         until "$0/actdctl" --endpoints=localhost:2379 put greeting hello; do kill -0 $!; sleep 0.1; done"#;
-    output(isolated().args(["timeout", "60", "bash", "-ec", script]).arg(programs()).current_dir(dir.path()));
+    output(isolated().args(["timeout", "60", "bash", "-ec", script]).arg(common::programs()).current_dir(dir.path()));
 }
 
 #[test]
+#[ignore = "needs Debian's tools"]
 fn memory_functions_agree_with_simple_loops() {
     let dir = tempfile::tempdir().expect("create a directory");
     let program = dir.path().join("memory");
@@ -56,6 +53,7 @@ fn memory_functions_agree_with_simple_loops() {
 }
 
 #[test]
+#[ignore = "needs Debian's tools"]
 fn archive_has_the_name_and_the_programs_of_etcd() {
     let dir = tempfile::tempdir().expect("create a directory");
     // Real programs take long to compress.

@@ -15,16 +15,12 @@ use actd_client::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, R
 use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, delete, get_all, put, unconditional_txn},
+    disk::SmallFileSystem,
+    eventually,
 };
 use rustix::process::Signal;
 
-use crate::common::{self, disk::SmallFileSystem};
-
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-pub fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
 
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create the runtime")
@@ -37,7 +33,7 @@ fn try_start(data: &Path) -> Output {
     let endpoint = format!("http://127.0.0.1:{port}");
     Command::new("timeout")
         .arg(TIMEOUT.as_secs().to_string())
-        .arg(program())
+        .arg(common::server_under_test())
         .args(["--data-dir", &data.display().to_string()])
         .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
         .args(["--listen-peer-urls", &format!("http://127.0.0.1:{peer_port}")])
@@ -70,7 +66,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
 
 /// Creates a data directory with some puts and checkpoints. Returns a copy of it.
 fn filled_data_dir(flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
-    let mut server = Server::start(&program(), flags);
+    let mut server = Server::start(&common::server_under_test(), flags);
     runtime().block_on(put_keys(&server, 0, 300));
     // Checkpoints follow the syncs of the store, which happen twice a second.
     let deadline = Instant::now() + TIMEOUT;
@@ -125,7 +121,7 @@ fn a_member_without_its_log_or_store_does_not_start() {
 /// the entries of this page.
 #[test]
 fn a_zeroed_page_of_the_log_is_reported_and_nothing_is_truncated() {
-    let mut server = Server::start(&program(), &[]);
+    let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 300));
     server.kill();
     let data = server.data_dir();
@@ -165,7 +161,7 @@ fn a_damaged_log_is_refused_but_a_torn_end_is_truncated() {
     torn.extend_from_slice(&64_u64.to_le_bytes());
     torn.extend_from_slice(b"\x08\x02\x10 half");
     fs::write(&file, &torn).expect("write the file");
-    let mut server = Server::start(&program(), &[]);
+    let mut server = Server::start(&common::server_under_test(), &[]);
     server.kill();
     let server_data = server.data_dir();
     fs::remove_dir_all(&server_data).expect("the data directory can be deleted");
@@ -281,14 +277,10 @@ impl Content {
 
 #[test]
 fn a_torn_journal_is_truncated_and_restored_from_the_log() {
-    let mut server = Server::start(&program(), &[]);
+    let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 100));
     let journal = Journal::of(&server.data_dir());
-    let deadline = Instant::now() + TIMEOUT;
-    while journal.read_synced_length() != journal.data_end() {
-        assert!(Instant::now() < deadline, "the store was not synced");
-        common::pause();
-    }
+    eventually("the store was not synced", || journal.read_synced_length() == journal.data_end());
     let synced_length = journal.read_synced_length();
     let saved_length_file = fs::read(&journal.synced_length_file).expect("read the length");
     let content = runtime().block_on(async {
@@ -316,7 +308,7 @@ fn a_torn_journal_is_truncated_and_restored_from_the_log() {
     assert!(end - synced_length > 64 << 10, "only {} bytes are not synced", end - synced_length);
 
     let member_with_damage = |at: u64, length: usize| {
-        let member = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+        let member = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
         copy_dir(&server.data_dir(), &member.data_dir());
         Journal::of(&member.data_dir()).overwrite_with_zeros(at, length);
         member
@@ -349,7 +341,7 @@ fn a_torn_journal_is_truncated_and_restored_from_the_log() {
 
 #[test]
 fn a_member_without_fsync_can_be_restarted() {
-    let mut server = Server::start(&program(), &["--unsafe-no-fsync"]);
+    let mut server = Server::start(&common::server_under_test(), &["--unsafe-no-fsync"]);
     runtime().block_on(put_keys(&server, 0, 100));
     let sync_count = server.metric("etcd_disk_wal_fsync_duration_seconds_count");
     assert_eq!(sync_count.map(|n| n < 50.0), Some(true), "100 puts caused {sync_count:?} syncs of the log");
@@ -364,7 +356,7 @@ fn a_member_without_fsync_can_be_restarted() {
 
 #[test]
 fn a_stop_under_load_is_always_clean() {
-    let mut server = Server::start(&program(), &[]);
+    let mut server = Server::start(&common::server_under_test(), &[]);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("create the runtime");
     for round in 0..10 {
@@ -397,7 +389,7 @@ fn a_stop_under_load_is_always_clean() {
 #[test]
 fn a_stopped_member_exits_with_the_signal_it_received() {
     for signal in [Signal::TERM, Signal::INT] {
-        let mut server = Server::start(&program(), &[]);
+        let mut server = Server::start(&common::server_under_test(), &[]);
         let put = PutRequest { key: "k".into(), ..Default::default() };
         runtime().block_on(async { Client::connect(&server).await.kv.put(put).await.expect("the put succeeds") });
         let status = server.stop(signal);
@@ -419,11 +411,10 @@ fn tear_end(path: &Path) {
 const NO_RESERVE: &str = "--disk-reserve-bytes=-1";
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
-    let Some(disk) = SmallFileSystem::new(1_000) else {
-        return common::skip_test("a small file system cannot be mounted here");
-    };
-    let server = Server::start_in(disk.0.path(), &program(), &[]);
+    let disk = SmallFileSystem::new(1_000);
+    let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
     // Other files occupy most of the disk. The reserve is a tenth of it.
     let ballast = File::create(disk.0.path().join("ballast")).expect("create a file");
     (0..600).for_each(|_| (&ballast).write_all(&[1; 1 << 20]).expect("the disk has space"));
@@ -466,11 +457,10 @@ fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
-    let Some(disk) = SmallFileSystem::new(200) else {
-        return common::skip_test("a small file system cannot be mounted here");
-    };
-    let mut server = Server::start_in(disk.0.path(), &program(), &[NO_RESERVE]);
+    let disk = SmallFileSystem::new(200);
+    let mut server = Server::start_in(disk.0.path(), &common::server_under_test(), &[NO_RESERVE]);
     runtime().block_on(put_keys(&server, 0, 100));
     server.kill();
     let data = server.data_dir();
@@ -498,11 +488,10 @@ fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_ends_the_process_without_losing_acknowledged_writes() {
-    let Some(disk) = SmallFileSystem::new(150) else {
-        return common::skip_test("a small file system cannot be mounted here");
-    };
-    let mut server = Server::start_in(disk.0.path(), &program(), &[NO_RESERVE]);
+    let disk = SmallFileSystem::new(150);
+    let mut server = Server::start_in(disk.0.path(), &common::server_under_test(), &[NO_RESERVE]);
     let acknowledged = runtime().block_on(async {
         let mut client = Client::connect(&server).await;
         let mut acknowledged = 0_u64;

@@ -25,8 +25,6 @@ use actd_client::pb::etcdserverpb::{
 use common::{Client, EventRecord, Server};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::common;
-
 const WRITERS: usize = 8;
 /// Number of keys per writer. Small, so that each key is often overwritten and deleted.
 const KEYS: u64 = 20;
@@ -240,7 +238,7 @@ async fn run_rounds() {
     // Reference: semantics.md KV-9, M-28, W-26
     let rounds = env_number("KILL_ROUNDS", 20);
     let load = Duration::from_millis(env_number("KILL_LOAD_MS", 400));
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     // Small numbers, so that checkpoints happen and segments are deleted between the kills.
     let mut server = Server::start(Path::new(&program), &["--snapshot-count=300", "--snapshot-catchup-entries=50"]);
     let mut writers: Vec<Writer> = (0..WRITERS).map(|id| Writer { id, ..Writer::default() }).collect();

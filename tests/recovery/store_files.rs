@@ -8,10 +8,9 @@ use std::{
     time::Instant,
 };
 
-use crate::{
-    common::{self, Client, Server, calls::get_all},
-    damaged_data::{copy_dir, expect_start_failure, program, put_keys, runtime},
-};
+use common::{Client, Server, calls::get_all};
+
+use crate::recovery::damaged_data::{copy_dir, expect_start_failure, put_keys, runtime};
 
 const REMEDY: &str = "Move the data directory away and add this member to its cluster again, or restore a backup";
 
@@ -50,7 +49,7 @@ fn is_old_list(store: &Path, file: &Path) -> bool {
 
 /// Starts a member with a copy of `data`, and checks that it has all keys.
 fn check_complete(data: &Path, keys: i64, context: &str) {
-    let mut member = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    let mut member = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     copy_dir(data, &member.data_dir());
     member.restart();
     let found = runtime().block_on(async { Client::connect(&member).await.range(get_all()).await });
@@ -60,7 +59,7 @@ fn check_complete(data: &Path, keys: i64, context: &str) {
 
 /// A member that was stopped normally once, so that its rows are in tables, and then has written more and was killed.
 fn member_with_tables() -> Server {
-    let mut server = Server::start(&program(), &[]);
+    let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 300));
     server.terminate();
     server.restart();

@@ -26,17 +26,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{
+    Server,
+    frames::{self, CONTINUATION, Connection, DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, encode_frame},
+    http_get,
+    tls::Authority,
+};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
-};
-
-use crate::common::{
-    self, Server,
-    frames::{self, CONTINUATION, Connection, DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, encode_frame},
-    http_get,
-    tls::Authority,
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -44,7 +43,7 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Sends a request to the JSON gateway. Returns the whole response.
@@ -198,8 +197,7 @@ fn assert_server_closes_connections(port: u16, data: &[u8]) {
 #[test]
 fn cve_2026_73500_unfinished_handshakes_are_closed() {
     let [https] = common::free_ports();
-    let mut server =
-        Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     let (client, peer) = (server.client_port, server.peer_port);
     server.add_flags(&[
         format!("--listen-client-urls=http://127.0.0.1:{client},https://127.0.0.1:{https}"),
@@ -254,8 +252,7 @@ fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_each_port() {
         authority.sign(name);
     }
     let [grpc, https] = common::free_ports();
-    let mut server =
-        Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     server.add_flags(&authority.server_flags("server"));
     server.add_flags(&[
         authority.trust_flag(),

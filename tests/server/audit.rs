@@ -7,16 +7,17 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::TxnRequest;
+use common::{
+    Client,
+    calls::{Op, block_on, put, unconditional_txn},
+    eventually,
+};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::{Value, json};
 
 use super::{
     du::{run, run_successfully},
-    owners::{OTHER_ADDRESS, authors, enable_auth, start, wait_for, wait_for_proposals},
-};
-use crate::common::{
-    Client,
-    calls::{Op, block_on, put, unconditional_txn},
+    owners::{OTHER_ADDRESS, authors, enable_auth, start, wait_for_proposals},
 };
 
 /// Returns the complete lines of an audit log.
@@ -43,7 +44,7 @@ fn the_audit_log_contains_logins_refusals_and_writes_but_no_values() {
     assert!(!run(&server, "--user=alice:pw limit owner bob none").status.success());
     assert!(!run(&server, "--user=alice:pw watch forbidden").status.success());
     assert!(!run(&server, "--user=alice:pw user add bob:secret-value").status.success());
-    let events = wait_for("the last event", || {
+    let events = eventually("the last event", || {
         let text = fs::read_to_string(&path).ok()?;
         assert!(!text.contains("secret-value"), "{text}");
         let events: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
@@ -74,7 +75,7 @@ fn only_selected_users_are_logged_and_keys_can_be_hashed() {
         Client::connect(&server).await.set("b", "").await;
         Client::connect_from(&server, OTHER_ADDRESS).await.set("a", "").await;
     });
-    let events = wait_for("an event", || Some(read_events(&path)).filter(|events| !events.is_empty()));
+    let events = eventually("an event", || Some(read_events(&path)).filter(|events| !events.is_empty()));
     // The beginning of the SHA-256 hash of `a`.
     assert_eq!((events.len(), &events[0]["keys"]), (1, &json!(["ca978112ca1bbdcafac231b39a23dc4d"])), "{events:?}");
     assert!(events[0]["from"].as_str().is_some_and(|from| from.starts_with("127.0.0.2:")), "{events:?}");
@@ -91,7 +92,7 @@ fn the_audit_log_is_rotated() {
             client.txn(txn_with_long_keys()).await.expect("a write");
         }
     });
-    wait_for("25 events in three files", || {
+    eventually("25 events in three files", || {
         let files = fs::read_dir(dir.path()).expect("the directory").flatten();
         let counts: Vec<usize> = files.map(|file| read_events(&file.path()).len()).collect();
         (counts.len() == 3 && counts.iter().sum::<usize>() == 25).then_some(())
@@ -120,7 +121,7 @@ fn a_disk_that_stands_still_delays_no_write_and_lost_events_are_counted() {
         let mut lines = BufReader::new(pipe).lines().map(|line| line.expect("a line"));
         (lines.by_ref().take(WRITES - dropped).filter(|line| line.contains("Txn")).count(), lines.next())
     });
-    wait_for("a new event", || {
+    eventually("a new event", || {
         run_successfully(&server, "put /new v");
         reader.is_finished().then_some(())
     });
@@ -141,12 +142,12 @@ fn a_client_cannot_hide_a_write_by_canceling_it() {
         // The end of the runtime closes the connection.
     });
     let canceled = |line: &str| line.contains(r#"grpc_code="Canceled",grpc_method="Put""#) && line.ends_with(" 1");
-    let metrics = || crate::common::http_get(server.client_port, "/metrics");
-    wait_for("the cancellation", || metrics()?.lines().any(canceled).then_some(()));
+    let metrics = || common::http_get(server.client_port, "/metrics");
+    eventually("the cancellation", || metrics()?.lines().any(canceled).then_some(()));
     run_successfully(&server, "actors set apply state=running");
-    let event = wait_for("the event", || read_events(&path).into_iter().find(|event| event["keys"][0] == "/hidden"));
+    let event = eventually("the event", || read_events(&path).into_iter().find(|event| event["keys"][0] == "/hidden"));
     assert_eq!((&event["user"], &event["error"]), (&json!("127.0.0.2"), &Value::Null));
-    wait_for("the author", || (authors(&server, "/hidden") == ["127.0.0.2"]).then_some(()));
+    eventually("the author", || (authors(&server, "/hidden") == ["127.0.0.2"]).then_some(()));
 }
 
 #[test]

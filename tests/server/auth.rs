@@ -16,6 +16,13 @@ use actd_client::pb::{
 };
 use aws_lc_rs::hmac;
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use common::{
+    Client, Server,
+    calls::{
+        Op, TIMEOUT, block_on, compare, conditional_txn, delete_range, etcd_error, get, get_range, keys, put, refusal,
+        unconditional_txn,
+    },
+};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{
@@ -23,19 +30,11 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::common::{
-    self, Client, Server,
-    calls::{
-        Op, TIMEOUT, block_on, compare, conditional_txn, delete_range, etcd_error, get, get_range, keys, put, refusal,
-        unconditional_txn,
-    },
-};
-
 const PASSWORD: &str = "correct horse";
 const LOGIN_FAILED: &str = "etcdserver: authentication failed, invalid user ID or password";
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Adds the token of a login to a request.
@@ -150,8 +149,9 @@ fn etcdctl(program: &Path, server: &Server, user: &str, args: &[&str]) -> Result
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn permissions_set_with_etcdctl_are_enforced() {
-    let Some(program) = common::require_tool("etcdctl") else { return };
+    let program = common::tool("etcdctl");
     let server = start(&[]);
     let ctl = |user: &str, command: &str| {
         let args: Vec<&str> = command.split(' ').collect();
@@ -943,7 +943,7 @@ fn logins_with_the_same_password_share_one_check() {
 fn new_cluster_requires_a_login_from_the_first_request_on() {
     let password_file = tempfile::NamedTempFile::new().expect("create the file");
     std::fs::write(&password_file, format!("{PASSWORD}\n")).expect("write the password");
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &program, 3);
     let flag = format!("--auth-root-password-file={}", password_file.path().display());
     servers.iter_mut().for_each(|server| server.add_flags(std::slice::from_ref(&flag)));

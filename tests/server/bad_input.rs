@@ -10,14 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{self, Server, frames::resident_bytes, http_get};
+use common::{Server, frames::resident_bytes, http_get};
 
 /// The server must close a connection within this time: its read timeout on the peer port (5 s), and a reserve for a
 /// busy machine.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5 + 15);
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 fn send(port: u16, text: &str) -> TcpStream {
@@ -105,7 +105,7 @@ fn broken_requests_do_not_fill_the_log() {
         return println!("skipped: etcd logs each rejected connection");
     }
     let [https] = common::free_ports();
-    let mut server = Server::prepare_in(&std::env::temp_dir(), env!("CARGO_BIN_EXE_actd").as_ref(), &[]);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]);
     let (client, peer) = (server.client_port, server.peer_port);
     server.add_flags(&[
         format!("--listen-client-urls=http://127.0.0.1:{client},https://127.0.0.1:{https}"),

@@ -23,16 +23,11 @@ use actd_store::{
     cluster::{Refusal, bootstrap::InitialCluster},
     request,
 };
+use common::{Client, Server, tls::Authority};
 use tonic::transport::{Channel, Endpoint};
-
-use crate::common::{self, Client, Server, tls::Authority};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create the runtime")
@@ -62,7 +57,7 @@ impl StartingMember {
         let [port] = common::free_ports();
         let log = data.with_extension("log");
         let file = File::create(&log).expect("a log file");
-        let child = Command::new(program())
+        let child = Command::new(common::server_under_test())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", data.display()))
             .args([format!("--listen-client-urls={}", url(port)), format!("--advertise-client-urls={}", url(port))])
@@ -176,14 +171,14 @@ fn force_new_cluster_removes_all_other_members() {
         assert_eq!(response.header.expect("the response has a header").cluster_id, new_cluster.cluster_id);
         response.members.iter().map(|member| member.id).collect::<Vec<_>>()
     };
-    let forced = Server::start(&program(), &[&data_dir, "--force-new-cluster"]);
+    let forced = Server::start(&common::server_under_test(), &[&data_dir, "--force-new-cluster"]);
     runtime().block_on(async {
         assert_eq!(list_members(&forced).await, [id]);
         let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         Client::connect(&forced).await.kv.put(put).await.expect("the put succeeds");
     });
     drop(forced);
-    let restarted = Server::start(&program(), &[&data_dir]);
+    let restarted = Server::start(&common::server_under_test(), &[&data_dir]);
     runtime().block_on(async {
         assert_eq!(list_members(&restarted).await, [id]);
         let range = RangeRequest { key: "k".into(), ..Default::default() };
@@ -194,9 +189,10 @@ fn force_new_cluster_removes_all_other_members() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_joining_member_gets_its_ids_from_the_running_cluster() {
     // Reference: files.md 9.1, limits.md 17
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let running = Server::start(&etcd, &[]);
     let dir = tempfile::tempdir().expect("create a directory");
     let [port, unused_port] = common::free_ports();
@@ -273,9 +269,10 @@ fn a_member_that_lost_its_data_does_not_start() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn the_peer_client_understands_the_responses_of_etcd() {
     // Reference: files.md 7.6, http.md 4.3
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let server = Server::start(&etcd, &[]);
     let peer = url(server.peer_port);
     let version = server.version();
@@ -376,7 +373,7 @@ fn the_log_contains_the_lines_that_scripts_wait_for() {
         "--max-snapshots=3",
         "--v2-deprecation=gone",
     ];
-    let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), &flags);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &flags);
     // With this variable, the server logs the `:authority` of each request.
     server.env = vec![("GODEBUG", "http2debug=2")];
     server.restart();
@@ -584,19 +581,20 @@ fn check_start_through_discovery(service: Server) {
 #[test]
 fn members_find_each_other_through_a_discovery_service() {
     // Reference: limits.md 17
-    check_start_through_discovery(Server::start(&program(), &[]));
+    check_start_through_discovery(Server::start(&common::server_under_test(), &[]));
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn members_find_each_other_through_etcd_as_discovery_service() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     check_start_through_discovery(Server::start(&etcd, &[]));
 }
 
 #[test]
 fn invalid_discovery_data_makes_the_start_fail() {
     // Reference: flags.md (Validation), limits.md 17
-    let service = Server::start(&program(), &[]);
+    let service = Server::start(&common::server_under_test(), &[]);
     let dir = tempfile::tempdir().expect("create a directory");
     let [port] = common::free_ports();
     let flags = discovery_flags(&service.endpoint());
@@ -637,7 +635,7 @@ fn invalid_discovery_data_makes_the_start_fail() {
 
 #[test]
 fn a_member_waits_for_the_discovery_service_and_the_other_members() {
-    let mut service = Server::start(&program(), &[]);
+    let mut service = Server::start(&common::server_under_test(), &[]);
     let dir = tempfile::tempdir().expect("create a directory");
     let [port] = common::free_ports();
     runtime().block_on(async { put(&Client::connect(&service).await, SIZE_KEY, "2").await });
@@ -677,8 +675,9 @@ fn configure_discovery_with_password(service: &Server) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn members_can_authenticate_to_the_discovery_service() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let service = Server::start(&etcd, &[]);
     configure_discovery_with_password(&service);
     let dir = tempfile::tempdir().expect("create a directory");
@@ -731,11 +730,12 @@ fn check_start_through_discovery_with_tls(service: &Path) {
 
 #[test]
 fn a_discovery_service_can_require_certificates() {
-    check_start_through_discovery_with_tls(&program());
+    check_start_through_discovery_with_tls(&common::server_under_test());
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_as_discovery_service_can_require_certificates() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     check_start_through_discovery_with_tls(&etcd);
 }

@@ -3,17 +3,18 @@
 use std::{fs, time::Instant};
 
 use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, WatchCreateRequest};
+use common::{
+    Client, Server,
+    calls::{Op, WatchStream, block_on, etcd_error, get, put, refusal, unconditional_txn},
+    eventually,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tonic::Code;
 
 use super::{
     du::{run, run_successfully},
-    owners::{OTHER_ADDRESS, authors, doctor, enable_auth, get_json, start, wait_for},
-};
-use crate::common::{
-    self, Client, Server,
-    calls::{Op, WatchStream, block_on, etcd_error, get, put, refusal, unconditional_txn},
+    owners::{OTHER_ADDRESS, authors, doctor, enable_auth, get_json, start},
 };
 
 #[test]
@@ -104,7 +105,7 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
         assert!(details.contains("the prefix /full/ has reached its budget"), "{details}");
     });
     let full =
-        |flags| wait_for("the problem", || Some(doctor(&server, flags)).filter(|text| text.contains("its budget")));
+        |flags| eventually("the problem", || Some(doctor(&server, flags)).filter(|text| text.contains("its budget")));
     assert!(full("").contains("writes of 127.0.0.1 below /full/ are refused"));
     assert_eq!(run_successfully(&server, "alarm list"), "");
     run_successfully(&server, "put /other v");
@@ -113,9 +114,9 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
     enable_auth(&server);
     assert!(!run(&server, "--user=alice:pw put /full/2 v").status.success());
     let text =
-        wait_for("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("of alice are refused")));
+        eventually("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("of alice are refused")));
     assert!(!text.contains("/full/"), "{text}");
-    wait_for("the prefix", || {
+    eventually("the prefix", || {
         full("--user=root:pw ").contains("writes of alice below /full/ are refused").then_some(())
     });
     assert!(!common::http_get(server.client_port, "/actors").expect("the overview").contains("/full/"));
@@ -126,8 +127,7 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
 
 #[test]
 fn the_configuration_file_sets_budgets_at_the_start_and_after_sighup() {
-    let mut server =
-        Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     let (path, client) = (server.dir().join("actd.yml"), server.endpoint());
     let settings = format!(
         "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: http://127.0.0.1:{}\n",
@@ -142,18 +142,20 @@ fn the_configuration_file_sets_budgets_at_the_start_and_after_sighup() {
     assert!(!run(&server, "put /a/1 v").status.success());
     write("prefixes:\n  /a/: {keys: 1}\n");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
-    wait_for("the new budgets", || (get_json(&server, "/budgets")["owners"] == json!({})).then_some(()));
+    eventually("the new budgets", || (get_json(&server, "/budgets")["owners"] == json!({})).then_some(()));
     run_successfully(&server, "put /a/1 v");
 }
 
 /// Waits until a member has exactly these prefixes with budgets.
 fn wait_for_prefixes(member: &Server, prefixes: &[&str]) {
-    wait_for("the budgets", || get_json(member, "/budgets")["prefixes"].as_object()?.keys().eq(prefixes).then_some(()));
+    eventually("the budgets", || {
+        get_json(member, "/budgets")["prefixes"].as_object()?.keys().eq(prefixes).then_some(())
+    });
 }
 
 #[test]
 fn changes_through_any_member_reach_all_members() {
-    let mut members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    let mut members = common::start_cluster(&common::server_under_test(), 3);
     let entries = |member: &Server| get_json(member, "/actors/raft")["state"]["last_index"].clone();
     run_successfully(&members[2], "limit prefix /removed/ keys=0");
     members[2].terminate();
@@ -169,7 +171,7 @@ fn changes_through_any_member_reach_all_members() {
     }
     assert_eq!(get_json(&members[0], "/actors")["member"]["revision"], 1, "budgets are no keys");
     // An election would add an entry, too.
-    wait_for("a change without a log entry", || {
+    eventually("a change without a log entry", || {
         let before = entries(&members[0]);
         run_successfully(&members[0], "limit prefix /c/ keys=0");
         (entries(&members[0]) == before).then_some(())
@@ -177,9 +179,10 @@ fn changes_through_any_member_reach_all_members() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
-    let actd = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let etcd = common::tool("etcd");
+    let actd = common::server_under_test();
     let mut members = common::prepare_cluster_in(&std::env::temp_dir(), &actd, 3);
     members[2].set_program(&etcd);
     common::start_all(&mut members);
@@ -189,9 +192,13 @@ fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
     assert!(!run(&members[1], "put /a/2 v").status.success());
     run_successfully(&members[2], "put /a/2 v");
     // The applier does not refuse this write either.
-    wait_for("two keys", || (get_json(&members[0], "/budgets")["prefixes"]["/a/"]["used"]["keys"] == 2).then_some(()));
-    wait_for("a note", || run_successfully(&members[0], "limit").ends_with("run etcd or are away: n2\n").then_some(()));
-    wait_for("the authors", || (authors(&members[0], "/a/") == ["?", "127.0.0.1"]).then_some(()));
+    eventually("two keys", || {
+        (get_json(&members[0], "/budgets")["prefixes"]["/a/"]["used"]["keys"] == 2).then_some(())
+    });
+    eventually("a note", || {
+        run_successfully(&members[0], "limit").ends_with("run etcd or are away: n2\n").then_some(())
+    });
+    eventually("the authors", || (authors(&members[0], "/a/") == ["?", "127.0.0.1"]).then_some(()));
     let note = "Cannot ask member n2: it runs etcd";
-    wait_for(note, || run_successfully(&members[0], "blame /a/2").contains(note).then_some(()));
+    eventually(note, || run_successfully(&members[0], "blame /a/2").contains(note).then_some(()));
 }

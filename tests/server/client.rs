@@ -3,7 +3,6 @@
 
 use std::{
     io,
-    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::SeqCst},
@@ -18,21 +17,14 @@ use actd_client::{
         LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
     },
 };
+use common::{Server, free_ports};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
 };
 
-use crate::common::{self, Server, free_ports, require_tool};
-
 const TTL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the server programs to test with: actd, and etcd if it is installed.
-fn server_programs() -> Vec<PathBuf> {
-    let ours = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
-    [Some(ours), require_tool("etcd")].into_iter().flatten().collect()
-}
 
 /// Returns a client with two endpoints. The first one is a closed port.
 fn client(server: &Server) -> Client {
@@ -47,7 +39,7 @@ async fn expect_in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 #[tokio::test]
 async fn one_session_at_a_time_has_the_lock() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client(&server);
         let (is_locked, newest_token) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicI64::new(0)));
@@ -89,7 +81,7 @@ async fn one_session_at_a_time_has_the_lock() {
 
 #[tokio::test]
 async fn the_next_candidate_leads_when_the_leader_resigns() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client(&server);
         let [a, b] = [
@@ -149,7 +141,7 @@ async fn start_closing_proxy(server: &Server, text: &'static str) -> String {
 
 #[tokio::test]
 async fn a_candidate_that_cannot_write_its_new_value_gives_up() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     let address = start_closing_proxy(&server, "two").await;
     let client = Client::new([address]).expect("the address is valid");
     let session = expect_in_time("a session", Session::new(&client, TTL)).await.expect("a session");
@@ -167,7 +159,7 @@ async fn a_candidate_that_cannot_write_its_new_value_gives_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_and_leases_survive_restarts() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let mut server = Server::start(&program, &[]);
         let client = client(&server);
         let lease = client.lease_grant(LeaseGrantRequest { ttl: 5, id: 0 }).await.expect("a lease").id;
@@ -214,7 +206,7 @@ async fn watches_and_leases_survive_restarts() {
 
 #[tokio::test]
 async fn a_watch_logs_in_and_reports_a_missing_permission() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client(&server);
         for name in ["root", "guest"] {
@@ -248,7 +240,7 @@ async fn a_watch_logs_in_and_reports_a_missing_permission() {
 
 #[tokio::test]
 async fn keys_are_read_written_watched_and_deleted() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client(&server).with_timeout(Some(TIMEOUT));
         let mut changes = client.watch(WatchCreateRequest::prefix("a/").with_prev_kv()).await.expect("a watch");
@@ -286,7 +278,7 @@ async fn keys_are_read_written_watched_and_deleted() {
 
 #[tokio::test]
 async fn errors_have_a_variant_and_the_text_of_the_server() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client(&server).with_timeout(Some(TIMEOUT));
         let revision = client.put("k", "old").await.expect("a write") + 1;
@@ -326,7 +318,7 @@ async fn a_call_ends_after_its_timeout() {
 
 #[tokio::test]
 async fn a_call_with_wrong_settings_fails_long_before_its_timeout() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     for (endpoint, reason) in [
         ("http://no-such-host.invalid:2379".to_owned(), "unknown host"),
         (format!("http://127.0.0.1:{}", server.peer_port), "without an answer; check the port and the TLS settings"),

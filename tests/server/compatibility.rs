@@ -3,7 +3,7 @@
 //! contains the other differences and their reasons. Also checks that `actd` serves all RPCs and endpoints of etcd
 //! except those that the section lists as missing.
 //!
-//! `UPDATE_EXPECTED=1 cargo test --test server readme` writes the section to the README.
+//! `UPDATE_EXPECTED=1 cargo test --test integration readme` writes the section to the README.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,13 +16,12 @@ use std::{
 
 use actd_server::config::{flags, flags::Effect, gates::FEATURE_GATES};
 use bytes::Bytes;
-use tonic::{Code, Request, client::Grpc};
-
-use crate::common::{
-    self, Server,
+use common::{
+    Server,
     calls::block_on,
     raw::{self, RawCodec},
 };
+use tonic::{Code, Request, client::Grpc};
 
 const SECTION_BEGIN: &str = "<!-- made by tests/server/compatibility.rs: begin -->\n";
 const SECTION_END: &str = "<!-- made by tests/server/compatibility.rs: end -->";
@@ -228,7 +227,7 @@ fn the_readme_lists_all_differences() {
     }
     let (old, new): (BTreeSet<_>, BTreeSet<_>) = (current.lines().collect(), readme_section.lines().collect());
     panic!(
-        "the README differs from the tables. To update it, run: UPDATE_EXPECTED=1 cargo test --test server readme\n\
+        "the README differs from the tables. To update it, run: UPDATE_EXPECTED=1 cargo test --test integration readme\n\
          only in the README: {:#?}\nonly in the tables: {:#?}",
         old.difference(&new).collect::<Vec<_>>(),
         new.difference(&old).collect::<Vec<_>>()
@@ -237,7 +236,7 @@ fn the_readme_lists_all_differences() {
 
 #[test]
 fn every_rpc_is_implemented() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     let paths: Vec<_> =
         parse_table(include_str!("../data/api.tsv")).filter(|row| row[0] == "rpc").map(|row| row[12]).collect();
     assert!(paths.len() > 50, "{paths:?}");
@@ -273,7 +272,7 @@ fn is_served(port: u16, path: &str) -> bool {
 
 #[test]
 fn every_endpoint_is_served_unless_listed_as_missing() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &["--enable-pprof"]);
+    let server = Server::start(&common::server_under_test(), &["--enable-pprof"]);
     let differences = listed_differences();
     let example_path = |path: &str| match path {
         "/v3/" => "/v3/kv/range".to_owned(),

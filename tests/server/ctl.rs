@@ -2,7 +2,7 @@
 //! 3.4 is installed, also compares the output with that of this older release.
 //!
 //! `tests/data/ctl/etcdctl.txt` contains each command with its output. To record it again, put the real tools of etcd
-//! 3.7.1 into a directory and run `RECORDED_TOOLS=DIRECTORY cargo test --test server real_tools`.
+//! 3.7.1 into a directory and run `RECORDED_TOOLS=DIRECTORY cargo test --test integration real_tools`.
 
 use std::{
     env, fs,
@@ -13,9 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::{Server, tls::Authority};
 use rustix::process::{Pid, Signal, kill_process};
-
-use crate::common::{self, Server, tls::Authority};
 
 /// Replaces everything that differs between runs: IDs, times, ports, and the column widths that depend on them.
 fn normalize(text: &str, server: &Server) -> String {
@@ -100,10 +99,10 @@ fn output_matches_the_real_tools() {
     if !is_update {
         fs::create_dir(&tools).expect("create a directory");
         for name in ["etcdctl", "etcdutl"] {
-            symlink(env!("CARGO_BIN_EXE_actdctl"), tools.join(name)).expect("create a link");
+            symlink(common::actdctl(), tools.join(name)).expect("create a link");
         }
     }
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[]);
+    let server = Server::start(&common::server_under_test(), &[]);
     let lines = recorded.lines().filter_map(|line| line.strip_prefix("$ "));
     let (mut found, mut wrong) = (String::new(), Vec::new());
     for line in lines {
@@ -189,17 +188,18 @@ fn remove_known_differences(output: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn output_matches_etcdctl_3_4_except_for_known_changes() {
-    let Some(old) = common::require_tool("etcdctl") else { return };
+    let old = common::tool("etcdctl");
     let [new_home, old_home] = [(); 2].map(|()| tempfile::tempdir().expect("create a directory"));
     let [new_tools, old_tools] = [&new_home, &old_home].map(|home| home.path().join("tools"));
-    for (dir, program) in [(&new_tools, Path::new(env!("CARGO_BIN_EXE_actdctl"))), (&old_tools, &old)] {
+    for (dir, program) in [(&new_tools, common::actdctl()), (&old_tools, &old)] {
         fs::create_dir(dir).expect("create a directory");
         for name in ["etcdctl", "etcdutl"] {
             symlink(program, dir.join(name)).expect("create a link");
         }
     }
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let servers = [(), ()].map(|()| Server::start(&program, &[]));
     let recorded = include_str!("../data/ctl/etcdctl.txt");
     let mut wrong = Vec::new();
@@ -225,8 +225,8 @@ fn output_matches_etcdctl_3_4_except_for_known_changes() {
 
 #[test]
 fn repeated_json_output_contains_no_escape_codes() {
-    let server = Server::start(Path::new(env!("CARGO_BIN_EXE_actd")), &[]);
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let server = Server::start(common::actd(), &[]);
+    let mut tool = Command::new(common::actdctl());
     tool.args(["--endpoints", &server.endpoint(), "actors", "--watch=1s", "--write-out=json"]);
     let mut tool = tool.stdout(Stdio::piped()).spawn().expect("run the tool");
     let mut line = String::new();
@@ -238,7 +238,7 @@ fn repeated_json_output_contains_no_escape_codes() {
 
 /// Runs `actdctl get k` with a timeout of a minute, and returns its error text.
 fn error_of_get(flags: &[&str]) -> String {
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut tool = Command::new(common::actdctl());
     tool.args(["get", "k", "--command-timeout=60s"]).args(flags);
     let began = Instant::now();
     let output = tool.stdin(Stdio::null()).output().expect("run the tool");
@@ -249,7 +249,7 @@ fn error_of_get(flags: &[&str]) -> String {
 
 #[test]
 fn commands_name_the_reason_why_they_get_no_answer() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let authority = Authority::new();
     authority.sign("server");
     let mut secure_flags = authority.server_flags("server").to_vec();
@@ -293,10 +293,10 @@ fn an_unknown_host_is_reported_within_two_seconds() {
 
 #[test]
 fn an_interrupted_benchmark_prints_its_report() {
-    let server = Server::start(Path::new(env!("CARGO_BIN_EXE_actd")), &[]);
+    let server = Server::start(common::actd(), &[]);
     let endpoints = format!("--endpoints={}", server.endpoint());
     let tool = |args: &[&str]| {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        let mut tool = Command::new(common::actdctl());
         tool.arg(&endpoints).args(args).stdout(Stdio::piped()).spawn().expect("run the tool")
     };
     let bench = tool(&["bench", "put", "--total=1000000000", "--rate=100"]);
@@ -315,7 +315,7 @@ fn an_interrupted_benchmark_prints_its_report() {
 
 #[test]
 fn commands_report_a_missing_leader() {
-    let mut members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    let mut members = common::start_cluster(&common::server_under_test(), 3);
     members[1].kill();
     members[2].kill();
     let endpoint = format!("--endpoints={}", members[0].endpoint());
@@ -331,7 +331,7 @@ fn commands_report_a_missing_leader() {
 fn etcdctl_waits_until_its_timeout() {
     let dir = tempfile::tempdir().expect("create a directory");
     let tool = dir.path().join("etcdctl");
-    symlink(env!("CARGO_BIN_EXE_actdctl"), &tool).expect("create a link");
+    symlink(common::actdctl(), &tool).expect("create a link");
     let [closed] = common::free_ports();
     let (began, timeout) = (Instant::now(), Duration::from_secs(3));
     let endpoints = format!("--endpoints=127.0.0.1:{closed}");

@@ -5,13 +5,12 @@ use std::{
     process::{Command, Output},
 };
 
+use common::Server;
 use serde_json::{Value, json};
-
-use crate::common::{self, Server};
 
 /// Runs `actdctl` with `args`, which are separated by spaces.
 pub fn run(server: &Server, args: &str) -> Output {
-    let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut tool = Command::new(common::actdctl());
     tool.args(["--endpoints", &server.endpoint()]).args(args.split(' ')).output().expect("run the tool")
 }
 
@@ -25,7 +24,7 @@ pub fn run_successfully(server: &Server, args: &str) -> String {
 #[test]
 fn du_shows_the_largest_prefixes_to_users_who_may_read_them() {
     let [metrics_port, _] = common::free_ports();
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let flags = [&*format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}")];
     let server = Server::start(Path::new(&program), &flags);
     for (key, len) in [("/r/a/1", 100), ("/r/b/1", 3_000), ("/r/b/2", 2_000), ("/r/x%y", 500)] {

@@ -12,12 +12,9 @@ use actd_client::pb::{
     raftpb,
 };
 use actd_replica::wal::{Error, Options, Wal};
+use common::free_ports;
 use prost::Message;
 
-use crate::common::{free_ports, skip_test};
-
-const ETCD: &str = "/usr/bin/etcd";
-const ETCDCTL: &str = "/usr/bin/etcdctl";
 const PUT_COUNT: usize = 5;
 
 /// A running etcd. Dropping it kills the process.
@@ -32,7 +29,7 @@ impl Drop for Etcd {
 
 /// Runs etcdctl. Returns its output if it succeeds.
 fn etcdctl(endpoint: &str, arguments: &[&str]) -> Option<String> {
-    let output = Command::new(ETCDCTL)
+    let output = Command::new(common::tool("etcdctl"))
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", endpoint, "--dial-timeout", "1s", "--command-timeout", "2s"])
         .args(arguments)
@@ -44,7 +41,7 @@ fn etcdctl(endpoint: &str, arguments: &[&str]) -> Option<String> {
 /// Starts etcd and waits until it accepts writes. Returns its client URL, too.
 fn start_etcd(data_dir: &Path) -> (Etcd, String) {
     let [client_url, peer_url] = free_ports().map(|port| format!("http://127.0.0.1:{port}"));
-    let child = Command::new(ETCD)
+    let child = Command::new(common::tool("etcd"))
         .args(["--name", "m", "--data-dir"])
         .arg(data_dir)
         .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
@@ -63,11 +60,9 @@ fn start_etcd(data_dir: &Path) -> (Etcd, String) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn the_log_of_a_real_etcd_can_be_read_and_extended() {
     // Reference: semantics.md D-28
-    if !Path::new(ETCD).exists() || !Path::new(ETCDCTL).exists() {
-        return skip_test(&format!("{ETCD} and {ETCDCTL} are not installed"));
-    }
     let home = tempfile::tempdir().unwrap();
     let data_dir = home.path().join("data");
     let (etcd, endpoint) = start_etcd(&data_dir);

@@ -22,6 +22,10 @@ use actd_client::pb::{
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, lock_client::LockClient},
 };
 use bytes::Bytes;
+use common::{
+    Client, Server,
+    calls::{TIMEOUT, block_on, etcd_error, get_range, keys, put, refusal, text},
+};
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -29,13 +33,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
 
-use crate::common::{
-    self, Client, Server,
-    calls::{TIMEOUT, block_on, etcd_error, get_range, keys, put, refusal, text},
-};
-
 fn start() -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), &[])
+    Server::start(&common::server_under_test(), &[])
 }
 
 /// Returns whether the tests run against etcd, which has known defects.
@@ -416,8 +415,9 @@ async fn record_responses(server: &Server) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn responses_are_those_of_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let (ours, reference) = (start(), Server::start(&etcd, &[]));
     let (ours, reference) = block_on(async { (record_responses(&ours).await, record_responses(&reference).await) });
     println!("{}", ours.join("\n"));
@@ -471,8 +471,9 @@ impl Drop for Etcdctl {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_and_the_services_share_locks_and_elections() {
-    let Some(program) = common::require_tool("etcdctl") else { return };
+    let program = common::tool("etcdctl");
     let server = start();
     block_on(async {
         let mut c = Clients::connect(&server).await;

@@ -11,9 +11,8 @@ use actd_client::pb::etcdserverpb::{
     MemberPromoteRequest, PutRequest, RangeRequest, SnapshotRequest, WatchCreateRequest, WatchRequest,
     alarm_request::AlarmAction, watch_request::RequestUnion,
 };
+use common::{Client, Server};
 use prost::Message;
-
-use crate::common::{self, Client, Server};
 
 /// Metrics of etcd that actd does not have, with the reasons.
 const MISSING_METRICS: &[(&str, &[&str])] = &[
@@ -124,7 +123,7 @@ fn sample_value(text: &str, family: &str, label_values: &[&str]) -> Option<u64> 
 // The expected values are those of a real etcd after the same calls.
 #[tokio::test]
 async fn calls_are_counted_as_in_etcd() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let server = Server::start(Path::new(&program), &[]);
     let mut client = Client::connect(&server).await;
     let put = |key: &'static str| PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
@@ -202,7 +201,7 @@ async fn compaction_respects_its_batch_limit_and_sleep_interval() {
     for (flags, slices, min_ms) in
         [(&[][..], 2..=2, 0), (&["--compaction-batch-limit=10", "--compaction-sleep-interval=20ms"], 25..=27, 480)]
     {
-        let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+        let program = common::server_under_test();
         let server = Server::start(Path::new(&program), flags);
         let mut client = Client::connect(&server).await;
         for n in 0..200 {
@@ -221,7 +220,7 @@ async fn compaction_respects_its_batch_limit_and_sleep_interval() {
 
 #[tokio::test]
 async fn long_physical_compaction_is_answered_before_the_deadline() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     // Deleting 100 revisions takes at least five seconds.
     let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=100ms"];
     let server = Server::start(Path::new(&program), &slow);
@@ -241,7 +240,7 @@ async fn long_physical_compaction_is_answered_before_the_deadline() {
 
 #[tokio::test]
 async fn metrics_match_the_table() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let server = Server::start(Path::new(&program), &["--metrics=extensive"]);
     let mut client = Client::connect(&server).await;
     // Calls of all kinds, so that metrics with labels have samples.
@@ -303,10 +302,10 @@ async fn metrics_match_the_table() {
 const BEGIN: &str = "<!-- made by tests/server/metrics_table.rs: begin -->\n";
 const END: &str = "<!-- made by tests/server/metrics_table.rs: end -->";
 
-/// Run `UPDATE_EXPECTED=1 cargo test --test server our_own_metrics` to write the table to `dashboards/README.md`.
+/// Run `UPDATE_EXPECTED=1 cargo test --test integration our_own_metrics` to write the table to `dashboards/README.md`.
 #[test]
 fn our_own_metrics_are_documented() {
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let server = Server::start(Path::new(&program), &[]);
     common::calls::block_on(async { Client::connect(&server).await.set("k", "v").await });
     let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
@@ -330,6 +329,6 @@ fn our_own_metrics_are_documented() {
     assert_eq!(
         lines(found),
         lines(&table),
-        "to update the page, run: UPDATE_EXPECTED=1 cargo test --test server our_own_metrics"
+        "to update the page, run: UPDATE_EXPECTED=1 cargo test --test integration our_own_metrics"
     );
 }

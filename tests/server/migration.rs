@@ -21,12 +21,11 @@ use actd_client::{
         LeaseGrantRequest, LeaseTimeToLiveRequest, MemberAddRequest, WatchCreateRequest,
     },
 };
+use common::{Server, eventually, start_cluster};
 use tokio::{
     task::JoinHandle,
     time::{MissedTickBehavior, timeout},
 };
-
-use crate::common::{self, Server, require_tool, server_under_test, start_cluster};
 
 const MEMBERS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -146,14 +145,15 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn members_of_etcd_are_replaced_in_place_under_load() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let mut servers = start_cluster(&etcd, MEMBERS);
     let old_version = servers[0].version();
     let load = Load::start(servers.iter().map(Server::endpoint).collect()).await;
     for server in &mut servers {
         assert!(server.terminate().has_stopped_normally());
-        server.set_program(&server_under_test(env!("CARGO_BIN_EXE_actd")));
+        server.set_program(&common::server_under_test());
         server.restart();
     }
     load.stop_and_check().await;
@@ -164,19 +164,16 @@ async fn members_of_etcd_are_replaced_in_place_under_load() {
     assert_eq!(minor(&servers[0].version()), minor(&old_version));
     let finish = actdctl(&servers[0]).args(["cluster", "finish"]).output().expect("run the tool");
     assert_eq!(String::from_utf8_lossy(&finish.stdout), "The cluster has the version 3.7.\n", "{finish:?}");
-    let deadline = Instant::now() + TIMEOUT;
-    while minor(&servers[1].version()) != "3.7" {
-        assert!(Instant::now() < deadline, "another member does not learn the new version");
-        common::pause();
-    }
+    eventually("another member does not learn the new version", || minor(&servers[1].version()) == "3.7");
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn passwords_set_through_actd_are_known_to_members_of_etcd() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let mut servers = start_cluster(&etcd, MEMBERS);
     assert!(servers[0].terminate().has_stopped_normally());
-    servers[0].set_program(&server_under_test(env!("CARGO_BIN_EXE_actd")));
+    servers[0].set_program(&common::server_under_test());
     servers[0].restart();
     let actd = client_for([servers[0].endpoint()]).with_timeout(Some(TIMEOUT));
     let root = AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
@@ -203,7 +200,7 @@ async fn passwords_set_through_actd_are_known_to_members_of_etcd() {
 }
 
 fn actdctl(server: &Server) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut command = Command::new(common::actdctl());
     command.arg(format!("--endpoints={}", server.endpoint()));
     command
 }
@@ -233,13 +230,14 @@ fn migrate(old_member: &Server, new_members: &mut [Server], name_prefix: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "needs etcd"]
 async fn a_running_cluster_moves_to_actd_and_back() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let prepare = |program: &Path| -> Vec<Server> {
         (0..MEMBERS).map(|_| Server::prepare_in(&env::temp_dir(), program, &[])).collect()
     };
     let old = start_cluster(&etcd, MEMBERS);
-    let (mut actd, mut new_etcd) = (prepare(&server_under_test(env!("CARGO_BIN_EXE_actd"))), prepare(&etcd));
+    let (mut actd, mut new_etcd) = (prepare(&common::server_under_test()), prepare(&etcd));
     let load = Load::start([&old, &actd, &new_etcd].into_iter().flatten().map(Server::endpoint).collect()).await;
     let moved = tokio::task::spawn_blocking(move || {
         migrate(&old[0], &mut actd, "a");
@@ -253,7 +251,7 @@ async fn a_running_cluster_moves_to_actd_and_back() {
 #[test]
 fn a_new_member_is_started_when_all_members_list_it() {
     // A new member exits if it is missing from the list of the member that it asks first.
-    let servers = start_cluster(&server_under_test(env!("CARGO_BIN_EXE_actd")), MEMBERS);
+    let servers = start_cluster(&common::server_under_test(), MEMBERS);
     let slow_member = &servers[2];
     let set_applier = |state: &str| {
         let mut socket = TcpStream::connect(("127.0.0.1", slow_member.client_port)).expect("connect");
@@ -315,7 +313,7 @@ impl NormalExit for std::process::ExitStatus {
 
 #[tokio::test]
 async fn exported_data_is_complete() {
-    let actd = server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let actd = common::server_under_test();
     let mut server = Server::start(&actd, &["--snapshot-count=50"]);
     let client = client_for([server.endpoint()]);
     for n in 0..200 {
@@ -324,12 +322,8 @@ async fn exported_data_is_complete() {
     let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.expect("the hash");
     server.terminate();
     let exported = server.dir().join("exported");
-    let export = Command::new(env!("CARGO_BIN_EXE_actdctl"))
-        .arg("export")
-        .arg(&exported)
-        .arg("--data-dir")
-        .arg(server.data_dir())
-        .output();
+    let export =
+        Command::new(common::actdctl()).arg("export").arg(&exported).arg("--data-dir").arg(server.data_dir()).output();
     let export = export.expect("run the tool");
     assert!(export.status.success(), "{}", String::from_utf8_lossy(&export.stderr));
     // The exported directory has the format of etcd. When actd starts on this directory, it must import the data.

@@ -7,29 +7,15 @@ use std::{
         fd::FromRawFd,
         unix::{fs::symlink, net::UnixDatagram},
     },
-    path::Path,
     process::{Child, Command, Stdio},
     ptr,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use crate::common::{self, Server};
+use common::{Server, eventually};
 
-const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Repeats `find` until it returns a value.
-fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        common::pause();
-    }
-}
 
 /// Opens a pseudo-terminal. Returns the end for the test and the end for the program.
 fn open_terminal() -> (File, File) {
@@ -56,7 +42,7 @@ impl ServerWithOutput {
     fn new(program_name: &str, on_terminal: bool, flags: &[&str], env: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().expect("create a directory");
         let program = dir.path().join(program_name);
-        symlink(ACTD, &program).expect("create a link");
+        symlink(common::actd(), &program).expect("create a link");
         let data = dir.path().join("work");
         fs::create_dir(&data).expect("create a directory");
         let [client, peer] = common::free_ports().map(|port| format!("http://127.0.0.1:{port}"));
@@ -100,7 +86,7 @@ impl ServerWithOutput {
 
     /// Waits until the output contains `expected`. Returns the output.
     fn wait_for_output(&self, expected: &str) -> String {
-        wait_for(expected, || Some(self.output()).filter(|text| text.contains(expected)))
+        eventually(expected, || Some(self.output()).filter(|text| text.contains(expected)))
     }
 }
 
@@ -156,7 +142,7 @@ fn terminal_shows_elections_in_plain_words() {
         assert!(log.contains("another member is the new leader"), "{log}");
         member.wait_for_output("the cluster has no leader, so writes wait for an election");
     }
-    wait_for("a new leader", || members.iter().find(|member| member.output().contains(ELECTED)));
+    eventually("a new leader", || members.iter().find(|member| member.output().contains(ELECTED)));
 }
 
 #[test]
@@ -194,7 +180,7 @@ fn systemd_is_told_once_that_the_server_is_ready() {
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("bind a socket");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout can be set");
-    let mut server = Server::prepare_in(dir.path(), Path::new(ACTD), &[]);
+    let mut server = Server::prepare_in(dir.path(), common::actd(), &[]);
     server.env.push(("NOTIFY_SOCKET", path.to_str().expect("UTF-8").to_owned().leak()));
     server.restart();
     let mut message = [0; 64];
@@ -213,7 +199,7 @@ fn full_log_file_is_rotated_and_compressed() {
     fs::write(&log, &old).expect("write the file");
     let server = Server::start_in(
         dir.path(),
-        Path::new(ACTD),
+        common::actd(),
         &[
             &format!("--log-outputs={}", log.display()),
             "--enable-log-rotation",
@@ -222,7 +208,7 @@ fn full_log_file_is_rotated_and_compressed() {
     );
     let new = fs::read_to_string(&log).expect("the file is readable");
     assert!(new.starts_with("{\"level\"") && new.contains("ready to serve client requests"), "{new}");
-    let packed = wait_for("a compressed file", || {
+    let packed = eventually("a compressed file", || {
         let names =
             fs::read_dir(dir.path()).expect("the directory exists").map(|entry| entry.expect("an entry").path());
         let backups: Vec<_> = names.filter(|path| path.to_string_lossy().contains("/server-20")).collect();

@@ -1,29 +1,25 @@
 //! Tests who gets which part of the server, and who has done what: the owners of requests, their ranks, `actdctl blame` and
 //! `actdctl doctor`.
 
-use std::{
-    net::Ipv4Addr,
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{net::Ipv4Addr, process::Command, time::Instant};
 
 use actd_client::pb::etcdserverpb::{AlarmRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest};
+use common::{
+    Client, Server,
+    calls::{Op, TIMEOUT, WatchStream, block_on, etcd_error, get_range, put, refusal, unconditional_txn},
+    eventually, eventually_async,
+    tls::Authority,
+};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::du::{run, run_successfully};
-use crate::common::{
-    self, Client, Server,
-    calls::{Op, TIMEOUT, WatchStream, block_on, etcd_error, get_range, put, refusal, unconditional_txn},
-    tls::Authority,
-};
 
 pub const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 pub fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Adds the users `root` and `alice`, who may use all keys, and enables authentication.
@@ -41,18 +37,6 @@ pub fn enable_auth(server: &Server) {
     }
 }
 
-/// Repeats `find` until it returns a value.
-pub fn wait_for<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        common::pause();
-    }
-}
-
 /// Returns the JSON of an endpoint.
 pub fn get_json(server: &Server, path: &str) -> Value {
     serde_json::from_str(&common::http_get(server.client_port, path).expect("the endpoint exists")).expect("JSON")
@@ -60,11 +44,12 @@ pub fn get_json(server: &Server, path: &str) -> Value {
 
 /// Waits until a number in the state of the gate `proposals` is at least `min`. Other tasks run in the meantime.
 pub async fn wait_for_proposals(server: &Server, field: &str, min: u64) {
-    let deadline = Instant::now() + TIMEOUT;
-    while get_json(server, "/gates/proposals")[field].as_u64() < Some(min) {
-        assert!(Instant::now() < deadline, "{field} stays below {min}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually_async(async || {
+        (get_json(server, "/gates/proposals")[field].as_u64() >= Some(min))
+            .then_some(())
+            .ok_or_else(|| format!("{field} stays below {min}"))
+    })
+    .await;
 }
 
 /// Returns the names of the authors of the changes below a prefix, the newest first.
@@ -109,7 +94,7 @@ fn owners_are_ranked_by_user_and_address() {
     };
     let load = |user: &str| (0..5).for_each(|n| _ = run_successfully(&server, &format!("{user}put /a {n}")));
     let find = |name: &str| {
-        wait_for(name, || {
+        eventually(name, || {
             load(if name == "alice" { "--user=alice:pw " } else { "" });
             owners().as_array()?.iter().find(|owner| owner["name"] == name).cloned()
         })
@@ -126,9 +111,9 @@ fn blame_and_the_ranks_use_the_names_in_certificates() {
     let authority = Authority::new();
     ["server", "web"].into_iter().for_each(|name| authority.sign(name));
     let flags = [&authority.server_flags("server")[..], &[authority.trust_flag(), "--client-cert-auth".to_owned()]];
-    let server = Server::start_with_tls(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &flags.concat());
+    let server = Server::start_with_tls(&common::server_under_test(), &flags.concat());
     let run_as_web = |args: &str| {
-        let mut tool = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        let mut tool = Command::new(common::actdctl());
         tool.args(["--endpoints", &server.tls_endpoint()]).arg("--cacert").arg(authority.file("ca", "crt"));
         tool.arg("--cert").arg(authority.file("web", "crt")).arg("--key").arg(authority.file("web", "key"));
         let output = tool.args(args.split(' ')).output().expect("run the tool");
@@ -144,7 +129,7 @@ fn blame_and_the_ranks_use_the_names_in_certificates() {
     let blame: Value = serde_json::from_str(&run_as_web("blame /a -w json")).expect("JSON");
     assert_eq!([0, 1, 2].map(|n| &blame["changes"][n]["by"]), ["alice", "web", "web"], "{blame}");
     assert!(server.metric(r#"actd_owner_requests_total{owner="web"}"#) >= Some(2.0));
-    wait_for("web in the ranks", || {
+    eventually("web in the ranks", || {
         run_as_web("get /a");
         get_json(&server, "/actors")["owners"].as_array()?.iter().any(|owner| owner["name"] == "web").then_some(())
     });
@@ -152,7 +137,7 @@ fn blame_and_the_ranks_use_the_names_in_certificates() {
 
 #[test]
 fn blame_asks_all_members_and_says_what_none_knows() {
-    let mut members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    let mut members = common::start_cluster(&common::server_under_test(), 3);
     block_on(async {
         for (n, member) in (10..).zip(&members) {
             Client::connect_from(member, Ipv4Addr::new(127, 0, 0, n)).await.set("/a", "").await;
@@ -175,12 +160,14 @@ fn blame_asks_all_members_and_says_what_none_knows() {
     });
     for member in &members {
         // On a busy machine, a member may not answer in time.
-        wait_for("all authors", || (authors(member, "/a") == ["127.0.0.12", "127.0.0.11", "127.0.0.10"]).then_some(()));
+        eventually("all authors", || {
+            (authors(member, "/a") == ["127.0.0.12", "127.0.0.11", "127.0.0.10"]).then_some(())
+        });
     }
-    wait_for("the revocation", || (authors(&members[2], "/revoked") == ["127.0.0.1", "127.0.0.2"]).then_some(()));
-    wait_for("the expiry", || (authors(&members[2], "/expiring") == ["(expired lease)", "127.0.0.2"]).then_some(()));
+    eventually("the revocation", || (authors(&members[2], "/revoked") == ["127.0.0.1", "127.0.0.2"]).then_some(()));
+    eventually("the expiry", || (authors(&members[2], "/expiring") == ["(expired lease)", "127.0.0.2"]).then_some(()));
     members[1].terminate();
-    let table = wait_for("a table", || {
+    let table = eventually("a table", || {
         let table = String::from_utf8_lossy(&run(&members[0], "blame /a").stdout).into_owned();
         table.contains("127.0.0.12").then_some(table)
     });

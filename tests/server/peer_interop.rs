@@ -6,7 +6,7 @@
 
 use std::{
     sync::{Arc, Mutex, OnceLock},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::{
@@ -20,10 +20,9 @@ use actd_replica::{
     snapshot::{Database, DatabaseSnapshots},
 };
 use actd_store::cluster::Member;
+use common::eventually_async;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
-
-use crate::common;
 
 #[derive(Default)]
 struct Learner {
@@ -93,14 +92,6 @@ impl DatabaseSnapshots for NoDatabases {
     }
 }
 
-async fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !is_true() {
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// Returns the keys that the test has written, in the order of the log.
 fn keys(log: &[Entry]) -> Vec<String> {
     log.iter()
@@ -111,8 +102,9 @@ fn keys(log: &[Entry]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn a_learner_receives_the_log_of_etcd() {
-    let Some(etcd) = common::require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let server = common::Server::start(&etcd, &[]);
     println!("etcd {}", server.version());
     actix_rt::System::new().block_on(join_and_compare(&server));
@@ -161,16 +153,25 @@ async fn join_and_compare(server: &common::Server) {
     transport.set_members(&[Member { id: header.member_id, peer_urls, ..Member::default() }]);
 
     let expected: Vec<String> = (0..20).map(|n| format!("key{n}")).collect();
-    wait_until("receive the entries from before the join", || keys(&learner.log.lock().unwrap()) == expected).await;
+    eventually_async(async || {
+        (keys(&learner.log.lock().unwrap()) == expected).then_some(()).ok_or("receive the entries from before the join")
+    })
+    .await;
     for n in 20..120 {
         put(n).await;
     }
     let expected: Vec<String> = (0..120).map(|n| format!("key{n}")).collect();
-    wait_until("receive the new entries", || keys(&learner.log.lock().unwrap()) == expected).await;
+    eventually_async(async || {
+        (keys(&learner.log.lock().unwrap()) == expected).then_some(()).ok_or("receive the new entries")
+    })
+    .await;
     let log = learner.log.lock().unwrap().clone();
     assert!(log.iter().enumerate().all(|(i, entry)| entry.index() == i as u64 + 1), "entries are missing or repeated");
     let before = *learner.heartbeats.lock().unwrap();
-    wait_until("receive more heartbeats", || *learner.heartbeats.lock().unwrap() > before + 5).await;
+    eventually_async(async || {
+        (*learner.heartbeats.lock().unwrap() > before + 5).then_some(()).ok_or("receive more heartbeats")
+    })
+    .await;
     assert!(transport.connected_since(header.member_id).is_some());
     println!("{} entries, {} heartbeats", log.len(), learner.heartbeats.lock().unwrap());
     transport.stop();

@@ -1,23 +1,19 @@
 //! Tests what callers can do on the peer port while clients must log in.
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
 use actd_client::tls::{Connector, Settings};
 use actd_replica::peer::client::{Client, Error, JoinRequest};
+use common::{Server, calls::block_on, eventually, tls::Authority};
 use serde_json::Value;
 
 use super::{
     du::{run, run_successfully},
-    owners::{enable_auth, wait_for},
+    owners::enable_auth,
 };
-use crate::common::{self, Server, calls::block_on, tls::Authority};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHARED_AUTHORITY: &str = "clients and members share a certificate authority";
-
-fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
 
 fn path(authority: &Authority, name: &str, extension: &str) -> String {
     authority.file(name, extension).display().to_string()
@@ -27,7 +23,7 @@ fn path(authority: &Authority, name: &str, extension: &str) -> String {
 /// none.
 fn prepare_with_certificates(authority: &Authority) -> (Server, String) {
     authority.sign("member");
-    let mut server = Server::prepare_in(&std::env::temp_dir(), &program(), &[]);
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     let [tls_port] = common::free_ports();
     let tls_url = format!("https://127.0.0.1:{tls_port}");
     server.add_flags(&[
@@ -67,7 +63,7 @@ fn only_a_connection_with_a_certificate_can_join() {
 
 #[test]
 fn only_members_learn_authors_and_budgets() {
-    let members = common::start_cluster(&program(), 2);
+    let members = common::start_cluster(&common::server_under_test(), 2);
     enable_auth(&members[0]);
     run_successfully(&members[0], "--user=alice:pw put /secret/a 1");
     run_successfully(&members[0], "--user=root:pw limit prefix /secret/ keys=5");
@@ -86,7 +82,7 @@ fn only_members_learn_authors_and_budgets() {
 
     for (command, expected) in [("--user=root:pw blame /secret/a", "alice"), ("--user=root:pw limit", "/secret/")] {
         let shows = || String::from_utf8_lossy(&run(&members[1], command).stdout).contains(expected);
-        wait_for(command, || shows().then_some(()));
+        eventually(command, || shows().then_some(()));
     }
 }
 

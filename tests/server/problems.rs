@@ -11,19 +11,18 @@ use actd_client::{
     admin::problems::Problem,
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
 };
-use serde_json::Value;
-use time::OffsetDateTime;
-
-use crate::common::{
-    self, Client, Server,
+use common::{
+    Client, Server,
     calls::{block_on, delete, put},
     tls::Authority,
 };
+use serde_json::Value;
+use time::OffsetDateTime;
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// Waits until `is_expected` returns true for the problems that the server reports. Returns these problems.
@@ -78,8 +77,9 @@ impl Drop for SlowSyncs {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_disk_that_becomes_slow_or_does_not_respond() {
-    let Some(strace) = common::require_tool("strace") else { return };
+    let strace = common::tool("strace");
     let server = start(&[]);
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -168,7 +168,7 @@ fn refused_clients() {
     let ctl = |command: &str| {
         let mut words = vec!["--endpoints", server.endpoint().leak()];
         words.extend(command.split(' '));
-        let output = Command::new(env!("CARGO_BIN_EXE_actdctl")).args(words).output().expect("actdctl runs");
+        let output = Command::new(common::actdctl()).args(words).output().expect("actdctl runs");
         assert!(output.status.success(), "{output:?}");
     };
     for command in ["user add root:secret", "role add root", "user grant-role root root", "auth enable"] {
@@ -192,7 +192,7 @@ fn certificates_that_expire_soon() {
     authority.sign_until("server", days(10));
     let [cert, key] = ["crt", "key"].map(|extension| authority.file("server", extension).display().to_string());
     let server = Server::start_with_tls(
-        Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))),
+        &common::server_under_test(),
         &[format!("--cert-file={cert}"), format!("--key-file={key}")],
     );
     let text = expect_problem(&server, "certificate_expires");

@@ -15,11 +15,9 @@ use actd_client::{
         v3lockpb::LockRequest,
     },
 };
+use common::{Server, free_ports, http_get, start_cluster};
 use tonic::transport::Endpoint;
 
-use crate::common::{self, Server, free_ports, http_get, require_tool, server_under_test, start_cluster};
-
-const ACTD: &str = env!("CARGO_BIN_EXE_actd");
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Proxy {
@@ -32,7 +30,7 @@ impl Proxy {
     fn start(kind: &str, servers: &[Server], flags: &[&str]) -> Self {
         let [port] = free_ports();
         let endpoints: Vec<String> = servers.iter().map(Server::endpoint).collect();
-        let mut command = Command::new(ACTD);
+        let mut command = Command::new(common::actd());
         command.args([kind, "start", &format!("--listen-addr=127.0.0.1:{port}")]);
         command.arg(format!("--endpoints={}", endpoints.join(","))).args(flags).stderr(Stdio::null());
         let mut child = command.spawn().expect("start the proxy");
@@ -76,7 +74,7 @@ async fn next_value(watch: &mut Watch) -> String {
 
 #[tokio::test]
 async fn reads_are_cached_until_a_write_through_the_proxy() {
-    let server = [Server::start(&server_under_test(ACTD), &[])];
+    let server = [Server::start(&common::server_under_test(), &[])];
     let direct = Client::new([server[0].endpoint()]).expect("the address is valid");
     let proxy = Proxy::start("grpc-proxy", &server, &[]);
     let client = proxy.client();
@@ -105,7 +103,7 @@ async fn reads_are_cached_until_a_write_through_the_proxy() {
 
 #[tokio::test]
 async fn a_trusted_proxy_names_its_clients_and_they_cannot_choose_the_name() {
-    let server = [Server::start(&server_under_test(ACTD), &["--trusted-proxies=127.0.0.1"])];
+    let server = [Server::start(&common::server_under_test(), &["--trusted-proxies=127.0.0.1"])];
     let proxy = Proxy::start("grpc-proxy", &server, &[]);
     for port in [proxy.port, server[0].client_port] {
         let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).expect("the address is valid");
@@ -119,7 +117,7 @@ async fn a_trusted_proxy_names_its_clients_and_they_cannot_choose_the_name() {
 
 #[tokio::test]
 async fn the_proxy_serves_no_web_pages_and_changes_no_limits() {
-    let server = [Server::start(&server_under_test(ACTD), &[])];
+    let server = [Server::start(&common::server_under_test(), &[])];
     let proxy = Proxy::start("grpc-proxy", &server, &[]);
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", proxy.port)).expect("the address is valid");
     let mut kv = KvClient::new(endpoint.connect().await.expect("a connection"));
@@ -134,7 +132,7 @@ async fn the_proxy_serves_no_web_pages_and_changes_no_limits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_share_watches() {
     // Also tests the proxy in front of etcd, because etcd 3.4 reports progress before it has sent older events.
-    for program in [Some(server_under_test(ACTD)), require_tool("etcd")].into_iter().flatten() {
+    for program in common::servers_to_compare() {
         check_shared_watches(&[Server::start(&program, &[])]).await;
     }
 }
@@ -173,7 +171,7 @@ async fn check_shared_watches(server: &[Server; 1]) {
 
 #[tokio::test]
 async fn leases_and_locks_work_in_the_namespace_of_a_proxy() {
-    let server = [Server::start(&server_under_test(ACTD), &[])];
+    let server = [Server::start(&common::server_under_test(), &[])];
     let direct = Client::new([server[0].endpoint()]).expect("the address is valid");
     let flags =
         ["--namespace=team/", "--resolver-prefix=proxies", "--resolver-ttl=5", "--advertise-client-url=proxy:1"];
@@ -202,7 +200,7 @@ async fn leases_and_locks_work_in_the_namespace_of_a_proxy() {
 
 #[tokio::test]
 async fn the_proxy_refuses_clients_without_permission() {
-    let server = [Server::start(&server_under_test(ACTD), &[])];
+    let server = [Server::start(&common::server_under_test(), &[])];
     let [metrics_port] = free_ports();
     let proxy = Proxy::start("grpc-proxy", &server, &[&format!("--metrics-addr=http://127.0.0.1:{metrics_port}")]);
     let client = proxy.client();
@@ -232,7 +230,7 @@ async fn the_proxy_refuses_clients_without_permission() {
 
 #[tokio::test]
 async fn the_gateway_goes_on_when_a_member_dies() {
-    let mut servers = start_cluster(&server_under_test(ACTD), 3);
+    let mut servers = start_cluster(&common::server_under_test(), 3);
     let gateway = Proxy::start("gateway", &servers, &[]);
     gateway.client().put("k", "v").await.expect("a write");
     servers[0].kill();
@@ -252,7 +250,7 @@ fn invalid_proxy_arguments_are_explained() {
         ),
         (&["grpc-proxy", "start", "--resolver-prefix=p"], "invalid resolver-ttl 0\n"),
     ] {
-        let output = Command::new(ACTD).args(args).output().expect("run the program");
+        let output = Command::new(common::actd()).args(args).output().expect("run the program");
         assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stdout)), (Some(1), text), "{args:?}");
     }
 }

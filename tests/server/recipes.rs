@@ -21,7 +21,7 @@ mod work_queue;
 
 use std::{
     io::{BufRead, BufReader},
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
     sync::{
         Arc, Mutex as StdMutex,
@@ -37,19 +37,12 @@ use actd_client::{
         v3lockpb::LockRequest,
     },
 };
+use common::{Server, start_cluster};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::common::{self, Server, require_tool, start_cluster};
-
 const TTL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the server programs to test with: actd, and etcd if it is installed.
-fn server_programs() -> Vec<PathBuf> {
-    let ours = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
-    [Some(ours), require_tool("etcd")].into_iter().flatten().collect()
-}
 
 fn client_of(servers: &[Server]) -> Client {
     Client::new(servers.iter().map(Server::endpoint)).expect("the endpoints are valid")
@@ -72,7 +65,7 @@ async fn get(client: &Client, key: &str) -> String {
 
 #[tokio::test]
 async fn example_programs_run() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client_of(std::slice::from_ref(&server));
         expect_in_time("bank_transfer", bank_transfer::run(client.clone())).await;
@@ -89,7 +82,7 @@ async fn example_programs_run() {
 #[tokio::test]
 async fn isolation_levels_allow_only_their_anomalies() {
     use Isolation::{ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot};
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client_of(std::slice::from_ref(&server));
         for isolation in [ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot] {
@@ -145,7 +138,7 @@ async fn isolation_levels_allow_only_their_anomalies() {
 
 #[tokio::test]
 async fn readers_share_a_lock_and_nobody_overtakes() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client_of(std::slice::from_ref(&server));
         let mut sessions = Vec::new();
@@ -186,7 +179,7 @@ async fn readers_share_a_lock_and_nobody_overtakes() {
 
 #[tokio::test]
 async fn barrier_participants_start_and_finish_together() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client_of(std::slice::from_ref(&server));
         let (barrier, inside) = (client.barrier("gate"), Arc::new(StdMutex::new(0)));
@@ -221,7 +214,7 @@ async fn barrier_participants_start_and_finish_together() {
 
 #[tokio::test]
 async fn namespaces_hide_their_prefix() {
-    let server = Server::start(&server_programs()[0], &[]);
+    let server = Server::start(&common::servers_to_compare()[0], &[]);
     let all = client_of(std::slice::from_ref(&server));
     let tenant = all.in_namespace("tenant/");
     put(&all, "outside", "x").await;
@@ -336,10 +329,10 @@ async fn check_locks_while_leaders_die(program: &Path) {
 
 #[tokio::test]
 async fn a_paused_lock_holder_is_replaced_and_has_an_older_token() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         let server = Server::start(&program, &[]);
         let client = client_of(std::slice::from_ref(&server));
-        let mut holder = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        let mut holder = Command::new(common::actdctl());
         holder.args(["--endpoints", &server.endpoint(), "lock", "paused", "--ttl=2"]).stdout(Stdio::piped());
         let mut holder = holder.spawn().expect("run the tool");
         let mut key = String::new();
@@ -362,7 +355,7 @@ async fn a_paused_lock_holder_is_replaced_and_has_an_older_token() {
 
 #[tokio::test]
 async fn transaction_builders_create_valid_requests() {
-    let server = Server::start(&server_programs()[0], &[]);
+    let server = Server::start(&common::servers_to_compare()[0], &[]);
     let client = client_of(std::slice::from_ref(&server));
     let create = || {
         let put = PutRequest::new("k", "new").with_lease(0);
@@ -377,7 +370,7 @@ async fn transaction_builders_create_valid_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_transactions_are_safe_while_leaders_die() {
-    for program in server_programs() {
+    for program in common::servers_to_compare() {
         check_locks_while_leaders_die(&program).await;
     }
 }

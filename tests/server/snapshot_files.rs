@@ -31,15 +31,14 @@ use actd_store::{
     },
     storage::{FjallStorage, Options, StoreDir},
 };
+use common::{Client, Server, eventually};
 use prost::Message;
-
-use crate::common::{Client, Server, pause, require_tool, server_under_test};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE: i64 = 0x1234_5678_9abc;
 
 fn actd_program() -> std::path::PathBuf {
-    server_under_test(env!("CARGO_BIN_EXE_actd"))
+    common::server_under_test()
 }
 
 fn put(key: impl Into<String>, value: Vec<u8>, lease: i64) -> PutRequest {
@@ -150,8 +149,9 @@ fn run_tool(program: &Path, args: &[&str]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_can_restore_a_backup_of_actd() {
-    let (Some(etcd), Some(etcdctl)) = (require_tool("etcd"), require_tool("etcdctl")) else { return };
+    let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
@@ -184,8 +184,9 @@ async fn etcd_can_restore_a_backup_of_actd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn actd_can_import_a_backup_and_a_database_of_etcd() {
-    let (Some(etcd), Some(etcdctl)) = (require_tool("etcd"), require_tool("etcdctl")) else { return };
+    let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     let mut server = Server::start(&etcd, &[]);
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
@@ -223,8 +224,9 @@ async fn check_leases_and_writes(server: &Server, newest_revision: i64) {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn actd_starts_on_the_data_of_etcd() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let mut server = Server::start(&etcd, &["--snapshot-count=200"]);
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
@@ -245,13 +247,14 @@ async fn actd_starts_on_the_data_of_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "needs etcd"]
 async fn etcd_and_actd_start_on_a_directory_that_actdctl_restored() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
     let content = read_content(&mut client, newest_revision).await;
-    let (actdctl, backup) = (Path::new(env!("CARGO_BIN_EXE_actdctl")), server.dir().join("backup.db"));
+    let (actdctl, backup) = (common::actdctl(), server.dir().join("backup.db"));
     let backup = backup.to_str().expect("the text is UTF-8");
     run_tool(actdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", backup]);
     for (program, revision_bump) in [(&etcd, 0), (&actd_program(), 0), (&actd_program(), 1_000_000)] {
@@ -375,10 +378,6 @@ async fn a_backup_ends_when_its_client_disconnects() {
     stream.message().await.expect("a part").expect("a first part");
     assert_eq!(count_backup_threads(&server), 1, "the backup must wait for its client");
     drop(stream);
-    let deadline = Instant::now() + TIMEOUT;
-    while count_backup_threads(&server) > 0 {
-        assert!(Instant::now() < deadline, "the backup continues without a client");
-        pause();
-    }
+    eventually("the backup continues without a client", || count_backup_threads(&server) <= 0);
     save_backup(&mut client, &server.dir().join("backup")).await;
 }

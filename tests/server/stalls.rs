@@ -3,15 +3,16 @@
 use std::time::{Duration, Instant};
 
 use actd_client::pb::etcdserverpb::LeaseKeepAliveRequest;
+use common::{
+    Client, Server,
+    calls::{block_on, put},
+    eventually,
+};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{
     du::{run, run_successfully},
-    owners::{get_json, start, wait_for, wait_for_proposals},
-};
-use crate::common::{
-    self, Client, Server,
-    calls::{block_on, put},
+    owners::{get_json, start, wait_for_proposals},
 };
 
 /// Time to live of the leases, in seconds.
@@ -58,12 +59,12 @@ fn a_client_keeps_its_lease_while_the_applier_stands_still() {
 
 #[test]
 fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
-    let members = common::start_cluster(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), 3);
+    let members = common::start_cluster(&common::server_under_test(), 3);
     let leads = |member: &Server| {
         let state = get_json(member, "/actors");
         state["member"]["id"] == state["member"]["leader"]
     };
-    let stalled = wait_for("a leader", || members.iter().position(leads));
+    let stalled = eventually("a leader", || members.iter().position(leads));
     let other = &members[(stalled + 1) % 3];
     block_on(async {
         let mut client = Client::connect(other).await;
@@ -79,6 +80,6 @@ fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
         }
         assert_eq!(renew(&mut client, id).await, Some(TTL));
     });
-    wait_for("a write", || run(other, "put a 1").status.success().then_some(()));
+    eventually("a write", || run(other, "put a 1").status.success().then_some(()));
     assert!(!leads(&members[stalled]));
 }

@@ -2,23 +2,18 @@
 //! etcdctl.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
 
 use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest};
+use common::{Client, Server, tls::Authority};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioExecutor;
 use tonic::codegen::Service;
 
-use crate::common::{self, Client, Server, tls::Authority};
-
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-fn program() -> PathBuf {
-    common::server_under_test(env!("CARGO_BIN_EXE_actd"))
-}
 
 /// Runs etcdctl over TLS. Returns its output, or its error.
 fn etcdctl(etcdctl: &Path, server: &Server, tls_flags: &[String], command: &str) -> Result<String, String> {
@@ -35,11 +30,12 @@ fn etcdctl(etcdctl: &Path, server: &Server, tls_flags: &[String], command: &str)
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn one_port_serves_clients_with_and_without_tls() {
-    let Some(ctl) = common::require_tool("etcdctl") else { return };
+    let ctl = common::tool("etcdctl");
     let authority = Authority::new();
     authority.sign("server");
-    let server = Server::start_with_tls(&program(), &authority.server_flags("server"));
+    let server = Server::start_with_tls(&common::server_under_test(), &authority.server_flags("server"));
     let trusted = [format!("--cacert={}", authority.file("ca", "crt").display())];
     assert_eq!(etcdctl(&ctl, &server, &trusted, "put a 1").as_deref(), Ok("OK"));
     assert_eq!(etcdctl(&ctl, &server, &trusted, "get a --print-value-only").as_deref(), Ok("1"));
@@ -59,7 +55,7 @@ fn one_port_serves_clients_with_and_without_tls() {
 fn http_endpoints_are_served_over_http2_with_tls() {
     let authority = Authority::new();
     authority.sign("server");
-    let server = Server::start_with_tls(&program(), &authority.server_flags("server"));
+    let server = Server::start_with_tls(&common::server_under_test(), &authority.server_flags("server"));
     let url: http::Uri = format!("https://127.0.0.1:{}/version", server.client_port).parse().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (status, body) = runtime.block_on(async {
@@ -76,15 +72,16 @@ fn http_endpoints_are_served_over_http2_with_tls() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn clients_are_identified_by_their_certificate() {
-    let Some(ctl) = common::require_tool("etcdctl") else { return };
+    let ctl = common::tool("etcdctl");
     let authority = Authority::new();
     for name in ["server", "root", "alice"] {
         authority.sign(name);
     }
     let flags =
         [&authority.server_flags("server")[..], &[authority.trust_flag(), "--client-cert-auth".to_owned()]].concat();
-    let server = Server::start_with_tls(&program(), &flags);
+    let server = Server::start_with_tls(&common::server_under_test(), &flags);
     let run = |name: &str, command: &str| {
         let mut tls_flags = vec![format!("--cacert={}", authority.file("ca", "crt").display())];
         if !name.is_empty() {
@@ -133,7 +130,8 @@ fn clients_are_identified_by_their_certificate() {
 
 #[test]
 fn members_connect_to_each_other_over_tls() {
-    let mut members: Vec<Server> = (0..3).map(|_| Server::prepare_in(&std::env::temp_dir(), &program(), &[])).collect();
+    let mut members: Vec<Server> =
+        (0..3).map(|_| Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[])).collect();
     let url = |server: &Server| format!("https://127.0.0.1:{}", server.peer_port);
     let cluster: Vec<String> = members.iter().enumerate().map(|(i, m)| format!("m{i}={}", url(m))).collect();
     for (i, member) in members.iter_mut().enumerate() {

@@ -14,6 +14,10 @@ use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest,
     compare::{CompareResult, TargetUnion},
 };
+use common::{
+    Client, Server,
+    calls::{self, Op, TIMEOUT, WatchStream, block_on},
+};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -25,11 +29,6 @@ use opentelemetry_proto::tonic::{
 };
 use tokio::runtime::Runtime;
 use tonic::{Request, Response, Status, codegen::Service};
-
-use crate::common::{
-    self, Client, Server,
-    calls::{self, Op, TIMEOUT, WatchStream, block_on},
-};
 
 /// The scopes of the spans that etcd sends: one for gRPC calls, one for the steps within a call.
 const CALL_SCOPE: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
@@ -144,7 +143,7 @@ fn start_server(port: u16, samples_per_million: u32, delay_ms: &'static str) -> 
         "--distributed-tracing-instance-id=m0",
         &format!("--distributed-tracing-sampling-rate={samples_per_million}"),
     ];
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let mut server = Server::prepare_in(&env::temp_dir(), &program, &flags);
     server.env.push(("OTEL_BSP_SCHEDULE_DELAY", delay_ms));
     server.restart();

@@ -9,16 +9,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::Server;
 use serde_json::Value;
-
-use crate::common::{self, Server, require_tool};
 
 const V2_FLAG: &str = "--enable-v2";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 
 fn start_actd(flags: &[&str]) -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[&[V2_FLAG], flags].concat())
+    Server::start(&common::server_under_test(), &[&[V2_FLAG], flags].concat())
 }
 
 /// A connection for HTTP requests. It returns the responses unchanged, with their headers.
@@ -304,12 +303,13 @@ fn without_volatile_parts(reply: &Reply) -> Reply {
 const REQUESTS: u64 = 8_000;
 
 #[test]
+#[ignore = "needs etcd"]
 fn random_requests_get_the_responses_of_etcd() {
-    let Some(etcd) = require_tool("etcd") else { return };
+    let etcd = common::tool("etcd");
     let seed = env::var("DIFF_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let count = env::var("DIFF_REQUESTS").ok().and_then(|count| count.parse().ok()).unwrap_or(REQUESTS);
     let reference = Server::start_in(&common::memory_dir(), &etcd, &[V2_FLAG]);
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     // The default of `--cors` differs from that of etcd.
     let subject = Server::start_in(&common::memory_dir(), &program, &[V2_FLAG, "--cors=*"]);
     let (mut reference, mut subject) = (Http::connect(reference.client_port), Http::connect(subject.client_port));
@@ -396,8 +396,8 @@ fn value_or_error_code(response: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_lock_belongs_to_the_first_client_and_expires() {
-    let Some(_) = require_tool("curl") else { return };
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/locks/job", server.client_port);
     let take =
@@ -414,8 +414,8 @@ fn a_lock_belongs_to_the_first_client_and_expires() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_queue_keeps_the_order_of_its_requests() {
-    let Some(_) = require_tool("curl") else { return };
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/queue", server.client_port);
     let jobs: Vec<String> = (0..12).map(|number| format!("job-{number}")).collect();
@@ -434,8 +434,8 @@ fn a_queue_keeps_the_order_of_its_requests() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn a_service_disappears_when_its_directory_expires() {
-    let Some(_) = require_tool("curl") else { return };
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/services/web", server.client_port);
     curl(&format!("{url}/a -XPUT -d dir=true -d ttl=1"));
@@ -473,9 +473,9 @@ fn collect_changes(ports: [u16; 3], begin: u64, last: &str) -> Vec<(u64, String)
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn waiting_clients_see_each_change_once_when_leaders_are_killed() {
-    let Some(_) = require_tool("curl") else { return };
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let mut members = common::start_cluster(&program, 3);
     for member in &mut members {
         member.terminate();
@@ -569,9 +569,7 @@ fn disconnected_watchers_are_removed_and_v2_keys_use_the_quota() {
     for key in 0..20 {
         http.call(&Request::new("DELETE", &format!("/v2/keys/{key}"), ""));
     }
-    let disarm = Command::new(env!("CARGO_BIN_EXE_actdctl"))
-        .args(["alarm", "disarm", "--endpoints", &server.endpoint()])
-        .output();
+    let disarm = Command::new(common::actdctl()).args(["alarm", "disarm", "--endpoints", &server.endpoint()]).output();
     assert!(disarm.expect("run actdctl").status.success());
     assert_eq!(http.put("/v2/keys/again", &value).status, 201);
 }
@@ -615,9 +613,10 @@ fn a_new_member_without_support_for_v2_keys_gets_no_data() {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn v2_writes_are_refused_if_a_member_is_etcd() {
-    let Some(etcd) = require_tool("etcd") else { return };
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let etcd = common::tool("etcd");
+    let program = common::server_under_test();
     let mut members =
         [Server::prepare_in(&env::temp_dir(), &etcd, &[]), Server::prepare_in(&env::temp_dir(), &program, &[V2_FLAG])];
     let [first, second] = [0, 1].map(|at: usize| members[at].peer_port);
@@ -650,7 +649,7 @@ fn v2_keys_survive_a_restart_and_are_part_of_backups() {
 
     let dir = tempfile::tempdir().expect("create a directory");
     let tool = |line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        let mut command = Command::new(common::actdctl());
         command.args(line.split(' ')).current_dir(dir.path()).env("ETCDCTL_ENDPOINTS", server.endpoint());
         let output = command.output().expect("run actdctl");
         (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -670,7 +669,7 @@ fn v2_keys_survive_a_restart_and_are_part_of_backups() {
     assert_eq!(code, Some(0), "{text}");
     assert!(text.starts_with("Restored backup.db to the data directory restored of the member default.\n"), "{text}");
     assert!(text.ends_with("\n  actd --name=default --data-dir=restored\n"), "{text}");
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let mut copy = Server::prepare_in(&env::temp_dir(), &program, &[V2_FLAG]);
     std::fs::rename(restored, copy.data_dir()).expect("move the data directory");
     copy.restart();
@@ -682,12 +681,12 @@ fn v2_keys_survive_a_restart_and_are_part_of_backups() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn v2_requests_need_a_root_user_while_authentication_is_enabled() {
-    let Some(_) = require_tool("curl") else { return };
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/a", server.client_port);
     let tool = |line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+        let mut command = Command::new(common::actdctl());
         let output = command.args(line.split(' ')).env("ETCDCTL_ENDPOINTS", server.endpoint()).output();
         assert!(output.expect("run actdctl").status.success(), "{line}");
     };

@@ -1,26 +1,23 @@
 //! Tests the web page of the server in a real browser: the page shows data, updates itself, and changes settings. Needs
 //! Chromium and ChromeDriver.
 
-use std::{io::Write, net::TcpStream, path::Path};
+use std::{io::Write, net::TcpStream};
 
 use actd_client::pb::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use common::{Client, Server, browser::Browser, calls::block_on};
 use serde_json::{Value, json};
 
-use crate::{
-    browser::Browser,
-    common::{self, Client, Server, calls::block_on},
-};
-
 fn start(flags: &[&str]) -> Server {
-    Server::start(Path::new(&common::server_under_test(env!("CARGO_BIN_EXE_actd"))), flags)
+    Server::start(&common::server_under_test(), flags)
 }
 
 /// The button that opens the settings of the actor `wal`.
 const BUTTON_OF_WAL: &str = "[data-name=wal] button";
 
 #[test]
+#[ignore = "needs chromium"]
 fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
-    let Some(browser) = Browser::start(1280) else { return };
+    let browser = Browser::start(1280);
     let server = start(&[]);
     browser.open(&format!("{}/dashboard", server.endpoint()));
     browser.wait_for("document.querySelector('#status').innerText.startsWith('Requests are fast')");
@@ -67,8 +64,9 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn owners_are_ranked_and_budgets_can_be_changed() {
-    let Some(browser) = Browser::start(1280) else { return };
+    let browser = Browser::start(1280);
     let server = start(&[]);
     let budgets = || super::owners::get_json(&server, "/budgets");
     let submit = |values: &[(&str, &str)]| {
@@ -120,8 +118,9 @@ fn post(endpoint: &str, path: &str, body: &str) -> TcpStream {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn keys_can_be_browsed_watched_and_changed() {
-    let Some(browser) = Browser::start(1280) else { return };
+    let browser = Browser::start(1280);
     let server = start(&[]);
     block_on(async {
         let mut client = Client::connect(&server).await;
@@ -183,8 +182,9 @@ fn keys_can_be_browsed_watched_and_changed() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn addresses_show_keys_searches_changes_and_leases() {
-    let Some(browser) = Browser::start(390) else { return };
+    let browser = Browser::start(390);
     let server = start(&[]);
     let open = |address: &str| {
         // Without the empty page, the browser would not load the page again.
@@ -249,8 +249,9 @@ fn kubernetes_pod() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn a_reload_keeps_the_login() {
-    let Some(browser) = Browser::start(1280) else { return };
+    let browser = Browser::start(1280);
     let server = start(&[]);
     browser.open(&format!("{}/dashboard", server.endpoint()));
     browser.run(
@@ -272,9 +273,10 @@ fn a_reload_keeps_the_login() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
     // Opens a window as narrow as a phone.
-    let Some(browser) = Browser::start(500) else { return };
+    let browser = Browser::start(500);
     let [metrics, _] = common::free_ports();
     let _server = start(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
     browser.open(&format!("http://127.0.0.1:{metrics}/dashboard"));
@@ -286,8 +288,9 @@ fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn pages_of_other_servers_can_neither_read_nor_delete_keys() {
-    let Some(browser) = Browser::start(1280) else { return };
+    let browser = Browser::start(1280);
     let server = start(&[]);
     block_on(async { Client::connect(&server).await.set("a", "secret").await });
     let value = || block_on(async { Client::connect(&server).await.record("a").await.map(|record| record.value) });

@@ -1,15 +1,15 @@
-//! Helpers for tests and benches with running servers: processes, typed clients and optional tools.
+//! Helpers for tests and benches with running servers: processes, typed clients and other programs.
 //!
-//! [`Server`] starts `actd` or a real etcd, because both accept the same flags. No test uses all helpers, hence the
-//! `allow`.
-#![allow(dead_code)]
+//! [`Server`] starts `actd` or a real etcd, because both accept the same flags.
 
+pub mod browser;
 pub mod calls;
 pub mod clock;
 pub mod disk;
 pub mod frames;
 pub mod raw;
 pub mod tls;
+mod wait;
 
 use std::{
     env,
@@ -35,51 +35,66 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
+pub use self::wait::{Outcome, eventually, eventually_async, pause};
+
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// etcd 3.4 can also close single connections shortly after its start.
 const GRPC_ATTEMPTS: usize = 100;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STDERR_TAIL_LINES: usize = 60;
 
-/// Path of the server to test. This is `built`, the `actd` that cargo has built, unless `ACTD_UNDER_TEST` names another
-/// program, for example a real etcd.
-pub fn server_under_test(built: &str) -> PathBuf {
-    env::var_os("ACTD_UNDER_TEST").map_or_else(|| built.into(), PathBuf::from)
+/// The directory with `actd` and `actdctl`: `ACTD_PROGRAMS` if it is set, and otherwise that of this build.
+pub fn programs() -> &'static Path {
+    static DIR: LazyLock<PathBuf> = LazyLock::new(|| match env::var_os("ACTD_PROGRAMS") {
+        Some(dir) => dir.into(),
+        // Cargo puts tests and benches into `deps`, beside the programs.
+        None => env::current_exe().expect("this program has a path").ancestors().nth(2).expect("a directory").into(),
+    });
+    &DIR
 }
 
-/// Finds a program by the variable `<NAME>_BIN` or on `PATH`. Returns `None` if it is missing, so that the caller can
-/// skip its test. In CI (`CI=true`), a missing program is an error, and this function panics.
-pub fn require_tool(name: &str) -> Option<PathBuf> {
-    let variable = format!("{}_BIN", name.to_uppercase());
-    let path = match env::var_os(&variable) {
-        Some(path) => Some(PathBuf::from(path)),
-        None => env::split_paths(&env::var_os("PATH").unwrap_or_default())
-            .map(|dir| dir.join(name))
-            .find(|path| path.is_file()),
-    };
-    if path.is_none() {
-        skip_test(&format!("no `{name}` on PATH or in {variable}"));
-    }
-    path
+pub fn actd() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| programs().join("actd"));
+    &PATH
+}
+
+pub fn actdctl() -> &'static Path {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| programs().join("actdctl"));
+    &PATH
+}
+
+/// The server for tests that etcd should pass as well. This is `actd`, unless `ACTD_UNDER_TEST` names another program.
+pub fn server_under_test() -> PathBuf {
+    env::var_os("ACTD_UNDER_TEST").map_or_else(|| actd().into(), PathBuf::from)
+}
+
+/// Finds a program by the variable `<NAME>_BIN` or on `PATH`.
+pub fn find_tool(name: &str) -> Option<PathBuf> {
+    let on_path = || env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join(name)).find(|path| path.is_file());
+    env::var_os(format!("{}_BIN", name.to_uppercase())).map(PathBuf::from).or_else(on_path)
+}
+
+/// Like [`find_tool`], but panics if the program is missing. `cargo test` must pass with only a Rust toolchain, so a test
+/// that calls this needs an attribute such as `#[ignore = "needs etcd"]`.
+#[track_caller]
+pub fn tool(name: &str) -> PathBuf {
+    find_tool(name).unwrap_or_else(|| panic!("install `{name}`, or set {}_BIN to its path", name.to_uppercase()))
+}
+
+/// Returns whether `.ci/test-all` runs this test. Some tests then also use other programs.
+pub fn is_full_run() -> bool {
+    env::var_os("ACTD_TEST_ALL").is_some()
+}
+
+/// The servers for a test that compares with etcd: [`server_under_test`], and in a full run also etcd.
+pub fn servers_to_compare() -> Vec<PathBuf> {
+    [server_under_test()].into_iter().chain(is_full_run().then(|| tool("etcd"))).collect()
 }
 
 /// Returns a directory in memory if there is one, for servers whose syncs must not wait for the disk of other tests.
 pub fn memory_dir() -> PathBuf {
     let shared_memory = Path::new("/dev/shm");
     if shared_memory.is_dir() { shared_memory.to_owned() } else { env::temp_dir() }
-}
-
-/// Returns whether the tests run in CI, where no test may be skipped.
-pub fn in_ci() -> bool {
-    env::var("CI").as_deref() == Ok("true")
-}
-
-/// Prints that a test is skipped. Writes to stderr directly, because the test harness hides the output of `println!` if
-/// a test passes. Panics in CI, where no test may be skipped.
-pub fn skip_test(reason: &str) {
-    assert!(!in_ci(), "skipped in CI: {reason}");
-    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
 }
 
 /// A server process with its own directory and ports. Dropping it kills the process.
@@ -493,10 +508,4 @@ impl EventRecord {
     pub fn is_delete(&self) -> bool {
         self.kind == 1
     }
-}
-
-/// Waits before the next check of a condition that depends on another process.
-#[allow(clippy::disallowed_methods)]
-pub fn pause() {
-    std::thread::sleep(POLL_INTERVAL);
 }

@@ -1,17 +1,12 @@
-//! Tests with running servers, mostly with a single one. All these tests are in one program, because each test program
-//! takes several seconds to build.
+//! Tests with running servers, mostly with a single one.
 
 mod advisories;
 mod audit;
 mod auth;
 mod bad_input;
 mod bootstrap;
-#[path = "../common/browser.rs"]
-mod browser;
 mod budgets;
 mod client;
-#[path = "../common/mod.rs"]
-mod common;
 mod compatibility;
 mod ctl;
 mod du;

@@ -1,7 +1,5 @@
 //! Tests how a member starts after a crash, after a power loss, and with damaged or lost data.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod damaged_data;
 mod kill;
 mod power_loss;

@@ -1,8 +1,6 @@
 //! Attacks on a running server: expensive requests, hostile clients, peers and web pages. While each attack runs,
 //! another client writes, and its writes must not be delayed. [`scene`] describes the helpers.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod logins;
 mod memory;
 mod peer_port;

@@ -4,8 +4,6 @@
 
 mod clocks;
 mod commands;
-#[path = "../common/mod.rs"]
-mod common;
 mod faults;
 mod histories;
 mod lag;

@@ -6,8 +6,6 @@
 //! test fails instead. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real etcd and must pass, too.
 //! `UPDATE_EXPECTED=1` writes the actual output of etcdctl to `etcdctl.txt`.
 
-mod common;
-
 use std::{
     env, fs,
     io::{BufRead, BufReader, Read, Write},
@@ -41,7 +39,7 @@ const TERM_NAMES: [&str; 2] = ["\"raft_term\":", "\"RaftTerm\" : "];
 const ETCDCTL_RELEASE: &str = "etcdctl version: 3.4.";
 
 fn start_server() -> Server {
-    Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &[])
+    Server::start(&common::server_under_test(), &[])
 }
 
 fn scripts_dir() -> PathBuf {
@@ -56,8 +54,9 @@ fn build_dir(name: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_prints_the_same_as_with_etcd() {
-    let Some((script, actual)) = run_etcdctl_script("") else { return };
+    let (script, actual) = run_etcdctl_script("");
     if env::var_os("UPDATE_EXPECTED").is_some() {
         return fs::write(scripts_dir().join("etcdctl.txt"), &actual).expect("write the script");
     }
@@ -66,20 +65,19 @@ fn etcdctl_prints_the_same_as_with_etcd() {
 
 /// etcdctl 3.4 sends the endpoint URL as the `:authority` of some requests, and the server must accept it.
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_prints_the_same_with_a_url_as_endpoint() {
-    let Some((script, actual)) = run_etcdctl_script("http://") else { return };
+    let (script, actual) = run_etcdctl_script("http://");
     assert_same_lines(&script.replace("http://", ""), &actual.replace("http://", ""));
 }
 
 /// Runs `etcdctl.txt` against a new server, whose address is prefixed with `scheme`. Returns the script and the same
 /// script with the actual output.
-fn run_etcdctl_script(scheme: &'static str) -> Option<(String, String)> {
-    let etcdctl = common::require_tool("etcdctl")?;
+fn run_etcdctl_script(scheme: &'static str) -> (String, String) {
+    let etcdctl = common::tool("etcdctl");
     let version = run_command(Command::new(&etcdctl).arg("version").env("ETCDCTL_API", "3"), "", COMMAND_TIMEOUT);
-    if !String::from_utf8_lossy(&version.stdout).starts_with(ETCDCTL_RELEASE) {
-        common::skip_test("etcdctl.txt was recorded with another release of etcdctl");
-        return None;
-    }
+    let is_same_release = String::from_utf8_lossy(&version.stdout).starts_with(ETCDCTL_RELEASE);
+    assert!(is_same_release, "etcdctl.txt was recorded with {ETCDCTL_RELEASE}; set ETCDCTL_BIN to such a program");
     let server = start_server();
     let script = fs::read_to_string(scripts_dir().join("etcdctl.txt")).expect("read the script");
     let mut session = EtcdctlSession { etcdctl, server: &server, scheme, lease: String::new() };
@@ -92,7 +90,7 @@ fn run_etcdctl_script(scheme: &'static str) -> Option<(String, String)> {
             actual.push('\n');
         }
     }
-    Some((script, actual))
+    (script, actual)
 }
 
 fn assert_same_lines(script: &str, actual: &str) {
@@ -103,21 +101,10 @@ fn assert_same_lines(script: &str, actual: &str) {
     assert_eq!(script, actual);
 }
 
-/// Returns whether to skip a test that takes about a minute. Such tests run only in CI or if `CLIENTS_SLOW` is set.
-fn skip_slow_test(name: &str) -> bool {
-    let is_skipped = !common::in_ci() && env::var_os("CLIENTS_SLOW").is_none();
-    if is_skipped {
-        common::skip_test(&format!("{name} takes a minute; set CLIENTS_SLOW=1 to run it"));
-    }
-    is_skipped
-}
-
 #[test]
+#[ignore = "needs etcd"]
 fn etcdctl_check_perf_reports_no_errors() {
-    if skip_slow_test("etcdctl check perf") {
-        return;
-    }
-    let Some(etcdctl) = common::require_tool("etcdctl") else { return };
+    let etcdctl = common::tool("etcdctl");
     let server = start_server();
     let mut command = Command::new(etcdctl);
     command.args(["--endpoints", &server.endpoint(), "check", "perf", "--load=s"]).env("ETCDCTL_API", "3");
@@ -296,7 +283,7 @@ fn install_packages(name: &str, files: &[&str], lock: &str, install: &mut Comman
 fn check_client(command: impl Fn() -> Command) {
     let authority = Authority::new();
     authority.sign("server");
-    let program = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let program = common::server_under_test();
     let (plain, secure) = (start_server(), Server::start_with_tls(&program, &authority.server_flags("server")));
     common::calls::block_on(enable_authentication(&secure));
     let ca = authority.file("ca", "crt").display().to_string();
@@ -328,7 +315,7 @@ async fn enable_authentication(server: &Server) {
 fn a_benchmark_ends_when_one_of_its_watchers_fails() {
     let server = start_server();
     common::calls::block_on(enable_authentication(&server));
-    let mut bench = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut bench = Command::new(common::actdctl());
     bench.args(["--endpoints", &server.endpoint(), "--user=app:secret", "bench", "watch"]);
     // The keys are the bytes 0, 2, 4 and so on. `app` may use all except the last one, which is `z`.
     let key_count = u32::from(b'z') / 2 + 1;
@@ -342,8 +329,8 @@ fn a_benchmark_ends_when_one_of_its_watchers_fails() {
 
 #[test]
 fn a_benchmark_of_watches_ends_although_writes_fail() {
-    let server = Server::start(&common::server_under_test(env!("CARGO_BIN_EXE_actd")), &["--quota-backend-bytes=1"]);
-    let mut bench = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let server = Server::start(&common::server_under_test(), &["--quota-backend-bytes=1"]);
+    let mut bench = Command::new(common::actdctl());
     bench.args(["--endpoints", &server.endpoint(), "bench", "watch", "--put-total=3", "--streams=1"]);
     let text = output_text(&run_command(&mut bench, "", COMMAND_TIMEOUT));
     assert!(text.contains("[3]\tetcdserver: mvcc: database space exceeded"), "{text}");
@@ -352,7 +339,7 @@ fn a_benchmark_of_watches_ends_although_writes_fail() {
 #[test]
 fn each_report_of_a_benchmark_has_its_own_plot() {
     let (server, dir) = (start_server(), tempfile::tempdir().expect("create a directory"));
-    let mut bench = Command::new(env!("CARGO_BIN_EXE_actdctl"));
+    let mut bench = Command::new(common::actdctl());
     bench.args(["--endpoints", &server.endpoint(), "bench", "txn-mixed", "--total=20", "--plot=plot.svg"]);
     let output = run_command(bench.current_dir(dir.path()), "", COMMAND_TIMEOUT);
     assert!(output.status.success(), "{}", output_text(&output));
@@ -362,8 +349,9 @@ fn each_report_of_a_benchmark_has_its_own_plot() {
 }
 
 #[test]
+#[ignore = "needs node"]
 fn node_client_etcd3_works() {
-    let (Some(node), Some(npm)) = (common::require_tool("node"), common::require_tool("npm")) else { return };
+    let (node, npm) = (common::tool("node"), common::tool("npm"));
     let files = ["package.json", "package-lock.json", "script.mjs"];
     let mut install = Command::new(npm);
     install.args(["ci", "--ignore-scripts"]);
@@ -376,11 +364,9 @@ fn node_client_etcd3_works() {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn python_client_etcd3gw_works() {
-    let Some(python) = common::require_tool("python3") else { return };
-    if !run_command(Command::new(&python).args(["-m", "pip", "--version"]), "", COMMAND_TIMEOUT).status.success() {
-        return common::skip_test("no `pip` for python3");
-    }
+    let python = common::tool("python3");
     let mut install = Command::new(&python);
     install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]);
     install.args(["--upgrade", "--target=packages", "--requirement=requirements.txt"]);
@@ -393,10 +379,8 @@ fn python_client_etcd3gw_works() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn etcd_client_crate_works() {
-    if skip_slow_test("the build of the Rust client") {
-        return;
-    }
     // These packages are in a separate workspace, because their build needs protoc. They use a bundled protoc if
     // `PROTOC` is not set.
     let cargo = |command: &str, package: &str| {
@@ -443,19 +427,17 @@ async fn increase_in_transaction(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs go"]
 async fn the_go_client_and_ours_share_locks_and_elections() {
     const TURNS: usize = 100;
-    let Some(go) = common::require_tool("go") else { return };
+    let go = common::tool("go");
     let version = output_text(&run_command(Command::new(&go).arg("version"), "", COMMAND_TIMEOUT));
     let minor = version.split("go1.").nth(1).and_then(|rest| rest.split(['.', ' ']).next()?.parse::<u32>().ok());
-    if minor.is_none_or(|minor| minor < GO_MINOR_MIN) {
-        return common::skip_test(&format!("Go is older than 1.{GO_MINOR_MIN}: {version}"));
-    }
+    assert!(minor >= Some(GO_MINOR_MIN), "this test needs Go 1.{GO_MINOR_MIN} or newer: {version}");
     let mut build = Command::new(go);
     build.args(["build", "-buildvcs=false", "-o", "competitor", "."]);
     let dir = install_packages("go", &["go.mod", "go.sum", "main.go"], "main.go", &mut build);
-    let actd = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
-    for program in [Some(actd), common::require_tool("etcd")].into_iter().flatten() {
+    for program in [common::server_under_test(), common::tool("etcd")] {
         let server = Server::start(&program, &[]);
         let client = Client::new([server.endpoint()]).expect("the address is valid");
         let session = Session::new(&client, Duration::from_secs(10)).await.expect("a session");

@@ -10,8 +10,6 @@
 //! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000; a full run has 100,000). `DIFF_SEED` is the first seed.
 
 mod answer;
-#[path = "../common/mod.rs"]
-mod common;
 mod generate;
 mod histogram;
 mod known;
@@ -50,9 +48,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const DIFFERENCES_MAX: usize = 12;
 
 #[test]
+#[ignore = "needs etcd"]
 fn random_requests_get_the_same_responses_as_from_etcd() {
-    let Some(reference) = common::require_tool("etcd") else { return };
-    let subject = common::server_under_test(env!("CARGO_BIN_EXE_actd"));
+    let reference = common::tool("etcd");
+    let subject = common::server_under_test();
     let env_number = |name: &str, default: u64| {
         env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
     };

@@ -1,8 +1,6 @@
 //! Tests the gRPC API of a running server. Most files test one service. Set `ACTD_UNDER_TEST=/path/to/etcd` to run the
 //! same tests against a real etcd.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod errors;
 mod kubernetes;
 mod kv;

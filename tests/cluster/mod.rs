@@ -5,8 +5,6 @@ mod auto_join;
 mod backup;
 mod backup_faults;
 mod bulk;
-#[path = "../common/mod.rs"]
-mod common;
 mod corruption;
 mod disaster;
 mod disk_errors;
@@ -96,6 +94,7 @@ fn killed_leaders_lose_no_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_followers_do_not_affect_the_leader() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
@@ -116,6 +115,7 @@ fn killed_followers_do_not_affect_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killing_all_members_loses_no_acknowledged_writes() {
     run(|| async {
         let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
@@ -135,6 +135,7 @@ fn killing_all_members_loses_no_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_leader_serves_no_stale_reads() {
     // The clients of `Load` also keep a lease alive, and check that it does not expire.
     run(|| async {
@@ -152,6 +153,7 @@ fn a_paused_leader_serves_no_stale_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clusters_recover_from_all_kinds_of_partitions() {
     run(|| async {
         let cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
@@ -188,6 +190,7 @@ fn clusters_recover_from_all_kinds_of_partitions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_stays_in_sync_although_no_member_can_reach_it() {
     // The follower acknowledges entries through a stream that the leader has opened. When this connection is dead, it
     // must use a connection of its own.
@@ -208,6 +211,7 @@ fn a_follower_stays_in_sync_although_no_member_can_reach_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_isolated_follower_forwards_no_renewals() {
     // Reference: semantics.md L-10
     // Forwarded renewals do not contain the ID of the follower. To block them, the relay looks up which process has
@@ -238,6 +242,7 @@ fn an_isolated_follower_forwards_no_renewals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_minority_serves_no_linearizable_calls() {
     // Reference: semantics.md D-18
     run(|| async {
@@ -269,6 +274,7 @@ fn a_minority_serves_no_linearizable_calls() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_and_lossy_links_cause_no_errors() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;
@@ -322,12 +328,14 @@ async fn restart_members_under_load(n: usize, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolling_restart_transfers_leadership() {
     // Reference: semantics.md C-44
     run(|| restart_members_under_load(3, 8));
 }
 
 #[test]
+#[ignore = "slow"]
 fn leadership_can_be_transferred_under_load() {
     // Reference: semantics.md M-38 to M-40
     run(|| async {
@@ -347,6 +355,7 @@ fn leadership_can_be_transferred_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_can_be_replaced_under_load() {
     // Reference: semantics.md C-7 to C-23
     run(|| async {

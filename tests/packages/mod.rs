@@ -3,8 +3,6 @@
 #![cfg(target_os = "linux")]
 
 mod chart;
-#[path = "../common/mod.rs"]
-mod common;
 mod container;
 mod debian;
 mod disasters;

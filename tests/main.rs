@@ -1,0 +1,18 @@
+//! The tests with real processes and files. They are one program, because each program takes long to build.
+//! `README.md` in this directory says which of them `cargo test` runs.
+
+mod api;
+mod attacks;
+mod backup;
+mod clients;
+mod cluster;
+mod config;
+mod differential;
+mod http;
+mod long_lists;
+mod packages;
+mod prometheus;
+mod recovery;
+mod server;
+mod storage_power_loss;
+mod tidy;
