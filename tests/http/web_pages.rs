@@ -113,6 +113,9 @@ fn the_servers_own_page_is_served_under_known_host_names() {
     let host = format!("evil.example:{port}");
     assert_eq!(status_of_call(&host, Some(&format!("http://{host}"))), "403");
     assert_eq!(status_of_call(&host, None), "200", "other clients can use any host name");
+    // The dashboard still loads, although browsers request its scripts with an origin.
+    let script = send(port, "GET /dashboard/main.mjs", &host, Some(&format!("http://{host}")));
+    assert!(status(&script) == "200" && script.contains("Content-Type: text/javascript"), "{script}");
 }
 
 #[test]

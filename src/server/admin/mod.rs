@@ -51,12 +51,14 @@ pub async fn respond(
     }
     let is_get_path = matches!(path, "/health" | "/livez" | "/readyz" | "/dashboard" | "/cluster" | "/history")
         || (serves_all && matches!(path, "/version" | "/debug/vars" | "/du" | "/blame" | "/revision"))
-        || health::is_check(path);
+        || health::is_check(path)
+        || dashboard::is_script(path);
     if is_get_path && request.method() != Method::GET {
         return web::method_not_allowed("GET");
     }
     match path {
-        "/dashboard" => dashboard::respond(),
+        "/dashboard" => dashboard::respond(path),
+        _ if dashboard::is_script(path) => dashboard::respond(path),
         "/cluster" => cluster::respond(&handler.node).await,
         "/history" => history::respond(&handler.node, query),
         "/version" if serves_all => version(&handler.node),

@@ -13,10 +13,10 @@
 use std::net::IpAddr;
 
 use actd_kit::web::{self, Response, text_error};
-use http::{HeaderMap, HeaderValue, Request, StatusCode, header, uri::Authority};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, uri::Authority};
 use serde_json::json;
 
-use crate::config::Config;
+use crate::{admin::dashboard, config::Config};
 
 #[derive(Clone, Debug)]
 pub struct AllowLists {
@@ -46,6 +46,11 @@ impl AllowLists {
     /// Returns an error response if a web page sent the request, and it is neither this server's own page nor allowed
     /// by `--cors`.
     pub fn reject_web_page<B>(&self, request: &Request<B>) -> Option<Response> {
+        // Browsers send `Origin` when they load a module, even for the server's own page. The dashboard must also load
+        // under an unknown host name. Its scripts contain no data.
+        if request.method() == Method::GET && dashboard::is_script(request.uri().path()) {
+            return None;
+        }
         let mut origins = request.headers().get_all(header::ORIGIN).iter();
         let origin = origins.find(|origin| !self.is_listed(origin) && !self.is_own_page(request, origin))?;
         let origin = String::from_utf8_lossy(origin.as_bytes());

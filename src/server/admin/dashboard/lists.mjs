@@ -1,11 +1,23 @@
 // The tabs Changes, Leases and "What fills it".
 
-/** The newest changes first. `rows` waits to be shown, because a busy prefix changes thousands of times a second. */
-const changes = { stop: null, rows: [], count: 0, timer: null, shown: null };
+import { escapeBytes } from "./address.mjs";
+import { api, post, watchKeys } from "./api.mjs";
+import { ask } from "./dialog.mjs";
+import { $, NUMBER, bar, el, pause, setContent, setTable } from "./dom.mjs";
+import { decode, encode, folderOf, keysBelow, shownName } from "./encoding.mjs";
+import { bytes, leaseName, number, plural, seconds } from "./format.mjs";
+import { currentAddress, link, openAddress } from "./navigation.mjs";
+import { preview } from "./value.mjs";
+
+/**
+ * The newest changes first. `rows` waits to be shown, because a busy prefix changes thousands of times a second.
+ * @type {{ stop: AbortController | null, rows: any[], count: number, timer: number | undefined, shown: string | null }}
+ */
+const changes = { stop: null, rows: [], count: 0, timer: undefined, shown: null };
 const CHANGES_MAX = 300;
 
 /** Without `below`, the user has not started a watch yet. */
-function showChanges({ below, from = "" }) {
+export function showChanges({ below, from = "" }) {
   // Coming back to the tab must not start the list again.
   if (below === undefined || changes.shown === JSON.stringify([below, from])) return;
   $("changes-below").value = decode(btoa(below)); $("changes-from").value = from;
@@ -54,7 +66,7 @@ async function followChanges(below, from) {
   }
 }
 function drawChanges() {
-  changes.timer = null;
+  changes.timer = undefined;
   const time = new Date().toLocaleTimeString("en-GB");
   const rows = changes.rows.splice(0).map(event => {
     if (event instanceof Node) return event;
@@ -72,16 +84,18 @@ function drawChanges() {
   const table = $("changes-table");
   if (!table.children.length) table.append(el("tr", { class: "head" },
     ["Revision", "Seen at", "Change", "Key", "Value"].map(title => el("th", { scope: "col" }, title))));
-  table.firstChild.after(...rows.reverse());
-  while (table.children.length > CHANGES_MAX + 1) table.lastChild.remove();
+  table.firstChild?.after(...rows.reverse());
+  while (table.children.length > CHANGES_MAX + 1) table.lastChild?.remove();
   $("changes-state").textContent = `${plural(changes.count, "change")} so far.${changes.count > CHANGES_MAX
     ? ` The list shows the last ${CHANGES_MAX}.` : ""}`;
 }
 
-const leaseName = id => BigInt.asUintN(64, BigInt(id)).toString(16);
 const LEASES_MAX = 50, LEASE_KEYS_MAX = 20;
-/** Shows the leases with their keys, or only the lease `id`. `count` limits the list. */
-async function showLeases({ id }, count = LEASES_MAX) {
+/**
+ * Shows the leases with their keys, or only the lease `id`. `count` limits the list.
+ * @param {{ id?: string }} values
+ */
+export async function showLeases({ id }, count = LEASES_MAX) {
   $("leases-error").textContent = "";
   try {
     const all = id ? [{ ID: id }] : (await post("/v3/lease/leases", {})).leases ?? [];
@@ -106,10 +120,10 @@ const revokeLease = (ID, count, values) => ask(`Revoke lease ${leaseName(ID)}?`,
 $("reload-leases").onclick = () => showLeases(currentAddress().values);
 
 /** Shows how much data each prefix below `below` has. */
-async function showSpace({ below = "" }) {
+export async function showSpace({ below = "" }) {
   $("space-error").textContent = ""; $("space-state").textContent = "Measuring…";
   const steps = [];
-  for (let folder = ""; (folder = folderOf(below, folder)) !== null;) steps.push(folder);
+  for (let folder = folderOf(below, ""); folder !== null; folder = folderOf(below, folder)) steps.push(folder);
   if (below && steps.at(-1) !== below) steps.push(below);
   $("space-path").replaceChildren(link("space", {}, "All keys"), " ", ...steps.map((step, index) =>
     link("space", { below: step }, shownName(step.slice(steps[index - 1]?.length)), { "aria-current": step === below && "page" })));
@@ -126,6 +140,7 @@ async function showSpace({ below = "" }) {
     found.growth_bytes_per_hour != null && `, ${growth(found.growth_bytes_per_hour)} per hour`, ". ",
     link("keys", { below: below || null }, "Show the keys"));
   const children = [...found.children].sort((a, b) => b.bytes - a.bytes);
+  /** @type {unknown[][]} */
   const rows = children.map(child => {
     // If a name is not valid text, the server also sends its bytes.
     const prefix = atob(child.prefix_base64 ?? encode(child.prefix));

@@ -1,5 +1,11 @@
 // The left side of the tab Keys: a tree of keys and a search.
 
+import { range } from "./api.mjs";
+import { $, el, findAll, setContent } from "./dom.mjs";
+import { encode, folderOf, keysBelow, prefixEnd, shownName } from "./encoding.mjs";
+import { number, plural } from "./format.mjs";
+import { openAddress } from "./navigation.mjs";
+
 /** How many keys and folders the tree shows at first, and with each click on "More". */
 const CHILDREN_MAX = 300;
 /** Lists the keys and folders directly below a prefix. Skips the keys inside the folders. */
@@ -18,18 +24,12 @@ async function listChildren(prefix, count, from = prefix || "\0") {
   }
   return { found, next: from };
 }
-/** Returns the folder directly below `prefix` that contains the key, or `null`. */
-function folderOf(key, prefix) {
-  const slash = key.indexOf("/", prefix.length + (key[prefix.length] === "/" ? 1 : 0));
-  return slash < 0 ? null : key.slice(0, slash + 1);
-}
-
-const tree = {
-  /** The names of all shown keys begin with this. `null`: the tree is not loaded. */
+export const tree = {
+  /** @type {string | null} The names of all shown keys begin with this. `null`: the tree is not loaded. */
   below: null,
-  /** The open folders, and how many of their entries are shown. */
+  /** @type {Map<string, number>} The open folders, and how many of their entries are shown. */
   open: new Map(),
-  /** The name of the selected key. */
+  /** @type {string | null} The name of the selected key. */
   selected: null,
   /** Increases with each change of the content, so that late answers of earlier requests are ignored. */
   version: 0,
@@ -60,7 +60,7 @@ async function createEntries(prefix, level, from) {
 }
 async function toggleFolder(entry, name, level) {
   const content = entry.nextElementSibling, isOpen = entry.getAttribute("aria-expanded") !== "true";
-  entry.setAttribute("aria-expanded", isOpen);
+  entry.setAttribute("aria-expanded", String(isOpen));
   content.hidden = !isOpen;
   if (!isOpen) { tree.open.delete(name); return; }
   tree.open.set(name, CHILDREN_MAX);
@@ -69,8 +69,8 @@ async function toggleFolder(entry, name, level) {
 }
 
 /** Loads the tree again. Open folders stay open. */
-async function loadTree() {
-  const version = ++tree.version, scroll = $("tree").scrollTop, focused = document.activeElement?.title;
+export async function loadTree() {
+  const version = ++tree.version, scroll = $("tree").scrollTop, focused = document.activeElement?.getAttribute("title");
   const hadFocus = $("tree").contains(document.activeElement);
   $("tree-error").textContent = ""; $("find-result").textContent = "";
   try {
@@ -90,36 +90,36 @@ async function loadTree() {
   }
 }
 /** Opens the folders that contain the key. */
-function openFoldersOf(key) {
+export function openFoldersOf(key) {
   let isChanged = false;
-  for (let folder = tree.below; key.startsWith(folder) && (folder = folderOf(key, folder)) !== null;) {
+  for (let folder = tree.below; folder !== null && key.startsWith(folder) && (folder = folderOf(key, folder)) !== null;) {
     if (!tree.open.has(folder)) { tree.open.set(folder, CHILDREN_MAX); isChanged = true; }
   }
   return isChanged;
 }
-function markSelected() {
+export function markSelected() {
   const title = tree.selected === null ? null : shownName(tree.selected);
-  for (const entry of $("tree").querySelectorAll("[role=treeitem]")) {
+  for (const entry of findAll($("tree"), "[role=treeitem]")) {
     const isSelected = entry.title === title && !entry.classList.contains("folder");
-    entry.setAttribute("aria-selected", isSelected);
+    entry.setAttribute("aria-selected", String(isSelected));
     if (isSelected) { focusable(entry); entry.scrollIntoView({ block: "nearest" }); }
   }
 }
 /** The Tab key reaches only one entry of the tree. Arrow keys reach the others. */
 function focusable(entry) {
-  $("tree").querySelector("[tabindex='0']")?.setAttribute("tabindex", -1);
+  $("tree").querySelector("[tabindex='0']")?.setAttribute("tabindex", "-1");
   entry.tabIndex = 0;
 }
 $("tree").addEventListener("focusin", ({ target }) => focusable(target));
 $("tree").onkeydown = event => {
-  const shown = [...$("tree").querySelectorAll("[role=treeitem]")].filter(entry => entry.offsetParent);
-  const at = shown.indexOf(event.target), entry = shown[at], isOpen = entry?.getAttribute("aria-expanded");
-  const level = entry?.getAttribute("aria-level");
+  const shown = findAll($("tree"), "[role=treeitem]").filter(entry => entry.offsetParent);
+  const at = shown.findIndex(entry => entry === event.target), entry = shown[at], isOpen = entry?.getAttribute("aria-expanded");
+  const level = entry => Number(entry.getAttribute("aria-level"));
   const move = {
     ArrowDown: () => shown[at + 1], ArrowUp: () => shown[at - 1], Home: () => shown[0], End: () => shown.at(-1),
-    ArrowRight: () => isOpen === "false" ? entry.click() : isOpen && shown[at + 1],
+    ArrowRight: () => isOpen === "false" ? entry.click() : isOpen ? shown[at + 1] : null,
     ArrowLeft: () => isOpen === "true" ? entry.click()
-      : shown.slice(0, at).findLast(other => other.getAttribute("aria-level") < level),
+      : shown.slice(0, at).findLast(other => level(other) < level(entry)),
   }[event.key];
   if (!move || at < 0) return;
   event.preventDefault();
@@ -129,12 +129,12 @@ $("tree").onkeydown = event => {
 /** A search stops after this many keys, matches or milliseconds. */
 const SEARCHED_MAX = 200000, MATCHES_MAX = 200, SEARCH_TIME_MAX = 10000;
 /** Lists the keys whose name contains `text`. `from` and `before` continue a search after `before` keys. */
-async function search(below, text, from = below || "\0", before = 0) {
+export async function search(below, text, from = below || "\0", before = 0) {
   const version = ++tree.version, end = Date.now() + SEARCH_TIME_MAX, wanted = text.toLowerCase();
   let searched = before, total = 0, matches = 0, more = true;
   if (!before) $("tree").replaceChildren();
   // Screen readers read only the result.
-  $("find-result").setAttribute("aria-busy", true);
+  $("find-result").setAttribute("aria-busy", "true");
   $("tree-error").textContent = "";
   try {
     while (more && matches < MATCHES_MAX && searched - before < SEARCHED_MAX && Date.now() < end) {
@@ -142,7 +142,7 @@ async function search(below, text, from = below || "\0", before = 0) {
       if (version !== tree.version) return;
       const keys = (answer.kvs ?? []).map(kv => atob(kv.key));
       total = searched + Number(answer.count ?? 0);
-      more = answer.more;
+      more = answer.more ?? false;
       for (const key of keys) {
         searched++;
         from = key + "\0";
@@ -162,7 +162,7 @@ async function search(below, text, from = below || "\0", before = 0) {
     if (searched === before) return;
   }
   const found = $("tree").children.length;
-  $("find-result").setAttribute("aria-busy", false);
+  $("find-result").setAttribute("aria-busy", "false");
   setContent($("find-result"), `${found || "No"} ${found === 1 ? "key contains" : "keys contain"} “${text}”. `,
     more ? `Searched only ${number(searched)} of ${plural(total, "key")}, up to ${shownName(from.slice(0, -1))}. `
       : `Searched all ${plural(total, "key")}.`,
@@ -170,36 +170,4 @@ async function search(below, text, from = below || "\0", before = 0) {
 }
 
 /** What the search fields contain, as byte strings. */
-const searchValues = () => ({ below: atob(encode($("below").value)) || null, find: atob(encode($("find").value)) || null });
-let shownSearch = null;
-
-/** Shows the tab Keys as its address says. */
-function showKeys({ below = "", find = "", key = null, revision }) {
-  $("below").value = decode(btoa(below)); $("find").value = decode(btoa(find));
-  const wanted = JSON.stringify([below, find]), isNew = wanted !== shownSearch || tree.below === null;
-  if (isNew && below !== tree.below) tree.open.clear();
-  tree.below = below; tree.selected = key; shownSearch = wanted;
-  $("watch-keys").href = address("changes", { below });
-  if (find) { if (isNew) search(below, $("find").value); else markSelected(); }
-  else if ((key !== null && openFoldersOf(key)) || isNew) loadTree().then(markSelected);
-  else markSelected();
-  if (key === null) closeKey();
-  // A new search does not touch the open key, which may be in the middle of an edit.
-  else if (btoa(key) !== openedKey || !isNew) openKey(btoa(key), revision);
-}
-$("find-form").onsubmit = event => {
-  event.preventDefault();
-  shownSearch = null;
-  openAddress("keys", { ...searchValues(), key: tree.selected });
-};
-$("reload-keys").onclick = () => { shownSearch = null; openAddress("keys", currentAddress().values); };
-$("new-key").onclick = () => {
-  const folder = tree.selected === null ? $("below").value : decode(btoa(tree.selected.replace(/[^/]*$/, "")));
-  const fields = [{ name: "key", label: "Key", value: folder }, { name: "value", label: "Value", value: "" }];
-  ask("New key", "Fails if the key exists.", fields, "Create", async ({ key, value }) => {
-    await write(encode(key), "0", { request_put: { key: encode(key), value: encode(value) } });
-    const { below } = searchValues(), name = atob(encode(key));
-    shownSearch = null;
-    openAddress("keys", { below: name.startsWith(below) ? below : null, key: name });
-  });
-};
+export const searchValues = () => ({ below: atob(encode($("below").value)) || null, find: atob(encode($("find").value)) || null });

@@ -1,16 +1,30 @@
 // The right side of the tab Keys: one key with its value, old values, and what can be done with it.
 
-/** The key (in base64) that is shown, and the end of its watch. */
-let openedKey = null, keyWatch = null;
+import { post, range, watchKeys } from "./api.mjs";
+import { ask } from "./dialog.mjs";
+import { $, el, findAll, pause, setContent } from "./dom.mjs";
+import { encode, raw, shownName } from "./encoding.mjs";
+import { bytes, leaseName } from "./format.mjs";
+import { link } from "./navigation.mjs";
+import { loadTree, markSelected } from "./tree.mjs";
+import { VIEWS, bestView, isKubernetes, preview, render } from "./value.mjs";
 
-function closeKey() {
+/**
+ * The key (in base64) that is shown.
+ * @type {string | null}
+ */
+export let openedKey = null;
+/** @type {AbortController | null} */
+let keyWatch = null;
+
+export function closeKey() {
   keyWatch?.abort();
   openedKey = null;
   $("detail").replaceChildren(el("p", { class: "soft" }, "Select a key."));
 }
 
 /** Shows a key and follows its changes. If the key does not exist, `revision` is one at which it did. */
-async function openKey(key, revision) {
+export async function openKey(key, revision) {
   keyWatch?.abort(); keyWatch = new AbortController();
   openedKey = key;
   const { signal } = keyWatch;
@@ -18,13 +32,13 @@ async function openKey(key, revision) {
   const showKey = async note => {
     const { kvs: [kv] = [], header } = await range({ key }, { signal });
     if (!kv && !newest && revision) {
-      const earlier = await range({ key, revision }, { signal }).catch(() => ({}));
-      newest = earlier.kvs?.[0] ?? null;
+      const earlier = await range({ key, revision }, { signal }).catch(() => null);
+      newest = earlier?.kvs?.[0] ?? null;
     }
     if (signal.aborted) return null;
     // Do not replace a value that the user has begun to edit.
-    if (isShown && $("detail").querySelector(".main")?.disabled === false) {
-      $("detail").querySelector(".error").textContent = kv?.mod_revision === newest?.mod_revision ? ""
+    if (isShown && $("detail").querySelector(".main:enabled")) {
+      findAll($("detail"), ".error")[0].textContent = kv?.mod_revision === newest?.mod_revision ? ""
         : "Somebody else has changed the key. Open it again to see its new value; yours cannot be saved.";
       return header.revision;
     }
@@ -35,7 +49,9 @@ async function openKey(key, revision) {
   };
   for (let note; !signal.aborted; note = "Connected again.") {
     try {
-      const start_revision = String(BigInt(await showKey(note)) + 1n);
+      const shownRevision = await showKey(note);
+      if (shownRevision === null) return;
+      const start_revision = String(BigInt(shownRevision) + 1n);
       // The server cancels the watch after a compaction, for example. Then start a new one.
       await watchKeys({ key, start_revision }, signal, result => result.events && showKey("Changed just now."));
     } catch (e) {
@@ -107,7 +123,7 @@ function showValue(key, kv, note) {
 }
 
 /** Changes a key only if nobody else has changed it since `revision`. */
-async function write(key, revision, operation) {
+export async function write(key, revision, operation) {
   const { succeeded } = await post("/v3/kv/txn",
     { compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: revision }], success: [operation] });
   if (!succeeded) {

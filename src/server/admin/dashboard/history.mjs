@@ -1,12 +1,26 @@
 // The charts of the tab Overview, from `/history`. A cursor and a selected time are common to all charts.
 
+import { api } from "./api.mjs";
+import { $, el, findAll, setAttributes, svg } from "./dom.mjs";
+import { bytes, duration, number, seconds } from "./format.mjs";
+import { actorTitle } from "./overview.mjs";
+import { highest, summarize } from "./series.mjs";
+
+/** @import { History } from "./series.mjs" */
+
+/** @type {[name: string, title: string, shown: typeof number][]} */
 const CHARTS = [
   ["requests_per_second", "Requests per second", number], ["write_p99_seconds", "Write time, p99", seconds],
   ["read_p99_seconds", "Read time, p99", seconds], ["waiting", "Waiting requests", number],
   ["store_bytes", "Data", bytes], ["memory_bytes", "Memory", bytes],
 ];
-/** `cursor` and the ends of `selected` are indexes of points. `null`: no cursor, or everything is selected. */
-const charts = { data: null, period: "hour", cursor: null, selected: null, dragFrom: null, isMissing: false };
+/**
+ * `cursor` and the ends of `selected` are indexes of points. `null`: no cursor, or everything is selected.
+ * `data` is `null` until the first response. Until then, the charts are hidden.
+ * @type {{ data: History, period: string, cursor: number | null, selected: number[] | null,
+ *   dragFrom: number | null, isMissing: boolean }}
+ */
+export const charts = { data: /** @type {any} */ (null), period: "hour", cursor: null, selected: null, dragFrom: null, isMissing: false };
 const pointCount = () => charts.data.series.requests_per_second.length;
 /** The time of a point, with the day of the week if the charts show a whole day. */
 function timeOf(index) {
@@ -15,7 +29,7 @@ function timeOf(index) {
   return time.toLocaleString("en-GB", { weekday, hour: "2-digit", minute: "2-digit" });
 }
 
-async function loadHistory() {
+export async function loadHistory() {
   if (charts.isMissing) return;
   const { period } = charts;
   try {
@@ -32,9 +46,6 @@ async function loadHistory() {
     charts.isMissing = e.status === 404;
   }
 }
-
-const highest = (values, [from, to]) => values.slice(from, to + 1).reduce((best, value, index) =>
-  value != null && (best === null || value > best.value) ? { value, index: from + index } : best, null);
 
 function drawCharts() {
   const last = pointCount() - 1;
@@ -59,33 +70,23 @@ function drawCharts() {
 function drawCursor() {
   const last = pointCount() - 1, { cursor, selected } = charts;
   const x = index => index / Math.max(last, 1) * 100;
-  for (const chart of $("charts").children) {
-    const [name, , shown] = CHARTS.find(([name]) => name === chart.dataset.series);
+  for (const [index, chart] of findAll($("charts"), ".chart").entries()) {
+    const [name, , shown] = CHARTS[index], [label, rect, line] = findAll(chart, "b, rect, line");
     const values = charts.data.series[name] ?? [];
-    chart.querySelector("b").textContent = cursor === null ? shown(values[last]) : `${timeOf(cursor)}  ${shown(values[cursor])}`;
-    const [line, rect] = [chart.querySelector("line"), chart.querySelector("rect")];
-    line.setAttribute("visibility", cursor === null ? "hidden" : "visible");
-    line.setAttribute("x1", x(cursor ?? 0)); line.setAttribute("x2", x(cursor ?? 0));
-    rect.setAttribute("x", selected ? x(selected[0]) : 0);
-    rect.setAttribute("width", selected ? Math.max(x(selected[1]) - x(selected[0]), .5) : 0);
+    label.textContent = cursor === null ? shown(values[last]) : `${timeOf(cursor)}  ${shown(values[cursor])}`;
+    setAttributes(line, { visibility: cursor === null ? "hidden" : "visible", x1: x(cursor ?? 0), x2: x(cursor ?? 0) });
+    setAttributes(rect, { x: selected ? x(selected[0]) : 0, width: selected ? Math.max(x(selected[1]) - x(selected[0]), .5) : 0 });
   }
 }
 
 /** Says what requests waited for in the selected time, the highest values, and changes of the leader. */
 function describeSelection() {
   const { data, selected } = charts, [from, to] = selected ?? [0, pointCount() - 1];
-  const waits = new Map(), leaders = [];
-  for (let index = from; index <= to; index++) {
-    const part = data.bottleneck[index], leader = data.leader[index];
-    if (part) waits.set(part, (waits.get(part) ?? 0) + data.interval_seconds);
-    // The leader before the first selected point counts, too. A gap in the data is no change.
-    const before = leaders.at(-1)?.name ?? data.leader.slice(0, index).findLast(name => name != null);
-    if (leader != null && leader !== before) leaders.push({ name: leader, before, index });
-  }
-  const changes = leaders.filter(({ before }) => before != null);
-  const longest = [...waits].sort((a, b) => b[1] - a[1]);
-  const top = CHARTS.map(([name, title, shown]) => [title, shown, highest(data.series[name] ?? [], [from, to])])
-    .filter(([, , best]) => best?.value > 0);
+  const { longest, changes } = summarize(data, [from, to]);
+  const top = CHARTS.flatMap(([name, title, shown]) => {
+    const best = highest(data.series[name] ?? [], [from, to]);
+    return best && best.value > 0 ? { title, shown, ...best } : [];
+  });
   const content = el("div", {},
     el("div", { class: "row" }, el("b", {}, `${timeOf(from)} to ${timeOf(to)}`),
       selected ? el("button", { class: "button", onclick: () => select(null) }, "Show all")
@@ -94,7 +95,7 @@ function describeSelection() {
       [index > 0 && ", ", el("b", {}, actorTitle(part)), ` (${duration(time)})`]), "."] : "Hardly any request waited.",
     " ", changes.length ? changes.map(({ name, before, index }) =>
       `At ${timeOf(index)}, ${name} became the leader after ${before}. `) : "The leader did not change."),
-    el("p", { class: "legend number" }, top.length > 0 && "Highest values:", top.map(([title, shown, { value, index }]) =>
+    el("p", { class: "legend number" }, top.length > 0 && "Highest values:", top.map(({ title, shown, value, index }) =>
       el("span", {}, el("span", { class: "soft" }, `${title} `), shown(value), el("span", { class: "soft" }, ` at ${timeOf(index)}`)))));
   // Screen readers read a selection once. They do not read the updates of the whole period.
   $("selection").setAttribute("aria-live", selected ? "polite" : "off");
@@ -143,6 +144,6 @@ $("charts").onkeydown = event => {
 };
 for (const period of ["hour", "day"]) $(`period-${period}`).onclick = () => {
   Object.assign(charts, { period, selected: null, cursor: null, dragFrom: null });
-  for (const other of ["hour", "day"]) $(`period-${other}`).setAttribute("aria-pressed", other === period);
+  for (const other of ["hour", "day"]) $(`period-${other}`).setAttribute("aria-pressed", String(other === period));
   loadHistory();
 };

@@ -1,43 +1,27 @@
 // The tab Overview: the state of this member, from `/actors`, and of all members, from `/cluster`.
 
-/** The last answer of `/actors`. */
-let latest = null;
+import { api, clockOffset } from "./api.mjs";
+import { ask } from "./dialog.mjs";
+import { $, NUMBER, bar, el, redraw, setTable, svg } from "./dom.mjs";
+import { bytes, duration, number, plural, seconds } from "./format.mjs";
+import { limitType, parseLimit, shownLimit } from "./limits.mjs";
+import { requestRefresh } from "./navigation.mjs";
 
-/** Fills a table. Each column is a title and a class, each row a list of cells. Narrow screens show rows as cards. */
-function setTable(table, columns, rows, attributes = () => ({})) {
-  table.replaceChildren(
-    el("tr", { class: "head" }, columns.map(([title, style]) =>
-      title ? el("th", { scope: "col", class: style }, title) : el("td"))),
-    ...rows.map((cells, index) => el("tr", attributes(index), cells.map((cell, column) => {
-      const [title, style] = columns[column];
-      return el("td", { class: style, "data-label": title || null }, cell);
-    }))));
-}
-const NUMBER = "right number";
+/** @import { Button } from "./dialog.mjs" */
+
+/**
+ * The last answer of `/actors`.
+ * @type {any}
+ */
+export let latest = null;
 
 const memberName = id => latest?.members.find(member => member.id === id)?.name || id;
 /** The name of an actor for people: `peer-8e9e05c52164694d` sends to one other member, and gets its name. */
-const actorTitle = name => name.startsWith("peer-") ? `peer ${memberName(name.slice(5))}` : name;
+export const actorTitle = name => name.startsWith("peer-") ? `peer ${memberName(name.slice(5))}` : name;
 
 const LIMITS = {
   capacity: "Messages in the inbox", bytes: "Size of the inbox", batch: "Messages at once", slots: "Requests in progress",
 };
-/** Parses a limit as the dialog shows it: a whole number, or a size such as `64 MiB`. */
-function parseLimit(name, label, text) {
-  const [, count, unit = "B"] = text.trim().match(/^(\d+(?:\.\d+)?)\s*([KMGT]iB|B)?$/) ?? [];
-  const value = Number(count) * 1024 ** UNITS.indexOf(unit);
-  if (name === "bytes" ? Number.isNaN(value) : !/^\s*\d+\s*$/.test(text)) {
-    throw new Error(`${label}: enter ${name === "bytes" ? "a size, such as 64 MiB" : "a whole number"}`);
-  }
-  return Math.round(value);
-}
-/** Returns a limit as text that `parseLimit` reads as the same number. */
-function shownLimit(name, value) {
-  let unit = 0;
-  while (name === "bytes" && value && value % 1024 === 0 && unit < 4) { value /= 1024; unit++; }
-  return name === "bytes" ? `${value} ${UNITS[unit]}` : String(value);
-}
-
 /** Says what stops for clients while an actor is paused. `null`: the actor cannot be paused. */
 function pauseEffect(name) {
   const [kind, id] = name.split(/-(.*)/s);
@@ -84,16 +68,18 @@ function change(path, item) {
       .filter(([name, value]) => value !== item.settings[name]);
     return changed.length ? send(Object.fromEntries(changed)) : null;
   };
+  /** @returns {Button} */
   const stop = (action, state, first) => [`${action}…`, () => ask(`${action} ${actorTitle(item.name)}?`,
     [first, pauseEffect(item.name), "This lasts until you resume it here, or until the next start."].filter(Boolean),
     [], action, () => send({ state }))];
+  /** @type {Button[]} */
   const states = item.settings.state == null || pauseEffect(item.name) === null ? []
     : item.settings.state !== "running" ? [["Resume", () => send({ state: "running" })]]
       : [stop("Drain", "draining", `It finishes the ${plural(item.messages, "message")} in its inbox, then it pauses.`),
         stop("Pause", "paused")];
   ask(actorTitle(item.name), "Changes take effect at once and last until the next start.", fields, "Apply", submit, states);
 }
-const resume = path => api(path, { method: "PATCH", body: '{"state":"running"}' }).then(refresh, e => alert(e.message));
+const resume = path => api(path, { method: "PATCH", body: '{"state":"running"}' }).then(requestRefresh, e => alert(e.message));
 
 const recentRates = [];
 function tile(label, value, chart) {
@@ -104,9 +90,6 @@ function tile(label, value, chart) {
       svg("polyline", { points: points.join(" "), fill: "none", stroke: "var(--accent)", "stroke-width": 2,
         "vector-effect": "non-scaling-stroke" })));
 }
-const bar = share => el("div", { class: "bar", title: `${Math.round(share * 100)} %` },
-  el("i", { class: share > .8 && "high", style: `width:${Math.min(share, 1) * 100}%` }));
-
 /** How long a problem has lasted, in words. */
 const lasted = ({ since }) => since && el("span", { class: "soft", title: new Date(since).toLocaleString() },
   ` (for ${duration((Date.now() + clockOffset - Date.parse(since)) / 1000)})`);
@@ -146,7 +129,7 @@ function showStatus({ members, bottleneck, actors, problems }) {
   announce(worst?.id ?? summary, worst?.text ?? summary);
 }
 /** Makes screen readers read the state when it changes. The card contains numbers, which change all the time. */
-function announce(state, text) {
+export function announce(state, text) {
   if ($("announcement").dataset.state === state) return;
   $("announcement").dataset.state = state;
   $("announcement").textContent = text;
@@ -204,9 +187,6 @@ const BUDGETS = {
     { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" }],
   prefixes: ["Prefix", "The size includes old revisions until they are compacted.", { keys: "Keys", bytes: "Size" }],
 };
-/** Returns the name under which `parseLimit` and `shownLimit` know a setting of a budget. */
-const limitType = setting => setting.startsWith("bytes") ? "bytes" : "count";
-
 /** Opens the dialog with the budget of an owner or a prefix. Without `name`, the dialog asks for it. */
 function changeBudget(kind, name) {
   const [title, text, labels] = BUDGETS[kind];
@@ -304,7 +284,7 @@ const sortByName = members => members.sort((a, b) => a.name.localeCompare(b.name
 /** Whether the server has `/cluster`, or `null` if this is not known yet. */
 let hasCluster = null;
 /** Shows what all members say about themselves. */
-async function showCluster() {
+export async function showCluster() {
   if (hasCluster === false) return;
   let members;
   try {
@@ -335,14 +315,13 @@ async function showCluster() {
   })));
 }
 
-function show(all) {
+export function showOverview(all) {
   latest = all;
   const { member, members } = all;
   sortByName(members);
   const role = members.find(one => one.is_self)?.role ?? "starting";
   document.title = `${member.name || "actd"} (${role})`;
   $("who").textContent = `${member.name || member.id}, ${role} · speaks etcd ${member.version}`;
-  showAccess(all);
   showStatus(all);
   recentRates.push(member.requests_per_second ?? 0);
   if (recentRates.length > 60) recentRates.shift();

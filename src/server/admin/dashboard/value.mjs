@@ -1,23 +1,33 @@
 // How the page shows values: as text, formatted JSON, Kubernetes objects, or hex.
 
+import { decode, raw } from "./encoding.mjs";
+import { bytes } from "./format.mjs";
+
 /** Larger values could freeze the browser. So they are not formatted, and only their start is shown as hex. */
 const FORMATTED_MAX = 64 << 10;
-const VIEWS = { text: "text", json: "JSON", kubernetes: "Kubernetes", hex: "hex" };
+export const VIEWS = { text: "text", json: "JSON", kubernetes: "Kubernetes", hex: "hex" };
 
-/** Returns a value (in base64) as text. Throws an error if the value does not have this format. */
-function render(value, view) {
+/**
+ * Returns a value (in base64) as text. Throws an error if the value does not have this format.
+ * @param {string} value
+ * @param {string} view A key of `VIEWS`.
+ */
+export function render(value, view) {
   if (view === "json") return JSON.stringify(JSON.parse(decode(value), keepDigits), null, 2);
   if (view === "kubernetes") return describeObject(raw(value));
   return view === "hex" ? hexDump(raw(value)) : decode(value);
 }
 /** JavaScript would round numbers with more than 15 digits. */
 const keepDigits = (_, value, context) =>
-  typeof value === "number" && JSON.rawJSON ? JSON.rawJSON(context.source) : value;
+  typeof value === "number" && "rawJSON" in JSON && typeof JSON.rawJSON === "function"
+    ? JSON.rawJSON(context.source) : value;
+/** @param {Uint8Array} data */
 function isText(data) {
   // With `stream`, the text may end within a character.
   try { return !new TextDecoder("utf-8", { fatal: true }).decode(data, { stream: true }).includes("\0"); } catch { return false; }
 }
-function bestView(value) {
+/** @param {string} value */
+export function bestView(value) {
   const data = raw(value);
   if (isKubernetes(value)) return "kubernetes";
   if (!isText(data)) return "hex";
@@ -25,7 +35,7 @@ function bestView(value) {
   try { return typeof JSON.parse(decode(value)) === "object" ? "json" : "text"; } catch { return "text"; }
 }
 /** Describes a value in one line. */
-function preview(value = "") {
+export function preview(value = "") {
   if (isKubernetes(value)) {
     try {
       const { kind, name, namespace } = readObject(raw(value));
@@ -36,6 +46,7 @@ function preview(value = "") {
   return isText(start) ? decode(value.slice(0, 640)).slice(0, 120) : Array.from(start.slice(0, 40), hexByte).join(" ");
 }
 const hexByte = byte => byte.toString(16).padStart(2, "0");
+/** @param {Uint8Array} all */
 function hexDump(all) {
   const data = all.slice(0, FORMATTED_MAX);
   const lines = Array.from({ length: Math.ceil(data.length / 16) }, (_, line) => {
@@ -48,11 +59,13 @@ function hexDump(all) {
 }
 
 // Kubernetes stores most objects in protobuf, after these bytes: `k8s\0`.
-const isKubernetes = value => atob((value ?? "").slice(0, 8)).startsWith("k8s\0");
+/** @param {string | undefined} value */
+export const isKubernetes = value => atob((value ?? "").slice(0, 8)).startsWith("k8s\0");
 
 /**
  * Reads the fields of a protobuf message: pairs of a field number and a value, which is a number or an array of bytes.
  * Throws an error if the data is not a message.
+ * @param {Uint8Array} data
  */
 function readFields(data) {
   const fields = [];
@@ -83,7 +96,10 @@ const textOf = (fields, wanted) => { const data = first(fields, wanted); return 
 const mapOf = (fields, wanted) => Object.fromEntries(fields.filter(([field]) => field === wanted)
   .map(([, entry]) => readFields(entry)).map(entry => [textOf(entry, 1), textOf(entry, 2)]));
 
-/** Reads the type and the metadata of a Kubernetes object. `rest` contains its other fields. */
+/**
+ * Reads the type and the metadata of a Kubernetes object. `rest` contains its other fields.
+ * @param {Uint8Array} value
+ */
 function readObject(value) {
   const envelope = readFields(value.subarray(4)), type = readFields(first(envelope, 1) ?? new Uint8Array());
   const object = readFields(first(envelope, 2) ?? new Uint8Array());

@@ -1,19 +1,24 @@
 // Tabs, addresses and updates.
 
+import { address } from "./address.mjs";
+import { api, post, setLogin, storage, token } from "./api.mjs";
+import { ask } from "./dialog.mjs";
+import { $, el, findAll, pause, redraw } from "./dom.mjs";
+import { charts, loadHistory } from "./history.mjs";
+import { forgetSearch, showKeys } from "./keys.mjs";
+import { showChanges, showLeases, showSpace } from "./lists.mjs";
+import { currentAddress } from "./navigation.mjs";
+import { announce, latest, showCluster, showOverview } from "./overview.mjs";
+
 const TABS = { overview: () => { loadHistory(); showCluster(); }, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace };
 /** The last address of each tab, so that a click on the tab shows the same as before. */
 const lastAddress = {};
 
-/** Goes to an address of this page, or shows it again. */
-function openAddress(tab, values) {
-  const wanted = address(tab, values);
-  if (location.hash === wanted) showAddress(); else location.hash = wanted;
-}
 function showAddress() {
   const { tab, values } = currentAddress(), current = tab in TABS ? tab : "overview";
   for (const other of Object.keys(TABS)) {
     $(other).hidden = other !== current;
-    $(`tab-${other}`).setAttribute("aria-selected", other === current);
+    $(`tab-${other}`).setAttribute("aria-selected", String(other === current));
     $(`tab-${other}`).tabIndex = other === current ? 0 : -1;
   }
   lastAddress[current] = location.hash || address(current);
@@ -21,19 +26,21 @@ function showAddress() {
   refresh();
 }
 addEventListener("hashchange", showAddress);
+addEventListener("refresh", refresh);
 for (const tab of Object.keys(TABS)) $(`tab-${tab}`).onclick = () => {
   if ($(tab).hidden) location.hash = lastAddress[tab] ?? address(tab);
 };
-document.querySelector("[role=tablist]").onkeydown = event => {
-  const tabs = [...event.currentTarget.children].filter(tab => !tab.hidden), at = tabs.indexOf(event.target);
+findAll(document, "[role=tablist]")[0].onkeydown = event => {
+  const tabs = findAll(document, "[role=tab]:not([hidden])"), at = tabs.findIndex(tab => tab === event.target);
   const next = { ArrowRight: tabs[at + 1] ?? tabs[0], ArrowLeft: tabs.at(at - 1), Home: tabs[0], End: tabs.at(-1) }[event.key];
   if (!next) return;
   event.preventDefault();
   next.focus(); next.click();
 };
 
-/** Shows the tabs and buttons that the server and the user's permissions allow. */
+/** Whether the server has `/du`, or `null` if this is not known yet. */
 let hasSpace = null;
+/** Shows the tabs and buttons that the server and the user's permissions allow. */
 function showAccess({ shows_keys, needs_login, may_change }) {
   for (const tab of ["keys", "changes", "leases"]) $(`tab-${tab}`).hidden = !shows_keys;
   $("tab-space").hidden = !shows_keys || !hasSpace;
@@ -49,31 +56,15 @@ function showAccess({ shows_keys, needs_login, may_change }) {
 function logIn() {
   ask("Log in", "Changes and keys need a user.",
     [{ name: "name", label: "User", value: storage.user || "root" }, { name: "password", label: "Password", value: "", type: "password" }], "Log in",
-    async user => { setLogin((await post("/v3/auth/authenticate", user)).token, user.name); shownSearch = null; showAddress(); });
+    async user => { setLogin((await post("/v3/auth/authenticate", user)).token, user.name); forgetSearch(); showAddress(); });
 }
 $("login").onclick = $("login-again").onclick = logIn;
 $("logout").onclick = () => { setLogin(null); location.reload(); };
 
-/**
- * Calls `draw`, which replaces elements. A click on one of them would be lost, so this waits until the user has released
- * the mouse button. Afterwards, the element with the same label has the focus again.
- */
-async function redraw(draw) {
-  for (let wait = 0; isPressed && wait < 40; wait++) await pause(50);
-  isPressed = false;
-  const focused = document.activeElement?.getAttribute("aria-label");
-  draw();
-  if (focused && document.activeElement === document.body) {
-    document.querySelector(`[aria-label="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
-  }
-}
-let isPressed = false;
-document.addEventListener("pointerdown", () => { isPressed = true; });
-for (const end of ["click", "pointercancel", "pointerup", "contextmenu"]) document.addEventListener(end, () => setTimeout(() => { isPressed = false; }));
 async function refresh() {
   try {
     const all = await api("/actors", { signal: AbortSignal.timeout(5000) });
-    await redraw(() => show(all));
+    await redraw(() => { showAccess(all); showOverview(all); });
   } catch (e) {
     $("status").className = "card status critical";
     $("status").replaceChildren(el("div", {}, `No answer from the server: ${e.message}`));

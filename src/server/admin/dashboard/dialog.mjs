@@ -1,0 +1,45 @@
+// The dialog for questions and input.
+
+import { $, el, findAll } from "./dom.mjs";
+import { requestRefresh } from "./navigation.mjs";
+
+/** @typedef {[label: string, work: () => unknown]} Button */
+
+/**
+ * Opens a dialog with input fields. `submit` receives their values. If `submit` fails, the dialog stays open. `extra`
+ * contains further buttons.
+ * @param {string} title
+ * @param {string | string[]} text
+ * @param {{ name: string, label: string, value: string, type?: string, hint?: string }[]} fields
+ * @param {string} action
+ * @param {(values: Record<string, string>) => unknown} submit
+ * @param {Button[]} extra
+ */
+export function ask(title, text, fields, action, submit, extra = []) {
+  const error = el("p", { class: "error", role: "alert" });
+  const run = async work => {
+    error.textContent = "";
+    try {
+      // A button can open the next dialog, which replaces this one.
+      await work();
+      if (form.isConnected) $("dialog").close();
+      requestRefresh();
+    } catch (e) { error.textContent = e.message; }
+  };
+  const inputs = fields.map(({ name, label, value, type, hint }) =>
+    ({ name, label, hint, input: el("input", { name, value, type: type ?? "text", autocomplete: "off" }) }));
+  const values = () => Object.fromEntries(inputs.map(({ name, input }) => [name, input.value]));
+  const form = el("form", { onsubmit: event => { event.preventDefault(); run(() => submit(values())); } },
+    el("h3", { id: "dialog-title" }, title),
+    [text].flat().map(paragraph => el("p", { class: "soft" }, paragraph)),
+    inputs.map(({ label, input, hint }) => el("label", {}, el("span", {}, label, hint && el("small", {}, hint)), input)),
+    error,
+    el("div", { class: "actions" },
+      extra.map(([label, work]) => el("button", { type: "button", class: "button", onclick: () => run(work) }, label)),
+      el("button", { type: "button", class: "button cancel", onclick: () => $("dialog").close() }, "Cancel"),
+      el("button", { class: "button main" }, action)));
+  $("dialog").replaceChildren(form);
+  if (!$("dialog").open) $("dialog").showModal();
+  // The Enter key must not confirm a question by accident.
+  findAll(form, "input, .cancel")[0].focus();
+}
