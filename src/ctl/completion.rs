@@ -1,29 +1,28 @@
 //! The commands `completion`, `options` and `version`.
 
+use actd_cli::{
+    Arguments, Command, Exit, Task,
+    exit::{FAILED, write},
+};
 use actd_store::cluster::version::ETCD_VERSION;
 
-use super::{
-    Tool,
-    command::{self, Call, Command, Exit, FAILED},
-    connect,
-    output::write,
-};
+use crate::{Tool, connect::GlobalFlags};
 
 pub static COMPLETION: Command = Command::new(
     "completion bash|zsh|fish|powershell",
     "Prints a script that completes commands in a shell.\n\nFor example: source <(actdctl completion bash)",
 )
-.local(|call| Box::pin(completion(call)));
+.local(|| Task::new(completion));
 
 pub static OPTIONS: Command =
-    Command::new("options", "Lists the options that all commands have").local(|call| Box::pin(options(call)));
+    Command::new("options", "Lists the options that all commands have").local(|| Task::new(options));
 
-pub static VERSION: Command = Command::new("version", "Prints the version").local(|call| Box::pin(version(call)));
+pub static VERSION: Command = Command::new("version", "Prints the version").local(|| Task::new(version));
 
-async fn completion(call: Call) -> Result<(), Exit> {
+async fn completion(given: Arguments) -> Result<(), Exit> {
     use clap_complete::Shell;
-    let [shell] = &call.given.args[..] else {
-        return Err(Exit::failed(format!("accepts 1 arg(s), received {}", call.given.args.len())));
+    let [shell] = &given.args[..] else {
+        return Err(Exit::failed(format!("accepts 1 arg(s), received {}", given.args.len())));
     };
     let shell = match &shell[..] {
         b"bash" => Shell::Bash,
@@ -31,23 +30,23 @@ async fn completion(call: Call) -> Result<(), Exit> {
         b"fish" => Shell::Fish,
         b"powershell" => Shell::PowerShell,
         _ => {
-            let text = format!("invalid argument {:?} for \"{} completion\"", call.given.arg(0), call.tool);
+            let text = format!("invalid argument {:?} for \"{} completion\"", given.arg(0), given.tool);
             return Err(Exit::new(FAILED, text));
         }
     };
-    let tool = Tool::from_program_name(&call.tool.into()).unwrap_or(Tool::Actdctl);
+    let tool = Tool::from_program_name(&given.tool.into()).unwrap_or(Tool::Actdctl);
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut command::parser(tool.root()), call.tool, &mut script);
+    clap_complete::generate(shell, &mut actd_cli::parser(tool.root()), given.tool, &mut script);
     write(&script)
 }
 
-async fn options(_: Call) -> Result<(), Exit> {
-    let flags = command::global_flags_text(connect::GLOBAL_FLAGS);
+async fn options(_: Arguments) -> Result<(), Exit> {
+    let flags = actd_cli::describe_flags::<GlobalFlags>();
     write(format!("The following options can be passed to any command:\n\n{flags}").as_bytes())
 }
 
-async fn version(call: Call) -> Result<(), Exit> {
+async fn version(given: Arguments) -> Result<(), Exit> {
     let api_version = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api_version, _)| api_version);
-    let tool_version = if call.tool == "actdctl" { env!("CARGO_PKG_VERSION") } else { ETCD_VERSION };
-    write(format!("{} version: {tool_version}\nAPI version: {api_version}\n", call.tool).as_bytes())
+    let tool_version = if given.tool == "actdctl" { env!("CARGO_PKG_VERSION") } else { ETCD_VERSION };
+    write(format!("{} version: {tool_version}\nAPI version: {api_version}\n", given.tool).as_bytes())
 }

@@ -1,100 +1,100 @@
 //! Defines the global flags, and creates clients from them.
 
-use std::{fs::File, io, time::Duration};
+use std::time::Duration;
 
-use actd_client::{
-    Client, Options,
-    tls::{self, Connector},
+use actd_cli::{
+    Arguments, Exit, FromCommandLine,
+    connect::{Target, discover_endpoints},
+    exit::{BAD_ARGS, NO_CONNECTION, error_text},
+    go, split_list, values_as_text,
 };
-use actd_replica::discovery::dns::Resolver;
-use actd_store::cluster::srv;
+use actd_client::{Client, Options, tls::Connector};
+use actd_kit::go::GoDuration;
+use clap::{ArgMatches, Args, FromArgMatches, parser::ValueSource};
 
-use super::{
-    command::{BAD_ARGS, Call, Exit, Flag, NO_CONNECTION},
-    go,
-    output::{Format, error_text},
+use crate::{
+    output::{Format, FormatFlag},
     terminal,
 };
 
 /// If no member accepts a connection, or if there is no leader, `actdctl` reports it after this time.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(1500);
 
-pub const GLOBAL_FLAGS: &[Flag] = &[
-    Flag::text("auth-jwt-token", "", "token to send with each request, instead of a user and password"),
-    Flag::text("cacert", "", "file with the CA certificates that verify servers"),
-    Flag::text("cert", "", "file with the client's TLS certificate"),
-    Flag::duration("command-timeout", "5s", "time limit of short requests"),
-    Flag::switch("debug", "print the values of all global flags"),
-    Flag::duration("dial-timeout", "2s", "time limit for connecting, and for the login"),
-    Flag::text("discovery-srv", "", "domain whose SRV records list the endpoints").short('d'),
-    Flag::text("discovery-srv-name", "", "suffix of the service name in SRV records"),
-    Flag::list("endpoints", "127.0.0.1:2379", "addresses of members"),
-    Flag::switch("hex", "print keys and values as hexadecimal bytes"),
-    Flag::switch_on("insecure-discovery", "accept endpoints without TLS from SRV records"),
-    Flag::switch("insecure-skip-tls-verify", "accept any server certificate (only for tests)"),
-    Flag::switch_on("insecure-transport", "connect without TLS unless another flag requires it"),
-    Flag::duration("keepalive-time", "2s", "time between pings on an idle connection"),
-    Flag::duration("keepalive-timeout", "6s", "time limit for the response to a ping"),
-    Flag::text("key", "", "file with the private key of the client's TLS certificate"),
-    Flag::int("max-recv-bytes", "0", "largest response in bytes (0: 2 GiB)"),
-    Flag::int("max-request-bytes", "0", "largest request in bytes (0: 2 MiB)"),
-    Flag::text("password", "", "password; --user must then contain only the name"),
-    Flag::text("user", "", "name[:password]; prompts for the password if it is missing"),
-    Flag::text("write-out", "simple", "format of the output: fields, json, protobuf, simple, table").short('w'),
-];
-
-/// The endpoints of a cluster, and the certificates and user for connecting to it. Certificates and keys are paths of
-/// files.
-#[derive(Clone, Debug, Default)]
-pub struct Target {
-    pub endpoints: Vec<String>,
-    pub cert: String,
-    pub key: String,
-    pub cacert: String,
-    pub insecure_transport: bool,
-    pub insecure_skip_verify: bool,
-    /// The servers' certificates must be valid for this name. If it is empty, they must be valid for the endpoint's
-    /// host.
-    pub server_name: String,
-    /// Name and password.
-    pub user: Option<(String, String)>,
+#[derive(Args, Clone, Debug)]
+pub struct GlobalFlags {
+    /// token to send with each request, instead of a user and password
+    auth_jwt_token: String,
+    /// file with the CA certificates that verify servers
+    cacert: Option<String>,
+    /// file with the client's TLS certificate
+    cert: Option<String>,
+    /// time limit of short requests
+    #[arg(default_value = "5s")]
+    command_timeout: GoDuration,
+    /// print the values of all global flags
+    debug: bool,
+    /// time limit for connecting, and for the login
+    #[arg(default_value = "2s")]
+    pub dial_timeout: GoDuration,
+    /// domain whose SRV records list the endpoints
+    #[arg(short = 'd')]
+    discovery_srv: String,
+    /// suffix of the service name in SRV records
+    discovery_srv_name: String,
+    /// addresses of members
+    #[arg(default_value = "127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    /// print keys and values as hexadecimal bytes
+    pub hex: bool,
+    /// accept endpoints without TLS from SRV records
+    #[arg(default_value = "true")]
+    insecure_discovery: bool,
+    /// accept any server certificate (only for tests)
+    insecure_skip_tls_verify: bool,
+    /// connect without TLS unless another flag requires it
+    #[arg(default_value = "true")]
+    insecure_transport: bool,
+    /// time between pings on an idle connection
+    #[arg(default_value = "2s")]
+    keepalive_time: GoDuration,
+    /// time limit for the response to a ping
+    #[arg(default_value = "6s")]
+    keepalive_timeout: GoDuration,
+    /// file with the private key of the client's TLS certificate
+    key: Option<String>,
+    /// largest response in bytes (0: 2 GiB)
+    max_recv_bytes: i64,
+    /// largest request in bytes (0: 2 MiB)
+    max_request_bytes: i64,
+    /// password; --user must then contain only the name
+    password: String,
+    #[arg(help = "name[:password]; prompts for the password if it is missing")]
+    pub user: String,
+    #[command(flatten)]
+    pub format: FormatFlag,
 }
 
-impl Target {
-    /// Returns the TLS connector for HTTP/1.1, or `None` if no setting requires TLS.
-    pub fn tls(&self) -> Result<Option<Connector>, Exit> {
-        let files = [&self.cert, &self.key, &self.cacert];
-        for file in files.into_iter().filter(|file| !file.is_empty()) {
-            File::open(file).map_err(|e| Exit::bad_args(open_error(file, &e)))?;
-        }
-        let needs_tls = files.into_iter().any(|file| !file.is_empty())
-            || !self.insecure_transport
-            || self.insecure_skip_verify
-            || !self.server_name.is_empty();
-        if !needs_tls {
-            return Ok(None);
-        }
-        let settings = tls::Settings {
-            cert_file: self.cert.clone(),
-            key_file: self.key.clone(),
-            trusted_ca_file: self.cacert.clone(),
-            insecure_skip_verify: self.insecure_skip_verify,
-            server_name: self.server_name.clone(),
-            ..tls::Settings::default()
-        };
-        let connector = Connector::new(&settings).map_err(|e| Exit::bad_args(e.to_string()))?;
-        Ok(Some(connector))
+/// The arguments and global flags of a command that connects to a cluster.
+#[derive(Clone, Debug)]
+pub struct Call {
+    pub given: Arguments,
+    pub flags: GlobalFlags,
+    /// Whether the user has set `--command-timeout`, even to its default.
+    pub is_timeout_set: bool,
+    /// The output of `--debug`.
+    debug_text: String,
+}
+
+impl FromCommandLine for Call {
+    fn from_command_line(given: Arguments, matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let variable = |(id, value): (String, String)| format!("ETCDCTL_{}={value}\n", id.to_uppercase());
+        Ok(Self {
+            given,
+            flags: GlobalFlags::from_arg_matches(matches)?,
+            is_timeout_set: matches.value_source("command_timeout") == Some(ValueSource::CommandLine),
+            debug_text: values_as_text::<GlobalFlags>(matches).into_iter().map(variable).collect(),
+        })
     }
-}
-
-/// Returns the error text of Go's `os.Open` for a file that cannot be opened.
-pub fn open_error(file: &str, error: &io::Error) -> String {
-    let reason = match error.kind() {
-        io::ErrorKind::NotFound => "no such file or directory".to_owned(),
-        io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-        _ => error.to_string(),
-    };
-    format!("open {file}: {reason}")
 }
 
 /// Returns name and password from the values of `--user` and `--password`. Prompts for the password if it is missing.
@@ -117,77 +117,43 @@ impl Call {
     /// Returns the timeout for short requests.
     pub fn timeout(&self) -> Option<Duration> {
         // Zero or a negative value does not disable the timeout. As in etcdctl, requests then fail at once.
-        Some(self.given.duration("command-timeout").to_std())
+        Some(self.flags.command_timeout.to_std())
     }
 
     /// Returns the value of `--endpoints`.
     pub fn listed_endpoints(&self) -> Vec<String> {
-        self.given.list("endpoints")
+        split_list(&self.flags.endpoints.join(","))
     }
 
     pub async fn target(&self) -> Result<Target, Exit> {
-        let given = &self.given;
-        for flag in ["cert", "key", "cacert"] {
-            if given.is_set(flag) && given.text(flag).is_empty() {
+        let flags = &self.flags;
+        for (flag, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
+            if file.as_deref() == Some("") {
                 return Err(Exit::bad_args(format!("empty string is passed to --{flag} option")));
             }
         }
         let mut target = Target {
             endpoints: self.listed_endpoints().iter().map(|endpoint| endpoint.trim().to_owned()).collect(),
-            cert: given.text("cert").to_owned(),
-            key: given.text("key").to_owned(),
-            cacert: given.text("cacert").to_owned(),
-            insecure_transport: given.is_on("insecure-transport"),
-            insecure_skip_verify: given.is_on("insecure-skip-tls-verify"),
+            cert: flags.cert.clone().unwrap_or_default(),
+            key: flags.key.clone().unwrap_or_default(),
+            cacert: flags.cacert.clone().unwrap_or_default(),
+            insecure_transport: flags.insecure_transport,
+            insecure_skip_verify: flags.insecure_skip_tls_verify,
             server_name: String::new(),
             user: None,
         };
-        let found = self.discover_endpoints().await?;
+        let found =
+            discover_endpoints(&flags.discovery_srv, &flags.discovery_srv_name, flags.insecure_discovery).await?;
         if !found.is_empty() {
             target.endpoints = found;
         }
-        if !given.is_on("insecure-discovery") {
-            given.text("discovery-srv").clone_into(&mut target.server_name);
+        if !flags.insecure_discovery {
+            flags.discovery_srv.clone_into(&mut target.server_name);
         }
-        if given.text("auth-jwt-token").is_empty() {
-            target.user = name_and_password(given.text("user"), given.text("password"), "Password: ")?;
+        if flags.auth_jwt_token.is_empty() {
+            target.user = name_and_password(&flags.user, &flags.password, "Password: ")?;
         }
         Ok(target)
-    }
-
-    /// Looks up endpoints in DNS, if `--discovery-srv` is set.
-    pub async fn discover_endpoints(&self) -> Result<Vec<String>, Exit> {
-        let domain = self.given.text("discovery-srv");
-        if domain.is_empty() {
-            return Ok(Vec::new());
-        }
-        let suffix = match self.given.text("discovery-srv-name") {
-            "" => String::new(),
-            name => format!("-{name}"),
-        };
-        let (resolver, mut found, mut errors) = (Resolver::system(), Vec::new(), Vec::new());
-        for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
-            let service = format!("{service}{suffix}");
-            match resolver.srv(&format!("_{service}._tcp.{domain}")).await {
-                Ok(records) => {
-                    found.extend(records.iter().map(|record| format!("{scheme}://{}", record.host_and_port())))
-                }
-                Err(reason) => errors.push(srv::lookup_error(&service, &reason)),
-            }
-        }
-        if errors.len() == 2 {
-            return Err(Exit::failed(format!("dns lookup errors: {}", errors.join(" and "))));
-        }
-        if !self.given.is_on("insecure-discovery") {
-            found.retain(|endpoint| {
-                let is_secure = endpoint.starts_with("https://");
-                if !is_secure {
-                    eprintln!("ignoring discovered insecure endpoint {}", go::quote(endpoint.as_bytes()));
-                }
-                is_secure
-            });
-        }
-        Ok(found)
     }
 
     /// Returns a client without a timeout for its calls.
@@ -204,7 +170,7 @@ impl Call {
     pub async fn client_of(&self, target: Target) -> Result<Client, Exit> {
         let client = self.lazy_client(target)?;
         let login_error = |error| Exit::new(NO_CONNECTION, error_text(&error));
-        client.with_timeout(self.given.duration("dial-timeout").if_positive()).log_in().await.map_err(login_error)?;
+        client.with_timeout(self.flags.dial_timeout.if_positive()).log_in().await.map_err(login_error)?;
         Ok(client)
     }
 
@@ -212,31 +178,25 @@ impl Call {
     pub fn lazy_client(&self, target: Target) -> Result<Client, Exit> {
         // Report an invalid `--write-out` before a request is sent.
         Format::of(self)?;
-        let given = &self.given;
-        if given.is_on("debug") {
-            GLOBAL_FLAGS.iter().for_each(|flag| {
-                let variable = flag.name.to_uppercase().replace('-', "_");
-                eprintln!("ETCDCTL_{variable}={}", given.text(flag.name));
-            });
+        let flags = &self.flags;
+        if flags.debug {
+            eprint!("{}", self.debug_text);
         }
-        let limit = |flag, default| match usize::try_from(given.int(flag)) {
+        let limit = |bytes: i64, default| match usize::try_from(bytes) {
             Ok(0) | Err(_) => default,
             Ok(bytes) => bytes,
         };
         let mut options = Options::from(&target.endpoints);
         options.tls = target.tls()?.map(Connector::for_grpc);
-        options.token = Some(given.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
-        if let Some(limit) = given.duration("dial-timeout").if_positive() {
+        options.token = Some(flags.auth_jwt_token.clone()).filter(|token| !token.is_empty());
+        if let Some(limit) = flags.dial_timeout.if_positive() {
             options.connect_timeout = limit;
         }
         // Scripts can rely on etcdctl to wait for a restart or an election.
-        options.give_up_after = (self.tool == "actdctl").then_some(GIVE_UP_AFTER);
-        options.pings = given
-            .duration("keepalive-time")
-            .if_positive()
-            .map(|interval| (interval, given.duration("keepalive-timeout").to_std()));
-        options.max_request_bytes = limit("max-request-bytes", options.max_request_bytes);
-        options.max_response_bytes = limit("max-recv-bytes", options.max_response_bytes);
+        options.give_up_after = (self.given.tool == "actdctl").then_some(GIVE_UP_AFTER);
+        options.pings = flags.keepalive_time.if_positive().map(|interval| (interval, flags.keepalive_timeout.to_std()));
+        options.max_request_bytes = limit(flags.max_request_bytes, options.max_request_bytes);
+        options.max_response_bytes = limit(flags.max_recv_bytes, options.max_response_bytes);
         options.user = target.user;
         Client::new(options).map_err(|e| Exit::new(NO_CONNECTION, e.message()))
     }

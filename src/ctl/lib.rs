@@ -1,7 +1,7 @@
 //! The command line tool `actdctl`. If it is started through a link named `etcdctl` or `etcdutl`, it has the commands,
 //! flags, output and exit codes of that tool.
 //!
-//! [`command`] parses command lines, [`connect`] creates a client from the global flags, and [`output`] prints
+//! [`actd_cli`] parses command lines, [`connect`] creates a client from the global flags, and [`output`] prints
 //! responses in etcdctl's formats. The commands are in [`keys`], [`cluster`], [`inspect`], [`backup`], [`files`] and
 //! [`bench`]. Begin with `keys/kv.rs`. This crate knows the files of a member, but not the server.
 
@@ -10,21 +10,21 @@
 mod backup;
 mod bench;
 pub mod cluster;
-pub mod command;
 mod completion;
 pub mod connect;
 mod files;
-pub mod go;
-pub mod http;
 pub mod inspect;
 pub mod keys;
 pub mod output;
 mod table;
 mod terminal;
+#[cfg(test)]
+mod tests;
 
 use std::{ffi::OsString, io::Write, path::Path, process::ExitCode};
 
-use self::command::{Command, Exit, ParsedCommandLine};
+use actd_cli::{Command, Exit, ParsedCommandLine, exit::write, parse};
+
 use crate::{
     backup::past,
     bench::check,
@@ -67,7 +67,7 @@ static ACTDCTL: Command = Command::new(
      Examples:\n  actdctl put greeting hello\n  actdctl get --prefix /registry/\n  \
      actdctl endpoint status --cluster -w table\n  actdctl snapshot save backup.db",
 )
-.shared_flags(connect::GLOBAL_FLAGS)
+.shared_flags::<connect::GlobalFlags>()
 .sections(&[
     ("Keys", &[&kv::PUT, &kv::ACTDCTL_GET, &kv::DEL, &txn::TXN, &watch::WATCH, &leases::LEASE, &kv::COMPACTION]),
     (
@@ -105,7 +105,7 @@ static ACTDCTL: Command = Command::new(
 ]);
 
 static ETCDCTL: Command = Command::new("etcdctl", "A command line client for etcd and actd.")
-    .shared_flags(connect::GLOBAL_FLAGS)
+    .shared_flags::<connect::GlobalFlags>()
     .sections(&[
         (
             "Key-value commands",
@@ -132,7 +132,7 @@ static ETCDCTL: Command = Command::new("etcdctl", "A command line client for etc
     ]);
 
 static ETCDUTL: Command = Command::new("etcdutl", "Tools for the files of stopped etcd members.")
-    .shared_flags(files::ETCDUTL_FLAGS)
+    .shared_flags::<files::EtcdutlFlags>()
     .group(&[
         &completion::COMPLETION,
         &files::DEFRAG,
@@ -153,9 +153,9 @@ pub fn run_if_named(args: &[OsString]) -> Option<ExitCode> {
 }
 
 fn run_as(tool: Tool, args: &[OsString]) -> ExitCode {
-    let (call, task) = match command::parse(tool.root(), args.get(1..).unwrap_or_default()) {
-        Ok(ParsedCommandLine::HelpPage(text)) => return report_result(output::write(text.as_bytes())),
-        Ok(ParsedCommandLine::Run(call, task)) => (call, task),
+    let run = match parse(tool.root(), args.get(1..).unwrap_or_default(), std::env::vars_os()) {
+        Ok(ParsedCommandLine::HelpPage(text)) => return report_result(write(text.as_bytes())),
+        Ok(ParsedCommandLine::Run(run)) => run,
         Err(exit) => return report_result(Err(exit)),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -163,7 +163,7 @@ fn run_as(tool: Tool, args: &[OsString]) -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return report_result(Err(Exit::failed(format!("cannot start: {e}")))),
     };
-    let result = runtime.block_on(task(call));
+    let result = runtime.block_on(run);
     // Exit without waiting for threads that are still reading from the terminal.
     runtime.shutdown_background();
     report_result(result)

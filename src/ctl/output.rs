@@ -1,23 +1,42 @@
 //! Prints responses in etcdctl's formats: `simple`, `fields`, `json`, `protobuf` and `table`.
 
-use std::{
-    fmt::Write as _,
-    io::{self, Write as _},
-};
+use std::{fmt::Write as _, io::Write as _};
 
+use actd_cli::{
+    Exit,
+    exit::{UNSUPPORTED_VALUE, write},
+    go::quote,
+};
 use actd_client::pb::{
     etcdserverpb::ResponseHeader,
     record::{Event, KeyValue, RawEvent, RawKeyValue},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
+use clap::Args;
 use prost::Message;
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
-use tonic::Code;
 
-use super::{
-    command::{Call, Exit, FAILED, UNSUPPORTED_VALUE},
-    go::quote,
-};
+use crate::connect::Call;
+
+#[derive(Args, Clone, Debug)]
+pub struct FormatFlag {
+    /// format of the output: fields, json, protobuf, simple, table
+    #[arg(short = 'w', default_value = "simple")]
+    write_out: String,
+}
+
+impl FormatFlag {
+    pub fn parse(&self) -> Result<Format, Exit> {
+        Ok(match self.write_out.as_str() {
+            "simple" => Format::Simple,
+            "fields" => Format::Fields,
+            "json" => Format::Json,
+            "protobuf" => Format::Protobuf,
+            "table" => Format::Table,
+            _ => return Err(Exit::new(UNSUPPORTED_VALUE, "unsupported output format")),
+        })
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -30,14 +49,7 @@ pub enum Format {
 
 impl Format {
     pub fn of(call: &Call) -> Result<Self, Exit> {
-        Ok(match call.given.text("write-out") {
-            "simple" => Format::Simple,
-            "fields" => Format::Fields,
-            "json" => Format::Json,
-            "protobuf" => Format::Protobuf,
-            "table" => Format::Table,
-            _ => return Err(Exit::new(UNSUPPORTED_VALUE, "unsupported output format")),
-        })
+        call.flags.format.parse()
     }
 
     fn name(self) -> &'static str {
@@ -56,15 +68,6 @@ impl Format {
     }
 }
 
-/// Writes to standard output. Fails without an error text if the reader has closed the pipe.
-pub fn write(bytes: &[u8]) -> Result<(), Exit> {
-    let mut stdout = io::stdout().lock();
-    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Exit { code: FAILED, ..Exit::default() }),
-        result => result.map_err(|e| Exit::failed(format!("cannot write the output: {e}"))),
-    }
-}
-
 /// The output settings of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
@@ -74,7 +77,7 @@ pub struct Output {
 
 impl Output {
     pub fn of(call: &Call) -> Result<Self, Exit> {
-        Ok(Self { format: Format::of(call)?, hex: call.given.is_on("hex") })
+        Ok(Self { format: Format::of(call)?, hex: call.flags.hex })
     }
 
     /// Prints a response in the requested format. `name` is the message type. `write_simple` writes the response in
@@ -259,33 +262,6 @@ pub fn header_json_fields(header: Option<&ResponseHeader>) -> String {
     match json.trim_start_matches('{').trim_end_matches('}') {
         "" => String::new(),
         fields => format!("{fields},"),
-    }
-}
-
-/// Returns the error text of a call in the format of Go's client.
-pub fn error_text(error: &actd_client::Error) -> String {
-    let text = error.message();
-    // The client library creates these errors itself. Like Go's client, print them without a status code.
-    let client_errors = ["session expired", "elect: session expired", "election: not leader"];
-    let has_no_code = ["etcdserver: ", "context deadline exceeded"].iter().any(|begin| text.starts_with(begin));
-    if has_no_code || client_errors.contains(&text) {
-        return text.to_owned();
-    }
-    format!("rpc error: code = {} desc = {}", code_name(error.code()), error)
-}
-
-/// Returns the name of a status code in Go.
-pub fn code_name(code: Code) -> String {
-    match code {
-        Code::Cancelled => "Canceled".to_owned(),
-        Code::Ok => "OK".to_owned(),
-        code => format!("{code:?}"),
-    }
-}
-
-impl From<actd_client::Error> for Exit {
-    fn from(error: actd_client::Error) -> Self {
-        Exit::failed(error_text(&error))
     }
 }
 

@@ -2,12 +2,11 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
+use actd_cli::Exit;
 use rustix::{
     process::{Signal, getpid, kill_process},
     termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr},
 };
-
-use super::command::Exit;
 
 /// Codes that a terminal sends for Ctrl-C, Ctrl-D, and the two keys that delete a character.
 const INTERRUPT: u8 = 3;

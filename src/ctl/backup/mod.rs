@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Command, Exit, Task, connect, exit::write, go::format_size, http::request};
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -20,50 +21,63 @@ use actd_replica::backup::{
     settings::BackupUrl,
     target::Target,
 };
+use clap::Args;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use super::{
-    command::{Call, Command, Exit, Flag},
-    connect,
-    go::format_size,
-    http::request,
-    output::{Format, write},
-};
-use crate::backup::past::is_confirmed;
+use crate::{backup::past::is_confirmed, connect::Call, output::Format};
 
 /// Time limit for listing the backup during `recover`.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --backup-url of the running cluster)");
-pub const KEY_FILE: Flag = Flag::text("backup-key-file", "", "file with the key of an encrypted backup");
-pub const SERIES: Flag = Flag::text("series", "", "use only this series of the backup; `backup list` shows them");
+/// Names a backup, and says how to read it.
+#[derive(Args)]
+pub struct FromFlags {
+    /// URL of the backup (default: --backup-url of the running cluster)
+    from: String,
+    #[command(flatten)]
+    read: ReadFlags,
+}
+
+/// Says how to read a backup.
+#[derive(Args)]
+pub struct ReadFlags {
+    /// file with the key of an encrypted backup
+    backup_key_file: String,
+    /// use only this series of the backup; `backup list` shows them
+    series: String,
+}
+
+impl FromFlags {
+    pub async fn open(&self, call: &Call) -> Result<Backup, Exit> {
+        Backup::open(call, "from", &self.from, &self.read).await
+    }
+}
 
 pub static BACKUP: Command =
     Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY, &DELETE]);
 
 static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
-    .flags(&[FROM, KEY_FILE, SERIES])
-    .remote(|call| Box::pin(list(call)));
+    .remote(|| Task::with_flags(list));
 
 static VERIFY: Command =
     Command::new("verify", "Reads the whole backup, and checks that nothing is damaged or missing")
-        .flags(&[FROM, KEY_FILE, SERIES])
-        .remote(|call| Box::pin(verify(call)));
+        .remote(|| Task::with_flags(verify));
 
 static DELETE: Command = Command::new(
     "delete --series SERIES",
     "Deletes a series of the backup.\n\nA cluster deletes only old parts of its own history. The series of earlier clusters \
      stay until you delete them.",
 )
-.flags(&[FROM, KEY_FILE, SERIES, Flag::switch("yes", "do not ask")])
-.remote(|call| Box::pin(delete(call)));
+.remote(|| Task::with_flags(delete));
 
-impl From<backup::Error> for Exit {
-    fn from(error: backup::Error) -> Self {
-        Exit::failed(error.to_string())
-    }
+#[derive(Args)]
+struct DeleteFlags {
+    #[command(flatten)]
+    backup: FromFlags,
+    /// do not ask
+    yes: bool,
 }
 
 /// A backup, and the list of its objects.
@@ -79,19 +93,19 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens the backup in the flag `url_flag`. If that is not set, opens the backup of the running cluster.
-    pub async fn open(call: &Call, url_flag: &str) -> Result<Self, Exit> {
-        let url = match call.given.text(url_flag) {
+    /// Opens the backup at `url`, the value of the flag `url_flag`. If it is empty, opens that of the running cluster.
+    async fn open(call: &Call, url_flag: &str, url: &str, flags: &ReadFlags) -> Result<Self, Exit> {
+        let url = match url {
             "" => url_of_cluster(call)
                 .await
                 .map_err(|e| Exit::failed(format!("{}; name a backup with --{url_flag}=URL", e.text)))?,
             url => url.to_owned(),
         };
         let parsed = url.parse().map_err(|e| Exit::bad_args(format!("--{url_flag} is invalid: {e}")))?;
-        let target = Target::new(&parsed, Key::read(call.given.text(KEY_FILE.name))?)?;
+        let target = Target::new(&parsed, Key::read(&flags.backup_key_file)?)?;
         let listed = blocking(|| Ok::<_, backup::Error>((target.list("")?, target.ancestry()?)));
         let (objects, ancestry) = listed.map_err(|e| Exit::failed(format!("cannot list {url}: {e}")))?;
-        let wanted = call.given.text(SERIES.name);
+        let wanted = flags.series.as_str();
         let is_wanted = |series: &Series| ["", &series.id.to_string(), &series.name()].contains(&wanted);
         let (catalog, others): (Vec<_>, Vec<_>) = Series::group(objects, &ancestry).into_iter().partition(is_wanted);
         let other_branches = others.iter().filter(|other| catalog.iter().any(|series| series.id == other.id));
@@ -223,14 +237,14 @@ pub async fn ask_member(
     second: u64,
 ) -> Result<Value, Exit> {
     target.endpoints = vec![endpoint];
-    let timeout = call.given.duration("dial-timeout").if_positive();
+    let timeout = call.flags.dial_timeout.if_positive();
     let body = request(timeout, &target, None, (Method::GET, &format!("/revision?at={second}")), String::new()).await?;
     serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
 }
 
 async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     let mut anonymous = call.clone();
-    anonymous.given.set("user", String::new());
+    anonymous.flags.user.clear();
     let target = anonymous.target().await?;
     let mut error = Exit::failed("the cluster has no --backup-url");
     for endpoint in &target.endpoints {
@@ -293,16 +307,16 @@ fn total_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().map(|object| object.bytes).sum()
 }
 
-async fn open_without_arguments(call: &Call) -> Result<Backup, Exit> {
+async fn open_without_arguments(call: &Call, flags: &FromFlags) -> Result<Backup, Exit> {
     if !call.given.args.is_empty() {
         return Err(Exit::bad_args("this command has no arguments; name the backup with --from=URL"));
     }
-    Backup::open(call, FROM.name).await
+    flags.open(call).await
 }
 
-async fn list(call: Call) -> Result<(), Exit> {
+async fn list(call: Call, flags: FromFlags) -> Result<(), Exit> {
     let format = Format::of(&call)?;
-    let backup = open_without_arguments(&call).await?;
+    let backup = open_without_arguments(&call, &flags).await?;
     let text = match format {
         Format::Json => format!("{}\n", to_json(&backup.catalog)),
         _ => timeline(&backup.catalog, current_second()),
@@ -404,17 +418,17 @@ fn format_age(seconds: u64) -> String {
     }
 }
 
-async fn delete(call: Call) -> Result<(), Exit> {
-    if call.given.text(SERIES.name).is_empty() {
+async fn delete(call: Call, flags: DeleteFlags) -> Result<(), Exit> {
+    if flags.backup.read.series.is_empty() {
         return Err(Exit::bad_args("expected: backup delete --series SERIES; `actdctl backup list` shows the series"));
     }
-    let Backup { target, mut catalog, shared, .. } = open_without_arguments(&call).await?;
+    let Backup { target, mut catalog, shared, .. } = open_without_arguments(&call, &flags.backup).await?;
     if catalog.len() > 1 {
         let names: Vec<_> = catalog.iter().map(|branch| format!("--series={}", branch.name())).collect();
         return Err(Exit::failed(format!("this series has several histories; choose {}", names.join(" or "))));
     }
     write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())).as_bytes())?;
-    if !call.given.is_on("yes") && !is_confirmed()? {
+    if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
     }
     let series = &mut catalog[0];
@@ -424,8 +438,8 @@ async fn delete(call: Call) -> Result<(), Exit> {
     write(format!("Deleted {} objects.\n", series.objects().count()).as_bytes())
 }
 
-async fn verify(call: Call) -> Result<(), Exit> {
-    let Backup { url, target, catalog, ancestry, .. } = open_without_arguments(&call).await?;
+async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
+    let Backup { url, target, catalog, ancestry, .. } = open_without_arguments(&call, &flags).await?;
     check_no_rivals(&catalog)?;
     let mut objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
     objects.sort_by_key(|object| (object.series, object.order()));

@@ -8,6 +8,7 @@ use std::{
     sync::Arc,
 };
 
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, go::quote};
 use actd_client::{
     Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
     pb::etcdserverpb::{LeaseTimeToLiveRequest, MemberListRequest, RangeResponse},
@@ -26,37 +27,45 @@ use actd_store::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use clap::Args;
 use futures_util::future::join_all;
 use prost::Message;
 use serde_json::{Value, json};
 
 use super::times::past_second;
 use crate::{
-    backup::{Backup, KEY_FILE, SERIES, ask_member},
-    command::{Call, Command, Exit, Flag},
-    connect::Target,
-    go::quote,
-    output::{Format, decoded, write},
+    backup::{Backup, ReadFlags, ask_member},
+    connect::Call,
+    output::{Format, decoded},
 };
 
-pub const AT: Flag = Flag::text("at", "", "read the data as of this time, such as '2026-12-23 12:03:07' or '10m ago'");
-pub const BACKUP_URL: Flag =
-    Flag::text("backup-url", "", "backup for times that the store no longer has (default: that of the cluster)");
+/// Names the backup of the running cluster, and says how to read it.
+#[derive(Args)]
+pub struct PastFlags {
+    /// backup for times that the store no longer has (default: that of the cluster)
+    backup_url: String,
+    #[command(flatten)]
+    read: ReadFlags,
+}
 
 pub static DIFF: Command = Command::new(
     "diff --from TIME [--to TIME] [--prefix PREFIX]",
     "Shows which keys were created (+), changed (~) and deleted (-) between two times.\n\n\
      For example: diff --from '10m ago' --prefix /config/",
 )
-.flags(&[
-    Flag::text("from", "", "the earlier time, such as '2026-12-23 12:03:07' or '10m ago'"),
-    Flag::text("to", "", "the later time (default: now)"),
-    Flag::text("prefix", "", "only keys with this prefix"),
-    BACKUP_URL,
-    KEY_FILE,
-    SERIES,
-])
-.remote(|call| Box::pin(diff(call)));
+.remote(|| Task::with_flags(diff));
+
+#[derive(Args)]
+struct DiffFlags {
+    /// the earlier time, such as '2026-12-23 12:03:07' or '10m ago'
+    from: Option<String>,
+    /// the later time (default: now)
+    to: String,
+    /// only keys with this prefix
+    prefix: String,
+    #[command(flatten)]
+    backup: PastFlags,
+}
 
 pub static UNDO: Command = Command::new(
     "undo --prefix PREFIX (--since TIME | --revision REVISION)",
@@ -64,18 +73,25 @@ pub static UNDO: Command = Command::new(
      would write, and asks first. Keys that somebody changes after that stay as they are. Keys whose lease has ended are \
      not reverted.",
 )
-.flags(&[
-    Flag::text("prefix", "", "the keys to revert; '' means all"),
-    Flag::text("since", "", "undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'"),
-    Flag::int("revision", "0", "revision to go back to; to undo a change that `blame` shows, use the one before it"),
-    Flag::switch("only-deleted", "only put back deleted keys; do not change or delete existing ones"),
-    Flag::switch("dry-run", "only show what would be written"),
-    Flag::switch("yes", "do not ask"),
-    BACKUP_URL,
-    KEY_FILE,
-    SERIES,
-])
-.remote(|call| Box::pin(undo(call)));
+.remote(|| Task::with_flags(undo));
+
+#[derive(Args)]
+struct UndoFlags {
+    /// the keys to revert; '' means all
+    prefix: Option<String>,
+    /// undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'
+    since: Option<String>,
+    /// revision to go back to; to undo a change that `blame` shows, use the one before it
+    revision: Option<i64>,
+    /// only put back deleted keys; do not change or delete existing ones
+    only_deleted: bool,
+    /// only show what would be written
+    dry_run: bool,
+    /// do not ask
+    yes: bool,
+    #[command(flatten)]
+    backup: PastFlags,
+}
 
 /// Keys are read in pages of this number.
 const PAGE_KEYS: i64 = 500;
@@ -112,6 +128,7 @@ struct Answer {
 /// The running cluster and its backup.
 struct History<'a> {
     call: &'a Call,
+    flags: &'a PastFlags,
     target: Target,
     /// Opened when it is needed.
     backup: Option<Backup>,
@@ -120,8 +137,8 @@ struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    async fn new(call: &'a Call) -> Result<Self, Exit> {
-        Ok(Self { call, target: call.target().await?, backup: None, is_for_undo: false })
+    async fn new(call: &'a Call, flags: &'a PastFlags) -> Result<Self, Exit> {
+        Ok(Self { call, flags, target: call.target().await?, backup: None, is_for_undo: false })
     }
 
     async fn client(&self) -> Result<Client, Exit> {
@@ -214,7 +231,9 @@ impl<'a> History<'a> {
     ) -> Result<RangeResponse, Exit> {
         let backup = match &mut self.backup {
             Some(backup) => backup,
-            None => self.backup.insert(Backup::open(self.call, BACKUP_URL.name).await?),
+            None => self
+                .backup
+                .insert(Backup::open(self.call, "backup-url", &self.flags.backup_url, &self.flags.read).await?),
         };
         if self.is_for_undo || !answers.is_empty() {
             backup.retain_own(&answers.iter().map(|answer| &answer.body).collect::<Vec<_>>())?;
@@ -327,12 +346,12 @@ fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result
 }
 
 /// Executes `get --at`.
-pub async fn get(call: &Call, request: RangeRequest) -> Result<RangeResponse, Exit> {
+pub async fn get(call: &Call, at: &str, flags: &PastFlags, request: RangeRequest) -> Result<RangeResponse, Exit> {
     if request.revision != 0 {
         return Err(Exit::bad_args("choose either --at or --rev"));
     }
-    let moment = Moment::Second(past_second(call, AT.name)?);
-    History::new(call).await?.read(moment, request, async |client, request| client.range(request).await).await
+    let moment = Moment::Second(past_second("at", at)?);
+    History::new(call, flags).await?.read(moment, request, async |client, request| client.range(request).await).await
 }
 
 /// A key whose value or lease differs between two times.
@@ -378,16 +397,16 @@ fn count_keys(count: usize) -> String {
     if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
 }
 
-async fn diff(call: Call) -> Result<(), Exit> {
-    if !call.given.args.is_empty() || !call.given.is_set("from") {
+async fn diff(call: Call, flags: DiffFlags) -> Result<(), Exit> {
+    let ([], Some(from)) = (&call.given.args[..], &flags.from) else {
         return Err(Exit::bad_args("expected: diff --from TIME [--to TIME] [--prefix PREFIX]"));
-    }
-    let (from, format) = (past_second(&call, "from")?, Format::of(&call)?);
-    let to = (!["", "now"].contains(&call.given.text("to"))).then(|| past_second(&call, "to")).transpose()?;
+    };
+    let (from, format) = (past_second("from", from)?, Format::of(&call)?);
+    let to = (!["", "now"].contains(&flags.to.as_str())).then(|| past_second("to", &flags.to)).transpose()?;
     if to.is_some_and(|to| to < from) {
         return Err(Exit::bad_args("--to is earlier than --from"));
     }
-    let (mut history, prefix) = (History::new(&call).await?, call.given.text("prefix"));
+    let (mut history, prefix) = (History::new(&call, &flags.backup).await?, &flags.prefix);
     let [from, to] = [Some(from), to].map(|second| second.map(Moment::Second));
     let found = differences(history.keys(prefix, from).await?, history.keys(prefix, to).await?);
     if format != Format::Json {
@@ -398,36 +417,34 @@ async fn diff(call: Call) -> Result<(), Exit> {
     write(format!("{}\n", json!({ "differences": found.iter().map(to_json).collect::<Vec<_>>() })).as_bytes())
 }
 
-async fn undo(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    if !given.args.is_empty() || !given.is_set("prefix") || given.is_set("since") == given.is_set("revision") {
-        return Err(Exit::bad_args("expected: undo --prefix PREFIX, and either --since TIME or --revision REVISION"));
-    }
-    let moment = match given.int("revision") {
-        _ if given.is_set("since") => Moment::Second(past_second(&call, "since")?),
-        revision @ 1.. => Moment::Revision(revision),
-        _ => return Err(Exit::bad_args("--revision must be at least 1")),
+async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
+    let usage = || Exit::bad_args("expected: undo --prefix PREFIX, and either --since TIME or --revision REVISION");
+    let ([], Some(prefix)) = (&call.given.args[..], &flags.prefix) else { return Err(usage()) };
+    let moment = match (&flags.since, flags.revision) {
+        (Some(since), None) => Moment::Second(past_second("since", since)?),
+        (None, Some(revision @ 1..)) => Moment::Revision(revision),
+        (None, Some(_)) => return Err(Exit::bad_args("--revision must be at least 1")),
+        _ => return Err(usage()),
     };
-    let mut history = History { is_for_undo: true, ..History::new(&call).await? };
-    let prefix = given.text("prefix");
+    let mut history = History { is_for_undo: true, ..History::new(&call, &flags.backup).await? };
     let (then, client) = (history.keys(prefix, Some(moment)).await?, history.client().await?);
     let mut all = differences(history.keys(prefix, None).await?, then);
-    all.retain(|difference| difference.old.is_none() || !given.is_on("only-deleted"));
+    all.retain(|difference| difference.old.is_none() || !flags.only_deleted);
     let (writes, expired) = split_by_lease(&client, all).await?;
     let mut text = format_differences(&writes);
     for Difference { key, .. } in &expired {
         let _ = writeln!(text, "{} is not reverted, because its lease has ended", format_key(key));
     }
     if writes.is_empty() {
-        let word = if given.is_set("since") { "since" } else { "after" };
+        let word = if flags.since.is_some() { "since" } else { "after" };
         return write(format!("{text}Nothing to undo {word} {moment}.\n").as_bytes());
     }
     text += &summary(&writes, moment);
     write(text.as_bytes())?;
-    if given.is_on("dry-run") {
+    if flags.dry_run {
         return Ok(());
     }
-    if !given.is_on("yes") && !is_confirmed()? {
+    if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was written; answer y, or use --yes"));
     }
     let (mut written, mut conflicts) = (0, Vec::new());

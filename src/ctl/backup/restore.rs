@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use actd_cli::{Arguments, Command, Exit, Task, exit::write};
 use actd_kit::go::Url;
 use actd_replica::{
     backup::{
@@ -28,13 +29,13 @@ use actd_store::{
     storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
+use clap::Args;
 
 use super::times::{self, past_second};
 use crate::{
-    backup::{Backup, FROM, KEY_FILE, SERIES, blocking},
-    command::{Call, Command, Exit, Flag},
+    backup::{Backup, FromFlags, blocking},
+    connect::Call,
     files::{export::write_database, restore},
-    output::write,
 };
 
 pub static RESTORE: Command = Command::new(
@@ -44,20 +45,30 @@ pub static RESTORE: Command = Command::new(
      actdctl restore --from file:///backup --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,…\n\n\
      To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all.",
 )
-.flags(&[
-    FROM,
-    Flag::text("at", "", "time to go back to, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)"),
-    Flag::int("revision", "0", "revision to go back to"),
-    Flag::text("initial-cluster", "", "all members of the new cluster: name=url,… (default: one on localhost)"),
-    Flag::text("name", "", "create the directory of this member only"),
-    Flag::text("data-dir", "", "directory to create for one member (default: NAME.etcd), or parent of those of several"),
-    Flag::text("initial-cluster-token", "", "text that makes the IDs of the new cluster unique (default: a new one)"),
-    Flag::text("format", "actd", "actd, or etcd for directories on which etcd starts, too"),
-    Flag::uint("bump-revision", "0", "add this to the revision and compact all older ones, so that clients discard cached data; Kubernetes needs this"),
-    KEY_FILE,
-    SERIES,
-])
-.remote(|call| Box::pin(restore(call)));
+.remote(|| Task::with_flags(restore));
+
+#[derive(Args)]
+struct RestoreFlags {
+    #[command(flatten)]
+    backup: FromFlags,
+    /// time to go back to, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)
+    at: Option<String>,
+    /// revision to go back to
+    revision: Option<i64>,
+    /// all members of the new cluster: name=url,… (default: one on localhost)
+    initial_cluster: String,
+    /// create the directory of this member only
+    name: String,
+    /// directory to create for one member (default: NAME.etcd), or parent of those of several
+    data_dir: String,
+    /// text that makes the IDs of the new cluster unique (default: a new one)
+    initial_cluster_token: Option<String>,
+    /// actd, or etcd for directories on which etcd starts, too
+    #[arg(default_value = "actd")]
+    format: String,
+    /// add this to the revision and compact all older ones, so that clients discard cached data; Kubernetes needs this
+    bump_revision: u64,
+}
 
 /// Number of rows that are committed together, and of keys in one step of a compaction.
 const BATCH_ROWS: usize = 10_000;
@@ -75,25 +86,24 @@ struct Settings {
     revision_bump: i64,
 }
 
-fn settings(call: &Call) -> Result<Settings, Exit> {
-    let given = &call.given;
+fn settings(given: &Arguments, flags: &RestoreFlags) -> Result<Settings, Exit> {
     if !given.args.is_empty() {
         return Err(Exit::bad_args(
             "restore has no arguments; use --from=URL, or `actdctl snapshot restore` for a file",
         ));
     }
-    let goal = match (given.is_set("at"), given.is_set("revision")) {
-        (true, true) => return Err(Exit::bad_args("choose either --at or --revision")),
-        (true, false) => Goal::Second(past_second(call, "at")?),
-        (false, true) => Goal::Revision(given.int("revision")),
-        (false, false) => Goal::Newest,
+    let goal = match (&flags.at, flags.revision) {
+        (Some(_), Some(_)) => return Err(Exit::bad_args("choose either --at or --revision")),
+        (Some(at), None) => Goal::Second(past_second("at", at)?),
+        (None, Some(revision)) => Goal::Revision(revision),
+        (None, None) => Goal::Newest,
     };
-    let is_for_etcd = match given.text("format") {
+    let is_for_etcd = match flags.format.as_str() {
         format @ ("actd" | "etcd") => format == "etcd",
         other => return Err(Exit::bad_args(format!("--format must be actd or etcd, not {other:?}"))),
     };
-    let name = Some(given.text("name")).filter(|name| !name.is_empty());
-    let listed = match given.text("initial-cluster") {
+    let name = Some(flags.name.as_str()).filter(|name| !name.is_empty());
+    let listed = match flags.initial_cluster.as_str() {
         "" => format!("{}=http://localhost:2380", name.unwrap_or("default")),
         listed => listed.to_owned(),
     };
@@ -104,19 +114,19 @@ fn settings(call: &Call) -> Result<Settings, Exit> {
     }
     let names: Vec<&str> = cluster.names().filter(|listed| name.is_none_or(|name| name == *listed)).collect();
     if names.is_empty() {
-        return Err(Exit::bad_args(format!("--initial-cluster has no member {}", given.text("name"))));
+        return Err(Exit::bad_args(format!("--initial-cluster has no member {}", flags.name)));
     }
     // Members that begin with different data would never notice it.
     let is_one_of_several = names.len() < cluster.names().count();
-    let is_fixed = given.is_set("revision") || times::is_same_everywhere(given.text("at"));
-    if is_one_of_several && !(is_fixed && given.is_set("initial-cluster-token")) {
+    let is_fixed = flags.revision.is_some() || flags.at.as_deref().is_some_and(times::is_same_everywhere);
+    if is_one_of_several && !(is_fixed && flags.initial_cluster_token.is_some()) {
         return Err(Exit::bad_args(
             "all members must get the same data and IDs, so --name needs --initial-cluster-token, and --revision or --at \
              with a time zone, as in 2026-12-23T12:03:07Z",
         ));
     }
     let members = names.iter().map(|name| {
-        let dir = match given.text("data-dir") {
+        let dir = match flags.data_dir.as_str() {
             dir if names.len() == 1 && !dir.is_empty() => PathBuf::from(dir),
             parent => Path::new(parent).join(format!("{name}.etcd")),
         };
@@ -124,18 +134,18 @@ fn settings(call: &Call) -> Result<Settings, Exit> {
     });
     let members = members.collect::<Result<_, _>>()?;
     // With a new token, the restored cluster ignores members of the old one that come back.
-    let token = match given.text("initial-cluster-token") {
+    let token = match flags.initial_cluster_token.as_deref().unwrap_or_default() {
         "" => format!("restored-{}-{}", current_second(), std::process::id()),
         token => token.to_owned(),
     };
-    let revision_bump = i64::try_from(given.uint("bump-revision")).ok().filter(|bump| *bump <= i64::MAX / 2);
+    let revision_bump = i64::try_from(flags.bump_revision).ok().filter(|bump| *bump <= i64::MAX / 2);
     let revision_bump = revision_bump.ok_or_else(|| Exit::bad_args("--bump-revision is too large"))?;
     Ok(Settings { goal, cluster, token, members, is_one_of_several, is_for_etcd, revision_bump })
 }
 
-async fn restore(call: Call) -> Result<(), Exit> {
-    let settings = settings(&call)?;
-    let mut backup = Backup::open(&call, FROM.name).await?;
+async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
+    let settings = settings(&call.given, &flags)?;
+    let mut backup = flags.backup.open(&call).await?;
     let result = create_members(&settings, &mut backup);
     for (_, dir) in &settings.members {
         let _ = fs::remove_dir_all(dir.join(RESTORE_DIR));

@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
+use actd_cli::Exit;
 use actd_kit::logs::local_time;
 use actd_replica::backup::{current_second, format_second, settings::parse_seconds};
 use time::{
     Date, PrimitiveDateTime, Time, UtcOffset, format_description::well_known::Rfc3339, macros::format_description,
 };
 
-use crate::command::{Call, Exit};
-
-/// Returns the value of a flag in seconds since 1970. Fails if the time is in the future.
-pub fn past_second(call: &Call, flag: &str) -> Result<u64, Exit> {
+/// Converts `text`, the value of `flag`, to seconds since 1970. Fails if the time is in the future.
+pub fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
     /// The clocks of the user and of the members may differ by this number of seconds.
     const CLOCK_DIFFERENCE_MAX: u64 = 2;
-    let (text, now) = (call.given.text(flag), current_second());
+    let now = current_second();
     match parse(text, now, |second| local_time(Duration::from_secs(second)).offset()).as_deref() {
         None => Err(Exit::bad_args(format!(
             "--{flag}: cannot read the time {text:?}; write '2026-12-23 12:03:07' or 12:03:07 (local time), \

@@ -9,41 +9,61 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{BAD_INPUT, FAILED, UNSUPPORTED_VALUE, error_text, write},
+    http::request,
+};
 use actd_client::{
     Client,
     pb::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest},
     prefix_end,
 };
+use clap::Args;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::task::JoinSet;
 
-use crate::{
-    command::{BAD_INPUT, Call, Command, Exit, FAILED, Flag, UNSUPPORTED_VALUE},
-    http::request,
-    output::{error_text, write},
-};
+use crate::connect::Call;
 
 pub static CHECK: Command =
     Command::new("check", "Checks the speed of a cluster, and the memory that data takes").group(&[&DATASCALE, &PERF]);
 
-const LOAD: Flag = Flag::text("load", "s", "size of the check: s, m, l or xl");
-const AUTO_COMPACT: Flag = Flag::switch("auto-compact", "compact the history afterwards");
-const AUTO_DEFRAG: Flag = Flag::switch("auto-defrag", "defragment the members afterwards");
+#[derive(Args)]
+struct CheckFlags {
+    /// size of the check: s, m, l or xl
+    #[arg(default_value = "s")]
+    load: String,
+    /// compact the history afterwards
+    auto_compact: bool,
+    /// defragment the members afterwards
+    auto_defrag: bool,
+}
 
 static PERF: Command = Command::new("perf [options]", "Writes for a minute, and checks throughput and latency")
-    .flags(&[LOAD, Flag::text("prefix", "/etcdctl-check-perf/", "prefix of the keys"), AUTO_COMPACT, AUTO_DEFRAG])
-    .remote(|call| Box::pin(perf(call)));
+    .remote(|| Task::with_flags(perf));
+
+#[derive(Args)]
+struct PerfFlags {
+    #[command(flatten)]
+    check: CheckFlags,
+    /// prefix of the keys
+    #[arg(default_value = "/etcdctl-check-perf/")]
+    prefix: String,
+}
 
 static DATASCALE: Command =
     Command::new("datascale [options]", "Writes data, and shows how much memory the first endpoint needs for it")
-        .flags(&[
-            LOAD,
-            Flag::text("prefix", "/etcdctl-check-datascale/", "prefix of the keys"),
-            AUTO_COMPACT,
-            AUTO_DEFRAG,
-        ])
-        .remote(|call| Box::pin(datascale(call)));
+        .remote(|| Task::with_flags(datascale));
+
+#[derive(Args)]
+struct DatascaleFlags {
+    #[command(flatten)]
+    check: CheckFlags,
+    /// prefix of the keys
+    #[arg(default_value = "/etcdctl-check-datascale/")]
+    prefix: String,
+}
 
 const CHECK_DURATION: Duration = Duration::from_secs(60);
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,8 +75,8 @@ const DEVIATION_SECONDS_MAX: f64 = 0.1;
 const THROUGHPUT_SHARE_MIN: f64 = 0.9;
 
 /// Returns the requested load as an index into arrays of parameters: 0 for the smallest load, 3 for the largest.
-fn requested_load(call: &Call) -> Result<usize, Exit> {
-    Ok(match call.given.text("load") {
+fn requested_load(flags: &CheckFlags) -> Result<usize, Exit> {
+    Ok(match flags.load.as_str() {
         "s" | "small" => 0,
         "m" | "medium" => 1,
         "l" | "large" => 2,
@@ -117,17 +137,17 @@ async fn clients(call: &Call, count: usize) -> Result<Vec<Client>, Exit> {
 }
 
 /// Deletes the keys of a check. Then compacts and defragments, if the flags request this.
-async fn clean_up(call: &Call, client: &Client, prefix: &str) -> Result<(), Exit> {
+async fn clean_up(call: &Call, flags: &CheckFlags, client: &Client, prefix: &str) -> Result<(), Exit> {
     let (key, range_end) = (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes()));
     let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false };
     let deleted = client.with_timeout(Some(CLEAN_UP_TIMEOUT)).delete_range(delete).await?;
     let revision = deleted.header.map_or(0, |header| header.revision);
-    if call.given.is_on("auto-compact") {
+    if flags.auto_compact {
         write(format!("Compacting with revision {revision}\n").as_bytes())?;
         client.compact(CompactionRequest { revision, physical: true }).await?;
         write(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
-    if call.given.is_on("auto-defrag") {
+    if flags.auto_defrag {
         for (endpoint, client) in call.clients(false).await? {
             write(format!("Defragmenting {endpoint:?}\n").as_bytes())?;
             client.with_timeout(None).defragment(DefragmentRequest {}).await?;
@@ -142,9 +162,9 @@ fn progress_bar(length: u64) -> ProgressBar {
     ProgressBar::new(length).with_style(style)
 }
 
-async fn perf(call: Call) -> Result<(), Exit> {
-    let (rate, client_count) = [(150, 50), (1000, 200), (8000, 500), (15000, 1000)][requested_load(&call)?];
-    let prefix = call.given.text("prefix").to_owned();
+async fn perf(call: Call, flags: PerfFlags) -> Result<(), Exit> {
+    let (rate, client_count) = [(150, 50), (1000, 200), (8000, 500), (15000, 1000)][requested_load(&flags.check)?];
+    let prefix = flags.prefix;
     let clients = clients(&call, client_count).await?;
     if has_keys(&clients[0], &prefix).await? {
         let text = format!("prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first");
@@ -181,7 +201,7 @@ async fn perf(call: Call) -> Result<(), Exit> {
     bar.finish_and_clear();
     writers.shutdown().await;
     let elapsed_seconds = began.elapsed().as_secs_f64();
-    clean_up(&call, &clients[0], &prefix).await?;
+    clean_up(&call, &flags.check, &clients[0], &prefix).await?;
     let latencies = results.latencies.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let (text, passed) = judge_results(&latencies, elapsed_seconds, f64::from(rate), &results.error_report());
     write(text.as_bytes())?;
@@ -226,10 +246,10 @@ async fn resident_memory(call: &Call) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix("process_resident_memory_bytes ")?.parse().ok())
 }
 
-async fn datascale(call: Call) -> Result<(), Exit> {
+async fn datascale(call: Call, flags: DatascaleFlags) -> Result<(), Exit> {
     let (pairs, client_count) =
-        [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][requested_load(&call)?];
-    let prefix = call.given.text("prefix").to_owned();
+        [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][requested_load(&flags.check)?];
+    let prefix = flags.prefix;
     let clients = clients(&call, client_count).await?;
     if has_keys(&clients[0], &prefix).await? {
         let text = format!("prefix {prefix:?} has keys. Delete with etcdctl del --prefix {prefix} first");
@@ -262,7 +282,7 @@ async fn datascale(call: Call) -> Result<(), Exit> {
     while writers.join_next().await.is_some() {}
     bar.finish_and_clear();
     let memory_after = resident_memory(&call).await;
-    clean_up(&call, &clients[0], &prefix).await?;
+    clean_up(&call, &flags.check, &clients[0], &prefix).await?;
     let Some(memory_after) = memory_after else {
         return failed("FAIL: Could not read process_resident_memory_bytes after the put operations.");
     };

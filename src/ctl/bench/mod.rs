@@ -14,6 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{error_text, write},
+    go,
+};
 use actd_client::{
     Client, Isolation, Mutex, Session, WatchResponses,
     pb::{
@@ -27,20 +32,17 @@ use actd_client::{
 };
 use actd_kit::go::GoDuration;
 use bytes::Bytes;
+use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep_until};
 use tonic::Status;
 
-use super::{
-    command::{Call, Command, Exit, Flag},
-    go,
-    output::{error_text, write},
-};
 use crate::{
     bench::{
         report::{Report, Style},
         store::MVCC,
     },
+    connect::Call,
     keys::{kv::is_serializable, watch::end_reason},
 };
 
@@ -49,128 +51,254 @@ pub static BENCH: Command = Command::new(
     "Measures throughput and latency.\n\nFor example: bench put --clients=100 --total=100000 --key-space-size=10000\n\n\
      Ctrl-C ends a benchmark early and prints its report. The written keys begin with \"bench\" and stay in the store.",
 )
-.shared_flags(&[
-    Flag::uint("conns", "1", "number of connections"),
-    Flag::uint("clients", "1", "number of requests in progress at once"),
-    Flag::switch("precise", "print numbers in full precision"),
-    Flag::switch("sample", "also print the latencies of each second"),
-    Flag::switch("report-perfdash", "also write a JSON report to $ARTIFACTS"),
-    Flag::switch(
-        "open-loop",
-        "with --rate: measure from the time at which a request was due, not from when it was sent",
-    ),
-    Flag::text("plot", "", "file for a plot of the latencies (SVG); a second report gets its own file"),
-])
+.shared_flags::<BenchFlags>()
 .group(&[&LEASE_KEEPALIVE, &MVCC, &PUT, &RANGE, &STM, &TXN_MIXED, &TXN_PUT, &WATCH, &WATCH_GET, &WATCH_LATENCY]);
 
-const TOTAL: Flag = Flag::uint("total", "10000", "number of requests");
-const RATE: Flag = Flag::uint("rate", "0", "requests per second (0: as fast as possible)");
-const KEY_SIZE: Flag = Flag::uint("key-size", "8", "size of the keys in bytes");
-const VAL_SIZE: Flag = Flag::uint("val-size", "8", "size of the values in bytes");
-const KEY_SPACE: Flag = Flag::uint("key-space-size", "1", "number of different keys");
-const SEQUENTIAL_KEYS: Flag = Flag::switch("sequential-keys", "use the keys in order instead of at random");
-const CONSISTENCY: Flag = Flag::text("consistency", "l", "l: linearizable; s: serializable");
+#[derive(Args, Clone)]
+pub struct BenchFlags {
+    /// number of connections
+    #[arg(default_value = "1")]
+    conns: u64,
+    /// number of requests in progress at once
+    #[arg(default_value = "1")]
+    clients: u64,
+    /// print numbers in full precision
+    precise: bool,
+    /// also print the latencies of each second
+    sample: bool,
+    /// also write a JSON report to $ARTIFACTS
+    report_perfdash: bool,
+    /// with --rate: measure from the time at which a request was due, not from when it was sent
+    open_loop: bool,
+    /// file for a plot of the latencies (SVG); a second report gets its own file
+    plot: String,
+}
 
-static PUT: Command = Command::new("put", "Writes keys")
-    .flags(&[
-        TOTAL,
-        RATE,
-        KEY_SIZE,
-        VAL_SIZE,
-        KEY_SPACE,
-        SEQUENTIAL_KEYS,
-        Flag::duration("compact-interval", "0s", "time between two compactions (0: none)"),
-        Flag::uint("compact-index-delta", "1000", "number of revisions that a compaction keeps"),
-        Flag::switch("check-hashkv", "print the hash of the store at the end"),
-    ])
-    .remote(|call| Box::pin(put(call)));
+#[derive(Args, Clone, Copy)]
+struct Load {
+    /// number of requests
+    #[arg(default_value = "10000")]
+    total: u64,
+    /// requests per second (0: as fast as possible)
+    rate: u64,
+}
 
-static RANGE: Command = Command::new("range key [end-range]", "Reads keys")
-    .flags(&[
-        TOTAL,
-        RATE,
-        CONSISTENCY,
-        Flag::int("limit", "0", "maximum number of keys"),
-        Flag::switch("count-only", "only the number of keys"),
-        Flag::switch("keys-only", "only keys, without their values"),
-        Flag::switch("prefix", "all keys with this prefix"),
-        Flag::switch("stream", "read with the call RangeStream"),
-        Flag::switch("paginate", "read 10,000 keys at a time, all at the same revision"),
-    ])
-    .remote(|call| Box::pin(range(call)));
+#[derive(Args)]
+struct Sizes {
+    /// size of the keys in bytes
+    #[arg(default_value = "8")]
+    key_size: u64,
+    /// size of the values in bytes
+    #[arg(default_value = "8")]
+    val_size: u64,
+    /// number of different keys
+    #[arg(default_value = "1")]
+    key_space_size: u64,
+}
 
-static TXN_PUT: Command = Command::new("txn-put", "Writes several keys in each transaction")
-    .flags(&[TOTAL, RATE, Flag::uint("txn-ops", "1", "number of keys in a transaction"), KEY_SIZE, VAL_SIZE, KEY_SPACE])
-    .remote(|call| Box::pin(txn_put(call)));
+static PUT: Command = Command::new("put", "Writes keys").remote(|| Task::with_flags(put));
+
+#[derive(Args)]
+struct PutFlags {
+    #[command(flatten)]
+    load: Load,
+    #[command(flatten)]
+    sizes: Sizes,
+    /// use the keys in order instead of at random
+    sequential_keys: bool,
+    /// time between two compactions (0: none)
+    compact_interval: GoDuration,
+    /// number of revisions that a compaction keeps
+    #[arg(default_value = "1000")]
+    compact_index_delta: u64,
+    /// print the hash of the store at the end
+    check_hashkv: bool,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
+
+static RANGE: Command = Command::new("range key [end-range]", "Reads keys").remote(|| Task::with_flags(range));
+
+#[derive(Args)]
+struct RangeFlags {
+    #[command(flatten)]
+    load: Load,
+    /// l: linearizable; s: serializable
+    #[arg(default_value = "l")]
+    consistency: String,
+    /// maximum number of keys
+    limit: i64,
+    /// only the number of keys
+    count_only: bool,
+    /// only keys, without their values
+    keys_only: bool,
+    /// all keys with this prefix
+    prefix: bool,
+    /// read with the call RangeStream
+    stream: bool,
+    /// read 10,000 keys at a time, all at the same revision
+    paginate: bool,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
+
+static TXN_PUT: Command =
+    Command::new("txn-put", "Writes several keys in each transaction").remote(|| Task::with_flags(txn_put));
+
+#[derive(Args)]
+struct TxnPutFlags {
+    #[command(flatten)]
+    load: Load,
+    /// number of keys in a transaction
+    #[arg(default_value = "1")]
+    txn_ops: u64,
+    #[command(flatten)]
+    sizes: Sizes,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
 static TXN_MIXED: Command =
     Command::new("txn-mixed key [end-range]", "Runs a mix of transactions that read and transactions that write")
-        .flags(&[
-            TOTAL,
-            RATE,
-            Flag::text("rw-ratio", "1", "number of reads for each write"),
-            Flag::int("limit", "1000", "maximum number of keys that a read returns"),
-            CONSISTENCY,
-            KEY_SIZE,
-            VAL_SIZE,
-            KEY_SPACE,
-        ])
-        .remote(|call| Box::pin(txn_mixed(call)));
+        .remote(|| Task::with_flags(txn_mixed));
 
-static LEASE_KEEPALIVE: Command = Command::new("lease-keepalive", "Renews leases")
-    .flags(&[TOTAL, RATE])
-    .remote(|call| Box::pin(lease_keepalive(call)));
+#[derive(Args)]
+struct TxnMixedFlags {
+    #[command(flatten)]
+    load: Load,
+    /// number of reads for each write
+    #[arg(default_value = "1")]
+    rw_ratio: String,
+    /// maximum number of keys that a read returns
+    #[arg(default_value = "1000")]
+    limit: i64,
+    /// l: linearizable; s: serializable
+    #[arg(default_value = "l")]
+    consistency: String,
+    #[command(flatten)]
+    sizes: Sizes,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
-static STM: Command = Command::new("stm", "Runs transactions that read keys and change some of them")
-    .flags(&[
-        TOTAL,
-        RATE,
-        Flag::uint("keys", "1", "number of different keys"),
-        Flag::uint("keys-per-txn", "1", "number of keys that a transaction reads"),
-        Flag::uint("txn-wr-percent", "50", "percentage of the read keys that the transaction changes"),
-        Flag::text(
-            "isolation",
-            "r",
-            "c: read committed; r: repeatable reads; s: serializable; ss: serializable snapshot",
-        ),
-        Flag::text("stm-locker", "stm", "stm: no lock; lock-client, lock-rpc: hold a lock during each transaction"),
-        VAL_SIZE,
-    ])
-    .remote(|call| Box::pin(stm(call)));
+static LEASE_KEEPALIVE: Command =
+    Command::new("lease-keepalive", "Renews leases").remote(|| Task::with_flags(lease_keepalive));
+
+#[derive(Args)]
+struct KeepAliveFlags {
+    #[command(flatten)]
+    load: Load,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
+
+static STM: Command =
+    Command::new("stm", "Runs transactions that read keys and change some of them").remote(|| Task::with_flags(stm));
+
+#[derive(Args)]
+struct StmFlags {
+    #[command(flatten)]
+    load: Load,
+    /// number of different keys
+    #[arg(default_value = "1")]
+    keys: u64,
+    /// number of keys that a transaction reads
+    #[arg(default_value = "1")]
+    keys_per_txn: u64,
+    /// percentage of the read keys that the transaction changes
+    #[arg(default_value = "50")]
+    txn_wr_percent: u64,
+    /// c: read committed; r: repeatable reads; s: serializable; ss: serializable snapshot
+    #[arg(default_value = "r")]
+    isolation: String,
+    /// stm: no lock; lock-client, lock-rpc: hold a lock during each transaction
+    #[arg(default_value = "stm")]
+    stm_locker: String,
+    /// size of the values in bytes
+    #[arg(default_value = "8")]
+    val_size: u64,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
 static WATCH_GET: Command = Command::new("watch-get", "Reads a key repeatedly while many watchers receive old events")
-    .flags(&[
-        Flag::uint("watchers", "10000", "number of watchers"),
-        Flag::uint("streams", "1", "number of connections that the watchers share"),
-        Flag::uint("events", "8", "number of events that each watcher receives"),
-    ])
-    .remote(|call| Box::pin(watch_get(call)));
+    .remote(|| Task::with_flags(watch_get));
+
+#[derive(Args)]
+struct WatchGetFlags {
+    /// number of watchers
+    #[arg(default_value = "10000")]
+    watchers: u64,
+    /// number of connections that the watchers share
+    #[arg(default_value = "1")]
+    streams: u64,
+    /// number of events that each watcher receives
+    #[arg(default_value = "8")]
+    events: u64,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
 static WATCH: Command = Command::new("watch", "Opens many watchers, and counts the events that they receive")
-    .flags(&[
-        Flag::uint("streams", "10", "number of connections for the watchers"),
-        Flag::uint("watch-per-stream", "100", "number of watchers on each connection"),
-        Flag::uint("watched-key-total", "1", "number of watched keys"),
-        Flag::uint("put-total", "1000", "number of writes"),
-        Flag::uint("put-rate", "0", "writes per second (0: as fast as possible)"),
-        Flag::uint("key-size", "32", "size of the watched keys in bytes"),
-        KEY_SPACE,
-        SEQUENTIAL_KEYS,
-    ])
-    .remote(|call| Box::pin(watch(call)));
+    .remote(|| Task::with_flags(watch));
+
+#[derive(Args)]
+struct WatchFlags {
+    /// number of connections for the watchers
+    #[arg(default_value = "10")]
+    streams: u64,
+    /// number of watchers on each connection
+    #[arg(default_value = "100")]
+    watch_per_stream: u64,
+    /// number of watched keys
+    #[arg(default_value = "1")]
+    watched_key_total: u64,
+    /// number of writes
+    #[arg(default_value = "1000")]
+    put_total: u64,
+    /// writes per second (0: as fast as possible)
+    put_rate: u64,
+    /// size of the watched keys in bytes
+    #[arg(default_value = "32")]
+    key_size: u64,
+    /// number of different keys
+    #[arg(default_value = "1")]
+    key_space_size: u64,
+    /// use the keys in order instead of at random
+    sequential_keys: bool,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
 static WATCH_LATENCY: Command =
     Command::new("watch-latency", "Measures how long after a write its watchers receive the event")
-        .flags(&[
-            Flag::uint("streams", "10", "number of connections for the watchers"),
-            Flag::uint("watchers-per-stream", "10", "number of watchers on each connection"),
-            Flag::uint("put-total", "1000", "number of writes"),
-            Flag::uint("put-rate", "100", "writes per second"),
-            Flag::uint("key-size", "32", "size of the key in bytes"),
-            Flag::uint("val-size", "32", "size of the value in bytes"),
-            Flag::switch("prevkv", "request the previous value"),
-        ])
-        .remote(|call| Box::pin(watch_latency(call)));
+        .remote(|| Task::with_flags(watch_latency));
+
+#[derive(Args)]
+struct WatchLatencyFlags {
+    /// number of connections for the watchers
+    #[arg(default_value = "10")]
+    streams: u64,
+    /// number of watchers on each connection
+    #[arg(default_value = "10")]
+    watchers_per_stream: u64,
+    /// number of writes
+    #[arg(default_value = "1000")]
+    put_total: u64,
+    /// writes per second
+    #[arg(default_value = "100")]
+    put_rate: u64,
+    /// size of the key in bytes
+    #[arg(default_value = "32")]
+    key_size: u64,
+    /// size of the value in bytes
+    #[arg(default_value = "32")]
+    val_size: u64,
+    /// request the previous value
+    prevkv: bool,
+    #[command(flatten)]
+    bench: BenchFlags,
+}
 
 /// Returns a key of `bytes` bytes: `bench`, and `number` with leading zeros. The digits are also letters, so that a short
 /// key has room for many numbers.
@@ -205,10 +333,10 @@ pub fn random_bytes(count: u64) -> Bytes {
 }
 
 /// Returns a client for each of the `--conns` connections.
-async fn connect(call: &Call) -> Result<Vec<Client>, Exit> {
+async fn connect(call: &Call, flags: &BenchFlags) -> Result<Vec<Client>, Exit> {
     let target = call.target().await?;
     let mut clients = Vec::new();
-    for _ in 0..call.given.uint("conns").max(1) {
+    for _ in 0..flags.conns.max(1) {
         // Use a timeout, so that the benchmark ends if the server does not respond.
         clients.push(call.client_of(target.clone()).await?.with_timeout(call.timeout()));
     }
@@ -219,16 +347,16 @@ async fn connect(call: &Call) -> Result<Vec<Client>, Exit> {
 /// are in progress at once. Starts at most `rate` calls per second (0: no limit).
 async fn measure<F>(
     call: &Call,
-    total: u64,
-    rate: u64,
+    flags: &BenchFlags,
+    Load { total, rate }: Load,
     job: impl Fn(Client, u64) -> F + Clone + Send + 'static,
 ) -> Result<Report, Exit>
 where
     F: Future<Output = Result<(), actd_client::Error>> + Send,
 {
-    let connections = connect(call).await?;
-    let workers = call.given.uint("clients").max(1);
-    let is_open_loop = call.given.is_on("open-loop") && rate > 0;
+    let connections = connect(call, flags).await?;
+    let workers = flags.clients.max(1);
+    let is_open_loop = flags.open_loop && rate > 0;
     let style = ProgressStyle::with_template("{bar:40} {pos} of {len}, {per_sec}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(total).with_style(style);
@@ -270,17 +398,17 @@ where
     Ok(report.finish())
 }
 
-pub fn print_report(call: &Call, operation: &str, report: &Report) -> Result<(), Exit> {
-    let style = Style { precise: call.given.is_on("precise"), samples: call.given.is_on("sample") };
+pub fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
+    let style = Style { precise: flags.precise, samples: flags.sample };
     write(report.text(style).as_bytes())?;
     let save = |path: &Path, text: String| {
         std::fs::write(path, text).map_err(|e| Exit::failed(format!("cannot write {}: {e}", path.display())))
     };
-    let plot = call.given.text("plot");
+    let plot = &flags.plot;
     if !plot.is_empty() {
         save(plot.as_ref(), report.plot(&format!("Latency of {operation} by percentile")))?;
     }
-    if call.given.is_on("report-perfdash") {
+    if flags.report_perfdash {
         let dir = std::env::var("ARTIFACTS").unwrap_or_else(|_| "./_artifacts".to_owned());
         std::fs::create_dir_all(&dir).map_err(|e| Exit::failed(format!("cannot create {dir}: {e}")))?;
         let now = time::OffsetDateTime::now_utc().format(&time::format_description::well_known::Rfc3339);
@@ -292,42 +420,40 @@ pub fn print_report(call: &Call, operation: &str, report: &Report) -> Result<(),
 
 /// Prints the second report of a benchmark. If `--plot` is `plot.svg`, the plot of this report is in
 /// `plot.OPERATION.svg`.
-fn print_second_report(call: &Call, operation: &str, report: &Report) -> Result<(), Exit> {
-    let mut call = call.clone();
-    let plot = Path::new(call.given.text("plot")).with_extension(format!("{operation}.svg"));
-    call.given.set("plot", plot.display().to_string());
-    print_report(&call, operation, report)
+fn print_second_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
+    let plot = Path::new(&flags.plot).with_extension(format!("{operation}.svg")).display().to_string();
+    print_report(&BenchFlags { plot, ..flags.clone() }, operation, report)
 }
 
-fn key_space(call: &Call) -> Result<u64, Exit> {
-    match call.given.uint("key-space-size") {
+fn key_space(size: u64) -> Result<u64, Exit> {
+    match size {
         0 => Err(Exit::failed("expected positive --key-space-size, got (0)")),
         size => Ok(size),
     }
 }
 
-async fn put(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (space, sequential, key_size) = (key_space(&call)?, given.is_on("sequential-keys"), given.uint("key-size"));
-    let value = random_bytes(given.uint("val-size"));
+async fn put(call: Call, flags: PutFlags) -> Result<(), Exit> {
+    let (space, sequential, key_size) =
+        (key_space(flags.sizes.key_space_size)?, flags.sequential_keys, flags.sizes.key_size);
+    let value = random_bytes(flags.sizes.val_size);
     let job = move |client: Client, number| {
         let key = key(key_size, if sequential { number } else { random() } % space);
         let put = PutRequest { key, value: value.clone(), ..Default::default() };
         async move { client.put_with(put).await.map(drop) }
     };
-    let compactions = match given.duration("compact-interval").if_positive() {
+    let compactions = match flags.compact_interval.if_positive() {
         Some(interval) => {
             let client = call.client_with_timeout().await?;
-            Some(tokio::spawn(compact_every(client, interval, given.uint("compact-index-delta"))))
+            Some(tokio::spawn(compact_every(client, interval, flags.compact_index_delta)))
         }
         None => None,
     };
-    let report = measure(&call, given.uint("total"), given.uint("rate"), job).await?;
+    let report = measure(&call, &flags.bench, flags.load, job).await?;
     if let Some(compactions) = compactions {
         compactions.abort();
     }
-    print_report(&call, "put", &report)?;
-    if given.is_on("check-hashkv") { show_hash(&call).await } else { Ok(()) }
+    print_report(&flags.bench, "put", &report)?;
+    if flags.check_hashkv { show_hash(&call).await } else { Ok(()) }
 }
 
 /// Repeatedly compacts all revisions except the newest `kept_revisions`.
@@ -358,40 +484,40 @@ async fn show_hash(call: &Call) -> Result<(), Exit> {
 }
 
 /// Prints whether the reads are linearizable or serializable. Returns true for serializable reads.
-fn print_consistency(call: &Call) -> Result<bool, Exit> {
-    let serializable = is_serializable(&call.given)?;
+fn print_consistency(consistency: &str) -> Result<bool, Exit> {
+    let serializable = is_serializable(consistency)?;
     let kind = if serializable { "serializable" } else { "linearizable" };
     write(format!("bench with {kind} range\n").as_bytes())?;
     Ok(serializable)
 }
 
-async fn range(call: Call) -> Result<(), Exit> {
+async fn range(call: Call, flags: RangeFlags) -> Result<(), Exit> {
     let given = &call.given;
     let (Some(key), true) = (given.args.first().cloned(), given.args.len() <= 2) else {
         return Err(Exit::failed("expected: bench range key [end-range]"));
     };
     let end = match given.args.get(1) {
         Some(end) => end.clone(),
-        None if given.is_on("prefix") => prefix_end(&key),
+        None if flags.prefix => prefix_end(&key),
         None => Vec::new(),
     };
-    let paginate = given.is_on("paginate");
-    if paginate && given.int("limit") > 0 {
+    let paginate = flags.paginate;
+    if paginate && flags.limit > 0 {
         return Err(Exit::failed("--paginate and --limit are mutually exclusive"));
     }
-    if given.is_on("count-only") && given.is_on("keys-only") {
+    if flags.count_only && flags.keys_only {
         return Err(Exit::failed("`--keys-only` and `--count-only` cannot be set at the same time"));
     }
     let request = RangeRequest {
         key: key.into(),
         range_end: end.into(),
-        limit: if paginate { KEYS_PER_PAGE } else { given.int("limit") },
-        serializable: print_consistency(&call)?,
-        count_only: given.is_on("count-only"),
-        keys_only: given.is_on("keys-only"),
+        limit: if paginate { KEYS_PER_PAGE } else { flags.limit },
+        serializable: print_consistency(&flags.consistency)?,
+        count_only: flags.count_only,
+        keys_only: flags.keys_only,
         ..Default::default()
     };
-    let use_stream = given.is_on("stream");
+    let use_stream = flags.stream;
     let job = move |client: Client, _| {
         let request = request.clone();
         async move {
@@ -402,7 +528,7 @@ async fn range(call: Call) -> Result<(), Exit> {
             }
         }
     };
-    print_report(&call, "range", &measure(&call, given.uint("total"), given.uint("rate"), job).await?)
+    print_report(&flags.bench, "range", &measure(&call, &flags.bench, flags.load, job).await?)
 }
 
 /// Number of keys that `--paginate` reads with one request.
@@ -420,15 +546,14 @@ async fn read_pages(client: Client, mut request: RangeRequest) -> Result<(), act
     }
 }
 
-async fn txn_put(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (space, ops, key_size) = (key_space(&call)?, given.uint("txn-ops"), given.uint("key-size"));
+async fn txn_put(call: Call, flags: TxnPutFlags) -> Result<(), Exit> {
+    let (space, ops, key_size) = (key_space(flags.sizes.key_space_size)?, flags.txn_ops, flags.sizes.key_size);
     if ops > space {
         let text =
             format!("expected --txn-ops no larger than --key-space-size, got txn-ops({ops}) key-space-size({space})");
         return Err(Exit::failed(text));
     }
-    let value = random_bytes(given.uint("val-size"));
+    let value = random_bytes(flags.sizes.val_size);
     let job = move |client: Client, number| {
         let put = |i| PutRequest {
             key: key(key_size, (number * ops + i) % space),
@@ -438,14 +563,13 @@ async fn txn_put(call: Call) -> Result<(), Exit> {
         let success = (0..ops).map(|i| RequestOp { request: Some(Request::RequestPut(put(i))) }).collect();
         async move { client.txn(TxnRequest { success, ..Default::default() }).await.map(drop) }
     };
-    print_report(&call, "txn-put", &measure(&call, given.uint("total"), given.uint("rate"), job).await?)
+    print_report(&flags.bench, "txn-put", &measure(&call, &flags.bench, flags.load, job).await?)
 }
 
-async fn txn_mixed(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (space, key_size, limit) = (key_space(&call)?, given.uint("key-size"), given.int("limit"));
-    let ratio: f64 = given.text("rw-ratio").parse().map_err(|_| Exit::failed("--rw-ratio must be a number"))?;
-    let (serializable, value) = (print_consistency(&call)?, random_bytes(given.uint("val-size")));
+async fn txn_mixed(call: Call, flags: TxnMixedFlags) -> Result<(), Exit> {
+    let (space, key_size, limit) = (key_space(flags.sizes.key_space_size)?, flags.sizes.key_size, flags.limit);
+    let ratio: f64 = flags.rw_ratio.parse().map_err(|_| Exit::failed("--rw-ratio must be a number"))?;
+    let (serializable, value) = (print_consistency(&flags.consistency)?, random_bytes(flags.sizes.val_size));
     let (results, mut receiver) = mpsc::unbounded_channel();
     let job = move |client: Client, number| {
         let is_read = (random() as f64 / u64::MAX as f64) < ratio / (1.0 + ratio);
@@ -471,22 +595,22 @@ async fn txn_mixed(call: Call) -> Result<(), Exit> {
         }
     };
     let (mut reads, mut writes) = (Report::new(), Report::new());
-    measure(&call, given.uint("total"), given.uint("rate"), job).await?;
+    measure(&call, &flags.bench, flags.load, job).await?;
     let mut counts = [0; 2];
     while let Ok((is_read, result)) = receiver.try_recv() {
         counts[usize::from(is_read)] += 1;
         if is_read { reads.add(result) } else { writes.add(result) }
     }
     write(format!("Total Read Ops: {}\nDetails:", counts[1]).as_bytes())?;
-    print_report(&call, "txn-mixed-read", &reads.finish())?;
+    print_report(&flags.bench, "txn-mixed-read", &reads.finish())?;
     write(format!("\nTotal Write Ops: {}\nDetails:", counts[0]).as_bytes())?;
-    print_second_report(&call, "txn-mixed-write", &writes.finish())
+    print_second_report(&flags.bench, "txn-mixed-write", &writes.finish())
 }
 
-async fn lease_keepalive(call: Call) -> Result<(), Exit> {
+async fn lease_keepalive(call: Call, flags: KeepAliveFlags) -> Result<(), Exit> {
     let client = call.client().await?;
     let mut leases = Vec::new();
-    for _ in 0..call.given.uint("clients").max(1) {
+    for _ in 0..flags.bench.clients.max(1) {
         leases.push(client.lease_grant(LeaseGrantRequest { ttl: 100, id: 0 }).await?.id);
     }
     let leases = Arc::new(leases);
@@ -494,11 +618,7 @@ async fn lease_keepalive(call: Call) -> Result<(), Exit> {
         let id = leases[number as usize % leases.len()];
         async move { client.lease_keep_alive_once(id).await.map(drop) }
     };
-    print_report(
-        &call,
-        "lease-keepalive",
-        &measure(&call, call.given.uint("total"), call.given.uint("rate"), job).await?,
-    )
+    print_report(&flags.bench, "lease-keepalive", &measure(&call, &flags.bench, flags.load, job).await?)
 }
 
 /// Opens `streams` connections with `per_stream` watchers each, and distributes the watchers evenly over `keys`.
@@ -556,16 +676,15 @@ async fn next_event_count(watch: &mut WatchResponses) -> Result<usize, Exit> {
     end_reason(&response).map_or(Ok(response.events.len()), |reason| Err(failed(reason)))
 }
 
-async fn watch(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (streams, per_stream) = (given.uint("streams"), given.uint("watch-per-stream"));
-    let (space, sequential, size) = (key_space(&call)?, given.is_on("sequential-keys"), given.uint("key-size"));
+async fn watch(call: Call, flags: WatchFlags) -> Result<(), Exit> {
+    let (streams, per_stream) = (flags.streams, flags.watch_per_stream);
+    let (space, sequential, size) = (key_space(flags.key_space_size)?, flags.sequential_keys, flags.key_size);
     let key = |number| key(size, if sequential { number } else { random() } % space);
-    let keys: Vec<Bytes> = (0..given.uint("watched-key-total").max(1)).map(key).collect();
+    let keys: Vec<Bytes> = (0..flags.watched_key_total.max(1)).map(key).collect();
     let (opened, mut receiver, watchers) = open_watchers(&call, (streams, per_stream), &keys, false).await?;
     write(b"Watch creation summary:")?;
-    print_report(&call, "watch-create", &opened)?;
-    let (put_total, key_count) = (given.uint("put-total"), keys.len() as u64);
+    print_report(&flags.bench, "watch-create", &opened)?;
+    let (put_total, key_count) = (flags.put_total, keys.len() as u64);
     let mut watcher_counts: HashMap<Bytes, u64> = HashMap::new();
     for number in 0..streams * per_stream {
         *watcher_counts.entry(keys[(number % key_count) as usize].clone()).or_default() += 1;
@@ -583,7 +702,7 @@ async fn watch(call: Call) -> Result<(), Exit> {
         }
     };
     let (mut report, mut received, mut are_writes_done) = (Report::new(), 0, false);
-    let writes = measure(&call, put_total, given.uint("put-rate"), job);
+    let writes = measure(&call, &flags.bench, Load { total: put_total, rate: flags.put_rate }, job);
     let interrupted = interrupted();
     tokio::pin!(writes, interrupted);
     while !are_writes_done || received < expected_events.load(Relaxed) {
@@ -604,20 +723,19 @@ async fn watch(call: Call) -> Result<(), Exit> {
     }
     drop(watchers);
     write(b"\nWatch events received summary:")?;
-    print_second_report(&call, "watch-events", &report.finish())
+    print_second_report(&flags.bench, "watch-events", &report.finish())
 }
 
-async fn watch_latency(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (streams, per_stream) = (given.uint("streams"), given.uint("watchers-per-stream"));
-    let key = key(given.uint("key-size"), 0);
+async fn watch_latency(call: Call, flags: WatchLatencyFlags) -> Result<(), Exit> {
+    let (streams, per_stream) = (flags.streams, flags.watchers_per_stream);
+    let key = key(flags.key_size, 0);
     let keys = [key.clone()];
-    let (_, mut receiver, watchers) = open_watchers(&call, (streams, per_stream), &keys, given.is_on("prevkv")).await?;
-    let (value, client) = (random_bytes(given.uint("val-size")), call.client_with_timeout().await?);
+    let (_, mut receiver, watchers) = open_watchers(&call, (streams, per_stream), &keys, flags.prevkv).await?;
+    let (value, client) = (random_bytes(flags.val_size), call.client_with_timeout().await?);
     let (mut puts, mut events) = (Report::new(), Report::new());
-    let (began, rate) = (Instant::now(), given.uint("put-rate"));
+    let (began, rate) = (Instant::now(), flags.put_rate);
     let measure = async {
-        for number in 0..given.uint("put-total") {
+        for number in 0..flags.put_total {
             if rate > 0 {
                 sleep_until((began + Duration::from_secs_f64(number as f64 / rate as f64)).into()).await;
             }
@@ -639,19 +757,18 @@ async fn watch_latency(call: Call) -> Result<(), Exit> {
     }
     drop(watchers);
     write(b"\nPut summary:")?;
-    print_report(&call, "watch-latency-put", &puts.finish())?;
+    print_report(&flags.bench, "watch-latency-put", &puts.finish())?;
     write(b"\nWatch events summary:")?;
-    print_second_report(&call, "watch-latency", &events.finish())
+    print_second_report(&flags.bench, "watch-latency", &events.finish())
 }
 
 /// Time after which the lock of a crashed client is released.
 const LOCK_TTL: Duration = Duration::from_secs(10);
 const LOCK_NAME: &str = "stmlock";
 
-async fn stm(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (key_count, keys_per_txn, total) = (given.uint("keys"), given.uint("keys-per-txn"), given.uint("total"));
-    let isolation = match given.text("isolation") {
+async fn stm(call: Call, flags: StmFlags) -> Result<(), Exit> {
+    let (key_count, keys_per_txn) = (flags.keys, flags.keys_per_txn);
+    let isolation = match flags.isolation.as_str() {
         "c" => Isolation::ReadCommitted,
         "r" => Isolation::RepeatableReads,
         "s" => Isolation::Serializable,
@@ -661,13 +778,13 @@ async fn stm(call: Call) -> Result<(), Exit> {
     if keys_per_txn == 0 || keys_per_txn > key_count {
         return Err(Exit::failed(format!("--keys-per-txn must be between 1 and --keys ({key_count})")));
     }
-    let written_keys = keys_per_txn * given.uint("txn-wr-percent") / 100;
-    let locker = given.text("stm-locker").to_owned();
+    let written_keys = keys_per_txn * flags.txn_wr_percent / 100;
+    let locker = flags.stm_locker.clone();
     if !["stm", "lock-client", "lock-rpc"].contains(&&*locker) {
         return Err(Exit::failed(format!("--stm-locker must be stm, lock-client or lock-rpc, not {locker:?}")));
     }
     let keys: Arc<Vec<Bytes>> = Arc::new((0..key_count).map(|number| key(16, number)).collect());
-    let value = random_bytes(given.uint("val-size"));
+    let value = random_bytes(flags.val_size);
     let session = Arc::new(Session::new(&call.client().await?, LOCK_TTL).await?);
     let job = move |client: Client, _| {
         let (keys, value, locker, session) = (keys.clone(), value.clone(), locker.clone(), session.clone());
@@ -717,12 +834,12 @@ async fn stm(call: Call) -> Result<(), Exit> {
             }
         }
     };
-    print_report(&call, "stm", &measure(&call, total, given.uint("rate"), job).await?)
+    print_report(&flags.bench, "stm", &measure(&call, &flags.bench, flags.load, job).await?)
 }
 
-async fn watch_get(call: Call) -> Result<(), Exit> {
-    let (given, client) = (&call.given, call.client_with_timeout().await?);
-    let (watchers, streams, events) = (given.uint("watchers"), given.uint("streams").max(1), given.uint("events"));
+async fn watch_get(call: Call, flags: WatchGetFlags) -> Result<(), Exit> {
+    let client = call.client_with_timeout().await?;
+    let (watchers, streams, events) = (flags.watchers, flags.streams.max(1), flags.events);
     let (key, mut first_revision) = (key(8, 0), 0);
     for number in 0..events {
         let revision = client.put(&key, "x").await?;
@@ -764,5 +881,5 @@ async fn watch_get(call: Call) -> Result<(), Exit> {
         () = interrupted() => {}
     }
     write(b"Get during watch summary:")?;
-    print_report(&call, "watch-get", &report.finish())
+    print_report(&flags.bench, "watch-get", &report.finish())
 }

@@ -2,18 +2,16 @@
 
 use std::io::Write;
 
+use actd_cli::{Command, Exit, Task};
 use actd_client::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
-use crate::{
-    command::{Call, Command, Exit},
-    output::Output,
-};
+use crate::{connect::Call, output::Output};
 
 pub static ALARM: Command = Command::new("alarm", "Shows and clears alarms").group(&[&DISARM, &LIST]);
 
-static DISARM: Command = Command::new("disarm", "Clears all alarms").remote(|call| Box::pin(alarm(call, "disarm")));
+static DISARM: Command = Command::new("disarm", "Clears all alarms").remote(|| Task::new(|call| alarm(call, "disarm")));
 
-static LIST: Command = Command::new("list", "Lists all alarms").remote(|call| Box::pin(alarm(call, "list")));
+static LIST: Command = Command::new("list", "Lists all alarms").remote(|| Task::new(|call| alarm(call, "list")));
 
 fn kind(alarm: &AlarmMember) -> &'static str {
     AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name())

@@ -2,6 +2,11 @@
 
 use std::{fmt::Write as _, time::Instant};
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{FAILED, error_text, write},
+    go,
+};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -9,23 +14,28 @@ use actd_client::{
     },
 };
 use actd_kit::go::GoDuration;
+use clap::Args;
 use tokio::task::JoinSet;
 
 use super::alarms;
 use crate::{
-    command::{Call, Command, Exit, FAILED, Flag},
-    go,
-    output::{Fields, Format, Output, error_text, json, json_string, write},
+    connect::Call,
+    output::{Fields, Format, Output, json, json_string},
     table,
 };
 
-const CLUSTER: Flag = Flag::switch("cluster", "all members of the cluster instead of --endpoints");
+#[derive(Args)]
+struct ClusterFlag {
+    /// all members of the cluster instead of --endpoints
+    cluster: bool,
+}
 
-pub static ENDPOINT: Command =
-    Command::new("endpoint", "Shows the state of members").shared_flags(&[CLUSTER]).group(&[&HASHKV, &HEALTH, &STATUS]);
+pub static ENDPOINT: Command = Command::new("endpoint", "Shows the state of members")
+    .shared_flags::<ClusterFlag>()
+    .group(&[&HASHKV, &HEALTH, &STATUS]);
 
 static HEALTH: Command = Command::new("health", "Checks whether members reach a quorum, and whether there are alarms")
-    .remote(|call| Box::pin(health(call)));
+    .remote(|| Task::with_flags(health));
 
 static STATUS: Command = Command::new(
     "status",
@@ -34,15 +44,21 @@ static STATUS: Command = Command::new(
      errors, target version of a downgrade, and whether one is enabled.\n\nIn actdctl, tables contain only the most \
      important columns, so that they fit on a screen.",
 )
-.remote(|call| Box::pin(status(call)));
+.remote(|| Task::with_flags(status));
 
 static HASHKV: Command = Command::new("hashkv", "Prints the hash of the keys, which must be equal on all members")
-    .flags(&[Flag::int("rev", "0", "newest revision to include (0: the current one)")])
-    .remote(|call| Box::pin(hash_kv(call)));
+    .remote(|| Task::with_flags(hash_kv));
+
+#[derive(Args)]
+struct HashKvFlags {
+    /// newest revision to include (0: the current one)
+    rev: i64,
+    #[command(flatten)]
+    members: ClusterFlag,
+}
 
 pub static DEFRAG: Command = Command::new("defrag", "Returns unused disk space of members to the system")
-    .flags(&[CLUSTER])
-    .remote(|call| Box::pin(defragment(call)));
+    .remote(|| Task::with_flags(defragment));
 
 fn elapsed_since(began: Instant) -> GoDuration {
     GoDuration::from_nanos(i64::try_from(began.elapsed().as_nanos()).unwrap_or(i64::MAX))
@@ -76,10 +92,10 @@ async fn check_health(endpoint: String, client: Client) -> Health {
     Health { endpoint, took, error }
 }
 
-async fn health(call: Call) -> Result<(), Exit> {
+async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
     let output = Output::of(&call)?;
     let mut checks = JoinSet::new();
-    for (endpoint, client) in call.clients(call.given.is_on("cluster")).await? {
+    for (endpoint, client) in call.clients(flags.cluster).await? {
         checks.spawn(check_health(endpoint, client));
     }
     let mut found = Vec::new();
@@ -227,10 +243,10 @@ fn status_fields(fields: &mut Fields, endpoint: &str, status: &StatusResponse) {
     fields.text.push('\n');
 }
 
-async fn status(call: Call) -> Result<(), Exit> {
+async fn status(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
     let output = Output::of(&call)?;
     let (mut found, mut failed) = (Vec::new(), false);
-    for (endpoint, client) in call.clients(call.given.is_on("cluster")).await? {
+    for (endpoint, client) in call.clients(flags.cluster).await? {
         match client.status(StatusRequest {}).await {
             Ok(status) => found.push((endpoint, status)),
             Err(status) => {
@@ -242,7 +258,7 @@ async fn status(call: Call) -> Result<(), Exit> {
     let rows = found.iter().map(|(endpoint, status)| status_row(endpoint, status)).collect::<Vec<_>>();
     let text = match output.format {
         Format::Simple => rows.iter().map(|row| row.join(", ") + "\n").collect(),
-        Format::Table if call.tool == "actdctl" => short_status_table(&found),
+        Format::Table if call.given.tool == "actdctl" => short_status_table(&found),
         Format::Table => table::render(&STATUS_HEADINGS, &rows),
         Format::Fields => {
             let mut fields = Fields::new(output.hex);
@@ -267,10 +283,10 @@ fn json_list<'a>(name: &str, found: impl Iterator<Item = (&'a String, String)>) 
     if objects.is_empty() { "null\n".to_owned() } else { format!("[{}]\n", objects.join(",")) }
 }
 
-async fn hash_kv(call: Call) -> Result<(), Exit> {
-    let (output, revision) = (Output::of(&call)?, call.given.int("rev"));
+async fn hash_kv(call: Call, flags: HashKvFlags) -> Result<(), Exit> {
+    let (output, revision) = (Output::of(&call)?, flags.rev);
     let (mut found, mut failed): (Vec<(String, HashKvResponse)>, _) = (Vec::new(), None);
-    for (endpoint, client) in call.clients(call.given.is_on("cluster")).await? {
+    for (endpoint, client) in call.clients(flags.members.cluster).await? {
         match client.hash_kv(HashKvRequest { revision }).await {
             Ok(hash) => found.push((endpoint, hash)),
             Err(status) => {
@@ -312,9 +328,9 @@ async fn hash_kv(call: Call) -> Result<(), Exit> {
     failed.map_or(Ok(()), Err)
 }
 
-async fn defragment(call: Call) -> Result<(), Exit> {
+async fn defragment(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
     let mut failed = false;
-    for (endpoint, client) in call.clients(call.given.is_on("cluster")).await? {
+    for (endpoint, client) in call.clients(flags.cluster).await? {
         let began = Instant::now();
         let result = client.defragment(DefragmentRequest {}).await;
         let took = elapsed_since(began);

@@ -5,25 +5,35 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{BAD_ARGS, error_text, write},
+    go::{self, quote},
+    http::request,
+    split_list,
+};
 use actd_client::pb::etcdserverpb::{
     DowngradeRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, ResponseHeader, StatusRequest, downgrade_request::DowngradeAction,
 };
 use actd_kit::go::Url;
 use actd_replica::discovery::kubernetes;
+use clap::Args;
 use http::Method;
 use prost::Message;
 
 use crate::{
-    command::{BAD_ARGS, Call, Command, Exit, Flag},
-    go::{self, quote},
-    http::request,
+    connect::Call,
     keys::kv::is_serializable,
-    output::{Fields, Format, Output, error_text, json, write},
+    output::{Fields, Format, Output, json},
     table,
 };
 
-const PEER_URLS: Flag = Flag::text("peer-urls", "", "addresses of the member for other members, separated by commas");
+#[derive(Args)]
+struct PeerUrlsFlag {
+    /// addresses of the member for other members, separated by commas
+    peer_urls: String,
+}
 
 pub static MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
     .group(&[&ADD, &LIST, &PROMOTE, &REMOVE, &UPDATE]);
@@ -37,48 +47,62 @@ static LEAVE: Command = Command::new(
     "Removes the member at the first endpoint from its cluster, and stops it.\n\n\
      Before that, the member hands over its leadership and finishes the requests of its clients.",
 )
-.flags(&[Flag::switch(
-    "kubernetes",
-    "do nothing if the StatefulSet of this pod still has a place for it; for the preStop hook of a container",
-)])
-.remote(|call| Box::pin(leave(call)));
+.remote(|| Task::with_flags(leave));
+
+#[derive(Args)]
+struct LeaveFlags {
+    /// do nothing if the StatefulSet of this pod still has a place for it; for the preStop hook of a container
+    kubernetes: bool,
+}
 
 static ADD: Command =
     Command::new("add <memberName> [options]", "Adds a member, and prints the settings to start it with")
-        .flags(&[PEER_URLS, Flag::switch("learner", "add it as a learner, which does not vote")])
-        .remote(|call| Box::pin(add(call)));
+        .remote(|| Task::with_flags(add));
+
+#[derive(Args)]
+struct AddFlags {
+    #[command(flatten)]
+    urls: PeerUrlsFlag,
+    /// add it as a learner, which does not vote
+    learner: bool,
+}
 
 static LIST: Command = Command::new(
     "list",
     "Lists the members.\n\nThe columns are ID, status, name, addresses for members, addresses for clients, and whether \
             it is a learner.",
 )
-.flags(&[Flag::text("consistency", "l", "l: linearizable, always up to date; s: serializable, may be outdated")])
-.remote(|call| Box::pin(list(call)));
+.remote(|| Task::with_flags(list));
+
+#[derive(Args)]
+struct ListFlags {
+    /// l: linearizable, always up to date; s: serializable, may be outdated
+    #[arg(default_value = "l")]
+    consistency: String,
+}
 
 static PROMOTE: Command =
-    Command::new("promote <memberID>", "Promotes a learner to a voting member").remote(|call| Box::pin(promote(call)));
+    Command::new("promote <memberID>", "Promotes a learner to a voting member").remote(|| Task::new(promote));
 
-static REMOVE: Command = Command::new("remove <memberID>", "Removes a member").remote(|call| Box::pin(remove(call)));
+static REMOVE: Command = Command::new("remove <memberID>", "Removes a member").remote(|| Task::new(remove));
 
 static UPDATE: Command = Command::new("update <memberID> [options]", "Changes the addresses of a member")
-    .flags(&[PEER_URLS])
-    .remote(|call| Box::pin(update(call)));
+    .remote(|| Task::with_flags(update));
 
 pub static MOVE_LEADER: Command = Command::new("move-leader <transferee-member-id>", "Makes another member the leader")
-    .remote(|call| Box::pin(move_leader(call)));
+    .remote(|| Task::new(move_leader));
 
 pub static DOWNGRADE: Command = Command::new("downgrade", "Prepares the cluster for members of an older version")
     .group(&[&CANCEL, &ENABLE, &VALIDATE]);
 
 static VALIDATE: Command = Command::new("validate <TARGET_VERSION>", "Checks whether a downgrade is possible")
-    .remote(|call| Box::pin(downgrade(call, DowngradeAction::Validate)));
+    .remote(|| Task::new(|call| downgrade(call, DowngradeAction::Validate)));
 
 static ENABLE: Command = Command::new("enable <TARGET_VERSION>", "Starts a downgrade")
-    .remote(|call| Box::pin(downgrade(call, DowngradeAction::Enable)));
+    .remote(|| Task::new(|call| downgrade(call, DowngradeAction::Enable)));
 
 static CANCEL: Command =
-    Command::new("cancel", "Cancels a downgrade").remote(|call| Box::pin(downgrade(call, DowngradeAction::Cancel)));
+    Command::new("cancel", "Cancels a downgrade").remote(|| Task::new(|call| downgrade(call, DowngradeAction::Cancel)));
 
 fn member_id(call: &Call) -> Result<u64, Exit> {
     if call.given.args.len() != 1 {
@@ -88,8 +112,8 @@ fn member_id(call: &Call) -> Result<u64, Exit> {
     go::parse_uint(&call.given.arg(0), 16).map_err(bad)
 }
 
-fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
-    let urls = call.given.list("peer-urls");
+fn peer_urls(flags: &PeerUrlsFlag) -> Result<Vec<String>, Exit> {
+    let urls = split_list(&flags.peer_urls);
     if urls.is_empty() {
         return Err(Exit::bad_args("member peer urls not provided"));
     }
@@ -120,7 +144,7 @@ fn change_text(id: u64, action: &str, header: Option<&ResponseHeader>) -> String
     format!("Member {id:16x} {action} cluster {:16x}\n", header.map_or(0, |header| header.cluster_id))
 }
 
-async fn add(call: Call) -> Result<(), Exit> {
+async fn add(call: Call, flags: AddFlags) -> Result<(), Exit> {
     let given = &call.given;
     if given.args.is_empty() {
         return Err(Exit::bad_args("member name not provided"));
@@ -130,8 +154,8 @@ async fn add(call: Call) -> Result<(), Exit> {
         let hints: String = urls.map(|arg| format!(", did you mean --peer-urls={arg}")).collect();
         return Err(Exit::bad_args(format!("too many arguments{hints}")));
     }
-    let (output, urls, name) = (Output::of(&call)?, peer_urls(&call)?, given.arg(0));
-    let is_learner = given.is_on("learner");
+    let (output, urls, name) = (Output::of(&call)?, peer_urls(&flags.urls)?, given.arg(0));
+    let is_learner = flags.learner;
     let client = call.client_with_timeout().await?;
     let added = client.member_add(MemberAddRequest { peer_urls: urls, is_learner }).await?;
     let member = added.member.clone().unwrap_or_default();
@@ -147,7 +171,7 @@ async fn add(call: Call) -> Result<(), Exit> {
         "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
         quoted(&name),
         quoted(&cluster.join(",")),
-        quoted(given.text("peer-urls")),
+        quoted(&flags.urls.peer_urls),
     );
     show(&output, "MemberAddResponse", &added, text)
 }
@@ -168,8 +192,8 @@ async fn is_scaled_down() -> Result<bool, Exit> {
     }
 }
 
-async fn leave(call: Call) -> Result<(), Exit> {
-    if call.given.is_on("kubernetes") && !is_scaled_down().await? {
+async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
+    if flags.kubernetes && !is_scaled_down().await? {
         return write(b"The StatefulSet still has a place for this pod, so its member stays in the cluster.\n");
     }
     let target = call.target().await?;
@@ -185,9 +209,9 @@ async fn remove(call: Call) -> Result<(), Exit> {
     show(&output, "MemberRemoveResponse", &answer, change_text(id, "removed from", answer.header.as_ref()))
 }
 
-async fn update(call: Call) -> Result<(), Exit> {
+async fn update(call: Call, flags: PeerUrlsFlag) -> Result<(), Exit> {
     let (id, output) = (member_id(&call)?, Output::of(&call)?);
-    let request = MemberUpdateRequest { id, peer_urls: peer_urls(&call)? };
+    let request = MemberUpdateRequest { id, peer_urls: peer_urls(&flags)? };
     let answer = call.client_with_timeout().await?.member_update(request).await?;
     show(&output, "MemberUpdateResponse", &answer, change_text(id, "updated in", answer.header.as_ref()))
 }
@@ -219,8 +243,8 @@ fn member_fields(fields: &mut Fields, member: &Member) {
     fields.text.push('\n');
 }
 
-async fn list(call: Call) -> Result<(), Exit> {
-    let (linearizable, output) = (!is_serializable(&call.given)?, Output::of(&call)?);
+async fn list(call: Call, flags: ListFlags) -> Result<(), Exit> {
+    let (linearizable, output) = (!is_serializable(&flags.consistency)?, Output::of(&call)?);
     let found = call.client_with_timeout().await?.member_list(MemberListRequest { linearizable }).await?;
     let rows: Vec<_> = found.members.iter().map(row).collect();
     match output.format {

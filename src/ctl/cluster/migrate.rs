@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::request};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -21,13 +22,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::restart_plan::RESTART_PLAN;
-use crate::{
-    command::{Call, Command, Exit},
-    connect::Target,
-    http::request,
-    keys::concurrency::run_program,
-    output::write,
-};
+use crate::{connect::Call, keys::concurrency::run_program};
 
 pub static CLUSTER: Command =
     Command::new("cluster", "Restarts or replaces the members of a running cluster, for example etcd by actd")
@@ -44,13 +39,13 @@ static MIGRATE: Command = Command::new(
             a1=http://10.0.0.4:2380 a2=http://10.0.0.5:2380 a3=http://10.0.0.6:2380",
 )
 .runs_program()
-.remote(|call| Box::pin(migrate(call)));
+.remote(|| Task::new(migrate));
 
 static FINISH: Command = Command::new(
     "finish",
     "Lets the cluster use the newest features. You cannot go back to an older release after this",
 )
-.remote(|call| Box::pin(finish(call)));
+.remote(|| Task::new(finish));
 
 /// Pause before a failed step is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);

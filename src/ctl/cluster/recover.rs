@@ -9,22 +9,23 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    connect::Target,
+    exit::write,
+    http::{NO_SUCH_PAGE, request},
+};
 use actd_client::{
     admin::{ClusterStatus, MemberStatus, problems::NO_QUORUM},
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
 };
 use actd_store::cluster::{ids::hex, repair::Recovery};
+use clap::Args;
 use futures_util::future::join_all;
 use http::Method;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{
-    backup::describe_newer_data,
-    command::{Call, Command, Exit, Flag},
-    connect::Target,
-    http::{NO_SUCH_PAGE, request},
-    output::write,
-};
+use crate::{backup::describe_newer_data, connect::Call};
 
 pub static RECOVER: Command = Command::new(
     "recover",
@@ -32,8 +33,13 @@ pub static RECOVER: Command = Command::new(
      would be lost. Refuses while a quorum answers. With --data-dir, it asks for the names of the members to give up, and \
      the member with the newest data then continues alone. Needs no login.",
 )
-.flags(&[Flag::text("data-dir", "", "data directory of the running member that continues; without it, nothing is changed")])
-.remote(|call| Box::pin(recover(call)));
+.remote(|| Task::with_flags(recover));
+
+#[derive(Args)]
+struct RecoverFlags {
+    /// data directory of the running member that continues; without it, nothing is changed
+    data_dir: String,
+}
 
 /// Time limit for the answer of one member. It asks the others for a second.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -264,8 +270,8 @@ impl Survey {
     }
 }
 
-async fn recover(call: Call) -> Result<(), Exit> {
-    let data_dir = call.given.text("data-dir").to_owned();
+async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
+    let data_dir = flags.data_dir;
     let survey = Survey { target: call.target().await?, call };
     // Report unreadable TLS files now. The survey would treat this error like a member that does not answer.
     survey.target.tls()?;

@@ -4,18 +4,15 @@
 
 use std::{ffi::OsStr, time::Duration};
 
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::request};
 use actd_client::pb::etcdserverpb::{Member, MemberListRequest};
+use actd_kit::go::GoDuration;
+use clap::Args;
 use futures_util::future::{join_all, try_join_all};
 use http::Method;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    connect::Target,
-    http::request,
-    keys::concurrency::run_program,
-    output::write,
-};
+use crate::{connect::Call, keys::concurrency::run_program};
 
 pub static RESTART_PLAN: Command = Command::new(
     "restart-plan [-- program [args]]",
@@ -24,16 +21,17 @@ pub static RESTART_PLAN: Command = Command::new(
      the command tells you which member is next, and waits until you have restarted it.\n\nExample:\n  \
      actdctl cluster restart-plan -- sh -c 'ssh $MEMBER sudo systemctl restart etcd'",
 )
-.flags(&[
-    Flag::switch("dry-run", "only print the order"),
-    Flag::duration(
-        "health-timeout",
-        "5m",
-        "time limit for the cluster to become healthy, before and after each restart",
-    ),
-])
 .runs_program()
-.remote(|call| Box::pin(restart_plan(call)));
+.remote(|| Task::with_flags(restart_plan));
+
+#[derive(Args)]
+struct RestartPlanFlags {
+    /// only print the order
+    dry_run: bool,
+    /// time limit for the cluster to become healthy, before and after each restart
+    #[arg(default_value = "5m")]
+    health_timeout: GoDuration,
+}
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -145,11 +143,11 @@ impl Cluster {
     }
 }
 
-async fn restart_plan(call: Call) -> Result<(), Exit> {
+async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
     let (target, program) = (call.target().await?, call.given.program.clone().unwrap_or_default());
     let client = call.client_of(target.clone()).await?.with_timeout(call.timeout());
     let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
-    let cluster = Cluster { target, members, health_timeout: call.given.duration("health-timeout").to_std() };
+    let cluster = Cluster { target, members, health_timeout: flags.health_timeout.to_std() };
     let mut waiting: Vec<&Member> = cluster.members.iter().collect();
     if let Err(reason) = cluster.check_health().await {
         eprintln!("Waiting for a healthy cluster: {reason}");
@@ -165,7 +163,7 @@ async fn restart_plan(call: Call) -> Result<(), Exit> {
     if waiting.iter().filter(|member| !member.is_learner).count() < 3 {
         write(b"With fewer than three voters, the cluster does not work while one of them restarts.\n")?;
     }
-    if call.given.is_on("dry-run") {
+    if flags.dry_run {
         return Ok(());
     }
     while !waiting.is_empty() {

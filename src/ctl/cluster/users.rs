@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, Write};
 
+use actd_cli::{Arguments, Command, Exit, Task, exit::write, go::quote};
 use actd_client::{
     Client,
     pb::{
@@ -16,28 +17,32 @@ use actd_client::{
     },
     prefix_end,
 };
+use clap::Args;
 use prost::Message;
 
 use crate::{
-    command::{Call, Command, Exit, Flag, ParsedArgs},
-    go::quote,
-    output::{Fields, Format, Output, json, write},
+    connect::Call,
+    output::{Fields, Format, Output, json},
     terminal,
 };
 
 pub static AUTH: Command =
     Command::new("auth", "Enables and disables authentication").group(&[&AUTH_DISABLE, &AUTH_ENABLE, &AUTH_STATUS]);
 
-static AUTH_ENABLE: Command = Command::new("enable", "Enables authentication. The user root must exist")
-    .remote(|call| Box::pin(auth_enable(call)));
+static AUTH_ENABLE: Command =
+    Command::new("enable", "Enables authentication. The user root must exist").remote(|| Task::new(auth_enable));
 
-static AUTH_DISABLE: Command =
-    Command::new("disable", "Disables authentication").remote(|call| Box::pin(auth_disable(call)));
+static AUTH_DISABLE: Command = Command::new("disable", "Disables authentication").remote(|| Task::new(auth_disable));
 
 static AUTH_STATUS: Command =
-    Command::new("status", "Shows whether authentication is enabled").remote(|call| Box::pin(auth_status(call)));
+    Command::new("status", "Shows whether authentication is enabled").remote(|| Task::new(auth_status));
 
-const INTERACTIVE: Flag = Flag::switch_on("interactive", "ask for the password; if false, read it from standard input");
+#[derive(Args)]
+struct InteractiveFlag {
+    /// ask for the password; if false, read it from standard input
+    #[arg(default_value = "true")]
+    interactive: bool,
+}
 
 pub static USER: Command = Command::new("user", "Shows and changes users").group(&[
     &USER_ADD,
@@ -49,32 +54,40 @@ pub static USER: Command = Command::new("user", "Shows and changes users").group
     &USER_REVOKE,
 ]);
 
-static USER_ADD: Command = Command::new("add <user name or user:password> [options]", "Creates a user")
-    .flags(&[
-        Flag::text("new-user-password", "", "password of the user"),
-        INTERACTIVE,
-        Flag::switch("no-password", "create a user who logs in with a certificate only"),
-    ])
-    .remote(|call| Box::pin(user_add(call)));
+static USER_ADD: Command =
+    Command::new("add <user name or user:password> [options]", "Creates a user").remote(|| Task::with_flags(user_add));
 
-static USER_DELETE: Command =
-    Command::new("delete <user name>", "Deletes a user").remote(|call| Box::pin(user_delete(call)));
+#[derive(Args)]
+struct UserAddFlags {
+    /// password of the user
+    new_user_password: String,
+    #[command(flatten)]
+    input: InteractiveFlag,
+    /// create a user who logs in with a certificate only
+    no_password: bool,
+}
 
-static USER_GET: Command = Command::new("get <user name> [options]", "Shows the roles of a user")
-    .flags(&[Flag::switch("detail", "also show the permissions of the roles")])
-    .remote(|call| Box::pin(user_get(call)));
+static USER_DELETE: Command = Command::new("delete <user name>", "Deletes a user").remote(|| Task::new(user_delete));
 
-static USER_LIST: Command = Command::new("list", "Lists all users").remote(|call| Box::pin(user_list(call)));
+static USER_GET: Command =
+    Command::new("get <user name> [options]", "Shows the roles of a user").remote(|| Task::with_flags(user_get));
+
+#[derive(Args)]
+struct UserGetFlags {
+    /// also show the permissions of the roles
+    detail: bool,
+}
+
+static USER_LIST: Command = Command::new("list", "Lists all users").remote(|| Task::new(user_list));
 
 static USER_PASSWD: Command = Command::new("passwd <user name> [options]", "Changes the password of a user")
-    .flags(&[INTERACTIVE])
-    .remote(|call| Box::pin(user_passwd(call)));
+    .remote(|| Task::with_flags(user_passwd));
 
-static USER_GRANT: Command = Command::new("grant-role <user name> <role name>", "Grants a role to a user")
-    .remote(|call| Box::pin(user_grant(call)));
+static USER_GRANT: Command =
+    Command::new("grant-role <user name> <role name>", "Grants a role to a user").remote(|| Task::new(user_grant));
 
-static USER_REVOKE: Command = Command::new("revoke-role <user name> <role name>", "Revokes a role from a user")
-    .remote(|call| Box::pin(user_revoke(call)));
+static USER_REVOKE: Command =
+    Command::new("revoke-role <user name> <role name>", "Revokes a role from a user").remote(|| Task::new(user_revoke));
 
 pub static ROLE: Command = Command::new("role", "Shows and changes roles").group(&[
     &ROLE_ADD,
@@ -85,30 +98,32 @@ pub static ROLE: Command = Command::new("role", "Shows and changes roles").group
     &ROLE_REVOKE,
 ]);
 
-static ROLE_ADD: Command = Command::new("add <role name>", "Creates a role").remote(|call| Box::pin(role_add(call)));
+static ROLE_ADD: Command = Command::new("add <role name>", "Creates a role").remote(|| Task::new(role_add));
 
-static ROLE_DELETE: Command =
-    Command::new("delete <role name>", "Deletes a role").remote(|call| Box::pin(role_delete(call)));
+static ROLE_DELETE: Command = Command::new("delete <role name>", "Deletes a role").remote(|| Task::new(role_delete));
 
 static ROLE_GET: Command =
-    Command::new("get <role name>", "Shows the permissions of a role").remote(|call| Box::pin(role_get(call)));
+    Command::new("get <role name>", "Shows the permissions of a role").remote(|| Task::new(role_get));
 
-static ROLE_LIST: Command = Command::new("list", "Lists all roles").remote(|call| Box::pin(role_list(call)));
+static ROLE_LIST: Command = Command::new("list", "Lists all roles").remote(|| Task::new(role_list));
 
-const WITH_PREFIX: Flag = Flag::switch("prefix", "all keys with this prefix");
-const FROM_KEY: Flag = Flag::switch("from-key", "all keys from <key> on");
+#[derive(Args)]
+struct RangeFlags {
+    /// all keys with this prefix
+    prefix: bool,
+    #[arg(help = "all keys from <key> on")]
+    from_key: bool,
+}
 
 static ROLE_GRANT: Command = Command::new(
     "grant-permission [options] <role name> <permission type> <key> [endkey]",
     "Grants a role the permission to read, write or readwrite keys",
 )
-.flags(&[WITH_PREFIX, FROM_KEY])
-.remote(|call| Box::pin(role_grant(call)));
+.remote(|| Task::with_flags(role_grant));
 
 static ROLE_REVOKE: Command =
     Command::new("revoke-permission <role name> <key> [endkey]", "Revokes a permission from a role")
-        .flags(&[WITH_PREFIX, FROM_KEY])
-        .remote(|call| Box::pin(role_revoke(call)));
+        .remote(|| Task::with_flags(role_revoke));
 
 fn check_no_arguments(call: &Call, text: &str) -> Result<(), Exit> {
     if call.given.args.is_empty() { Ok(()) } else { Err(Exit::bad_args(text)) }
@@ -171,8 +186,8 @@ async fn auth_status(call: Call) -> Result<(), Exit> {
 }
 
 /// Prompts for a new password twice. With `--interactive=false`, reads one word from standard input.
-fn new_password(given: &ParsedArgs, name: &str) -> Result<String, Exit> {
-    if !given.is_on("interactive") {
+fn new_password(flags: &InteractiveFlag, name: &str) -> Result<String, Exit> {
+    if !flags.interactive {
         let mut line = String::new();
         let read = io::stdin().lock().read_line(&mut line);
         read.map_err(|e| Exit::bad_args(format!("failed to read the password: {e}")))?;
@@ -186,22 +201,21 @@ fn new_password(given: &ParsedArgs, name: &str) -> Result<String, Exit> {
     if first == second { Ok(first) } else { Err(Exit::bad_args("given passwords are different")) }
 }
 
-async fn user_add(call: Call) -> Result<(), Exit> {
+async fn user_add(call: Call, flags: UserAddFlags) -> Result<(), Exit> {
     let [argument] = arguments(&call, "user add command requires user name as its argument")?;
     let output = Output::of(&call)?;
-    let given = &call.given;
-    let no_password = given.is_on("no-password");
+    let no_password = flags.no_password;
     let (name, password) = if no_password {
         (argument, String::new())
-    } else if !given.text("new-user-password").is_empty() {
-        (argument, given.text("new-user-password").to_owned())
+    } else if !flags.new_user_password.is_empty() {
+        (argument, flags.new_user_password.clone())
     } else if let Some((name, password)) = argument.split_once(':') {
         if name.is_empty() {
             return Err(Exit::bad_args("empty user name is not allowed"));
         }
         (name.to_owned(), password.to_owned())
     } else {
-        let password = new_password(given, &argument)?;
+        let password = new_password(&flags.input, &argument)?;
         (argument, password)
     };
     let options = Some(UserAddOptions { no_password });
@@ -217,12 +231,12 @@ async fn user_delete(call: Call) -> Result<(), Exit> {
     print_change(&output, "AuthUserDeleteResponse", &answer, answer.header.as_ref(), &format!("User {name} deleted"))
 }
 
-async fn user_get(call: Call) -> Result<(), Exit> {
+async fn user_get(call: Call, flags: UserGetFlags) -> Result<(), Exit> {
     let [name] = arguments(&call, "user get command requires user name as its argument")?;
     let output = Output::of(&call)?;
     let client = call.client().await?;
     let user = client.user_get(AuthUserGetRequest { name: name.clone() }).await?;
-    if call.given.is_on("detail") {
+    if flags.detail {
         write(format!("User: {name}\n").as_bytes())?;
         for role in user.roles {
             let found = client.role_get(AuthRoleGetRequest { role: role.clone() }).await?;
@@ -246,10 +260,10 @@ async fn user_list(call: Call) -> Result<(), Exit> {
     output.show("AuthUserListResponse", &found, simple, None)
 }
 
-async fn user_passwd(call: Call) -> Result<(), Exit> {
+async fn user_passwd(call: Call, flags: InteractiveFlag) -> Result<(), Exit> {
     let [name] = arguments(&call, "user passwd command requires user name as its argument")?;
     let output = Output::of(&call)?;
-    let password = new_password(&call.given, &name)?;
+    let password = new_password(&flags, &name)?;
     let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let answer = call.client().await?.user_change_password(request).await?;
     print_change(&output, "AuthUserChangePasswordResponse", &answer, answer.header.as_ref(), "Password updated")
@@ -364,8 +378,8 @@ async fn role_list(call: Call) -> Result<(), Exit> {
 
 /// Returns the key range of a permission. `key_index` is the index of the argument `<key>`. The argument `[endkey]` may
 /// follow it.
-fn permission_range(given: &ParsedArgs, key_index: usize) -> Result<(Vec<u8>, Vec<u8>), Exit> {
-    let (is_prefix, is_from_key) = (given.is_on("prefix"), given.is_on("from-key"));
+fn permission_range(given: &Arguments, flags: &RangeFlags, key_index: usize) -> Result<(Vec<u8>, Vec<u8>), Exit> {
+    let (is_prefix, is_from_key) = (flags.prefix, flags.from_key);
     if is_prefix && is_from_key {
         return Err(Exit::bad_args("--from-key and --prefix flags are mutually exclusive"));
     }
@@ -385,7 +399,7 @@ fn permission_range(given: &ParsedArgs, key_index: usize) -> Result<(Vec<u8>, Ve
     })
 }
 
-async fn role_grant(call: Call) -> Result<(), Exit> {
+async fn role_grant(call: Call, flags: RangeFlags) -> Result<(), Exit> {
     let given = &call.given;
     if given.args.len() < 3 {
         let text = "role grant command requires role name, permission type, and key [endkey] as its argument";
@@ -395,7 +409,7 @@ async fn role_grant(call: Call) -> Result<(), Exit> {
     let Some(kind) = Type::from_str_name(&permission_type.to_uppercase()) else {
         return Err(Exit::bad_args(format!("invalid permission type: {permission_type}")));
     };
-    let (key, range_end) = permission_range(given, 2)?;
+    let (key, range_end) = permission_range(given, &flags, 2)?;
     let output = Output::of(&call)?;
     let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() });
     let request = AuthRoleGrantPermissionRequest { name: name.clone(), perm };
@@ -404,14 +418,14 @@ async fn role_grant(call: Call) -> Result<(), Exit> {
     print_change(&output, "AuthRoleGrantPermissionResponse", &answer, answer.header.as_ref(), &text)
 }
 
-async fn role_revoke(call: Call) -> Result<(), Exit> {
+async fn role_revoke(call: Call, flags: RangeFlags) -> Result<(), Exit> {
     let given = &call.given;
     if given.args.len() < 2 {
         let text = "role revoke-permission command requires role name and key [endkey] as its argument";
         return Err(Exit::bad_args(text));
     }
     let role = given.arg(0);
-    let (key, range_end) = permission_range(given, 1)?;
+    let (key, range_end) = permission_range(given, &flags, 1)?;
     // Print the key as the user has entered it, although an empty key is sent as `"\0"`.
     let entered_key = &given.args[1];
     let output = Output::of(&call)?;

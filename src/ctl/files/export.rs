@@ -7,36 +7,38 @@ use std::{
     path::Path,
 };
 
+use actd_cli::{Arguments, Command, Exit, Task, exit::write};
 use actd_client::pb::{raftpb, snappb};
 use actd_replica::{
     snapshot::{export::Export, v2_member_tree},
     wal::{self, Wal},
 };
 use actd_store::storage::{Options, StoreDir};
+use clap::Args;
 use prost::Message;
-
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    output::write,
-};
 
 pub static EXPORT: Command = Command::new(
     "export <directory> --data-dir {data dir}",
     "Creates a data directory for etcd from that of a member of actd.\n\nStop the member first. Then start etcd on \
      the new directory, with the same flags.",
 )
-.flags(&[Flag::text("data-dir", "", "data directory of the member")])
-.local(|call| Box::pin(export(call)));
+.local(|| Task::with_flags(export));
+
+#[derive(Args)]
+struct ExportFlags {
+    /// data directory of the member
+    data_dir: String,
+}
 
 /// Suffix of the new directory's name until the directory is complete.
 const INCOMPLETE_SUFFIX: &str = ".exporting";
 
-async fn export(call: Call) -> Result<(), Exit> {
-    let source_dir = call.given.text("data-dir");
-    if call.given.args.len() != 1 || source_dir.is_empty() {
+async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
+    let source_dir = &flags.data_dir;
+    if given.args.len() != 1 || source_dir.is_empty() {
         return Err(Exit::bad_args("export needs the directory to create, and --data-dir"));
     }
-    let target_dir = call.given.arg(0);
+    let target_dir = given.arg(0);
     let target_dir = target_dir.trim_end_matches('/');
     if Path::new(target_dir).exists() {
         return Err(Exit::bad_args(format!("{target_dir} exists already")));

@@ -14,7 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_cli::{Arguments, Command, Exit, Task, exit::write, go};
 use actd_client::pb::record::KeyValue;
+use actd_kit::go::GoDuration;
 use actd_replica::snapshot::{
     Error,
     bbolt::{Reader, Source, Visitor},
@@ -29,20 +31,23 @@ use actd_store::{
     storage::{Bucket, MemStorage},
 };
 use bytes::Bytes;
+use clap::Args;
 use rustix::fs::{FlockOperation, flock};
 
-use super::{
-    command::{Call, Command, Exit, Flag},
-    go,
-    output::{Format, write},
+use crate::{
+    output::{Format, FormatFlag},
     table,
 };
 
 /// The global flags of `etcdutl`.
-pub const ETCDUTL_FLAGS: &[Flag] = &[
-    Flag::duration("timeout", "10s", "how long to wait while another process uses the database (0: without limit)"),
-    Flag::text("write-out", "simple", "format of the output: fields, json, protobuf, simple, table").short('w'),
-];
+#[derive(Args)]
+pub struct EtcdutlFlags {
+    /// how long to wait while another process uses the database (0: without limit)
+    #[arg(default_value = "10s")]
+    timeout: GoDuration,
+    #[command(flatten)]
+    format: FormatFlag,
+}
 
 /// The command `snapshot` of `etcdutl`. The command with the same name in `etcdctl` is in the module `snapshots`.
 pub static ETCDUTL_SNAPSHOT: Command =
@@ -52,30 +57,51 @@ pub static STATUS: Command = Command::new(
     "status <filename>",
     "Checks a backup, and shows its hash, revision, number of keys, size and version",
 )
-.local(|call| Box::pin(status(call)));
+.local(|| Task::with_flags(status));
 
 pub static HASHKV: Command = Command::new(
     "hashkv <filename>",
     "Prints the hash of the keys in a backup. A member has the same hash at the same revision",
 )
-.flags(&[Flag::int("rev", "0", "newest revision to include (0: the last one)")])
-.local(|call| Box::pin(hash_kv(call)));
+.local(|| Task::with_flags(hash_kv));
+
+#[derive(Args)]
+struct HashKvFlags {
+    /// newest revision to include (0: the last one)
+    rev: i64,
+    #[command(flatten)]
+    format: FormatFlag,
+}
 
 pub static DEFRAG: Command =
     Command::new("defrag --data-dir {data dir}", "Rewrites the database of an etcd member without its unused pages")
-        .flags(&[Flag::text("data-dir", "", "data directory of the member, which must not run")])
-        .local(|call| Box::pin(defragment(call)));
+        .local(|| Task::with_flags(defragment));
+
+#[derive(Args)]
+struct DefragFlags {
+    /// data directory of the member, which must not run
+    data_dir: String,
+    #[command(flatten)]
+    global: EtcdutlFlags,
+}
 
 pub static MIGRATE: Command = Command::new(
     "migrate --data-dir {data dir} --target-version {X.Y}",
     "Changes the format of a database for another version of etcd",
 )
-.flags(&[
-    Flag::text("data-dir", "", "data directory of the member, which must not run"),
-    Flag::text("target-version", "", "version of etcd that will use the data, as X.Y"),
-    Flag::switch("force", "write the target version even if it is unknown or the member has no write-ahead log"),
-])
-.local(|call| Box::pin(migrate(call)));
+.local(|| Task::with_flags(migrate));
+
+#[derive(Args)]
+struct MigrateFlags {
+    /// data directory of the member, which must not run
+    data_dir: String,
+    /// version of etcd that will use the data, as X.Y
+    target_version: String,
+    /// write the target version even if it is unknown or the member has no write-ahead log
+    force: bool,
+    #[command(flatten)]
+    global: EtcdutlFlags,
+}
 
 /// Formats a file error like Go's `os.Stat`.
 pub fn stat_error(path: &str, error: &io::Error) -> String {
@@ -154,11 +180,11 @@ pub fn read_status(path: &str) -> Result<Status, Error> {
     Ok(Status { keys: builder.keys.len(), bytes, ..builder.status })
 }
 
-async fn status(call: Call) -> Result<(), Exit> {
-    if call.given.args.len() != 1 {
+async fn status(given: Arguments, format: FormatFlag) -> Result<(), Exit> {
+    if given.args.len() != 1 {
         return Err(Exit::bad_args("snapshot status requires exactly one argument"));
     }
-    let (path, format) = (call.given.arg(0), Format::of(&call)?);
+    let (path, format) = (given.arg(0), format.parse()?);
     fs::metadata(&path).map_err(|e| Exit::failed(stat_error(&path, &e)))?;
     let Status { hash, revision, keys, bytes, version } =
         read_status(&path).map_err(|e| Exit::failed(format!("{path}: {e}")))?;
@@ -179,11 +205,11 @@ async fn status(call: Call) -> Result<(), Exit> {
 }
 
 /// Handles `hashkv`. Imports the database into memory to compute the hash, so the file is not changed.
-async fn hash_kv(call: Call) -> Result<(), Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::failed(format!("accepts 1 arg(s), received {}", call.given.args.len())));
+async fn hash_kv(given: Arguments, flags: HashKvFlags) -> Result<(), Exit> {
+    if given.args.len() != 1 {
+        return Err(Exit::failed(format!("accepts 1 arg(s), received {}", given.args.len())));
     }
-    let (path, format) = (call.given.arg(0), Format::of(&call)?);
+    let (path, format) = (given.arg(0), flags.format.parse()?);
     fs::metadata(&path).map_err(|e| Exit::failed(stat_error(&path, &e)))?;
     let failed = |e: &dyn std::fmt::Display| Exit::failed(format!("{path}: {e}"));
     let storage = Arc::new(MemStorage::new());
@@ -197,8 +223,8 @@ async fn hash_kv(call: Call) -> Result<(), Exit> {
         quota_bytes: None,
     };
     let core = apply::Core::open(storage.clone(), settings).map_err(|e| failed(&e))?;
-    let found = hash::compute_hash_kv(&core.view().kv, &*storage, call.given.int("rev"))
-        .map_err(|e| Exit::failed(e.to_string()))?;
+    let found =
+        hash::compute_hash_kv(&core.view().kv, &*storage, flags.rev).map_err(|e| Exit::failed(e.to_string()))?;
     let hash::HashKv { hash, hash_revision, compact_revision } = found;
     let row = vec![hash.to_string(), hash_revision.to_string(), compact_revision.to_string()];
     let text = match format {
@@ -238,14 +264,14 @@ pub fn copy_database(source: &str, target: &Path, changes: &Changes) -> Result<(
     Ok(file.sync_all()?)
 }
 
-async fn defragment(call: Call) -> Result<(), Exit> {
-    let dir = call.given.text("data-dir");
+async fn defragment(_: Arguments, flags: DefragFlags) -> Result<(), Exit> {
+    let dir = &flags.data_dir;
     if dir.is_empty() {
         return Err(Exit::failed("required flag(s) \"data-dir\" not set"));
     }
     let failed = |e: &dyn std::fmt::Display| Exit::failed(format!("Failed to defragment etcd data[{dir}] ({e})"));
     let path = PathBuf::from(dir).join("member/snap/db");
-    let lock = lock_database(&path, call.given.duration("timeout").to_std()).await.map_err(|e| failed(&e))?;
+    let lock = lock_database(&path, flags.global.timeout.to_std()).await.map_err(|e| failed(&e))?;
     let result = replace_database(&path, &Changes::new());
     drop(lock);
     result.map_err(|e| failed(&e))
@@ -265,8 +291,8 @@ fn replace_database(path: &Path, changes: &Changes) -> Result<(), Error> {
 /// version number, which databases of version 3.5 do not have.
 const FORMAT_VERSIONS: [&str; 3] = ["3.5.0", "3.6.0", "3.7.0"];
 
-async fn migrate(call: Call) -> Result<(), Exit> {
-    let (dir, target) = (call.given.text("data-dir"), call.given.text("target-version"));
+async fn migrate(_: Arguments, flags: MigrateFlags) -> Result<(), Exit> {
+    let (dir, target) = (&flags.data_dir, &flags.target_version);
     let missing: Vec<_> = [("data-dir", dir), ("target-version", target)]
         .into_iter()
         .filter(|(_, value)| value.is_empty())
@@ -282,12 +308,12 @@ async fn migrate(call: Call) -> Result<(), Exit> {
     if (major, minor) < (3, 5) {
         return Err(Exit::bad_args(format!("target version {target:?} not supported. Minimal \"3.5\"")));
     }
-    let (version, is_forced) = (format!("{major}.{minor}.0"), call.given.is_on("force"));
+    let (version, is_forced) = (format!("{major}.{minor}.0"), flags.force);
     if !FORMAT_VERSIONS.contains(&&*version) && !is_forced {
         return Err(Exit::failed(format!("cannot create migration plan: version {version:?} is not supported")));
     }
     let path = PathBuf::from(dir).join("member/snap/db");
-    let lock = lock_database(&path, call.given.duration("timeout").to_std()).await.map_err(Exit::failed)?;
+    let lock = lock_database(&path, flags.global.timeout.to_std()).await.map_err(Exit::failed)?;
     let has_log = fs::read_dir(PathBuf::from(dir).join("member/wal")).is_ok_and(|mut log| log.next().is_some());
     if !has_log && !is_forced {
         return Err(Exit::failed(format!("{dir} has no write-ahead log")));

@@ -9,6 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use actd_cli::{Arguments, Command, Exit, Task, exit::write, split_list};
 use actd_client::pb::{etcdserverpb::Metadata, raftpb, record::KeyValue, walpb};
 use actd_kit::go::Url;
 use actd_replica::{
@@ -30,34 +31,48 @@ use actd_store::{
     storage::{Bucket, WriteBatch, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
+use clap::Args;
 use prost::Message;
 use serde_json::json;
 
 use super::export::write_snap;
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    files::{self, copy_database, read_status, stat_error},
-    output::write,
-};
+use crate::files::{self, copy_database, read_status, stat_error};
 
 pub static RESTORE: Command = Command::new(
     "restore <filename> --data-dir {output dir} [options]",
     "Creates a data directory from a backup.\n\nRun it once for each member of the new cluster, with the same list \
      of members and the same token.",
 )
-.flags(&[
-    Flag::text("data-dir", "", "directory to create (default: NAME.etcd)"),
-    Flag::text("wal-dir", "", "directory for the log, if it is to be outside of the data directory"),
-    Flag::text("name", "default", "name of this member"),
-    Flag::text("initial-cluster", "default=http://localhost:2380", "all members of the new cluster: name=url,…"),
-    Flag::text("initial-cluster-token", "etcd-cluster", "text that makes the IDs of the new cluster unique"),
-    Flag::text("initial-advertise-peer-urls", "http://localhost:2380", "addresses of this member in --initial-cluster"),
-    Flag::switch("skip-hash-check", "accept a file without a valid digest, such as a copied database"),
-    Flag::uint("bump-revision", "0", "add this to the revision, so that it is higher than any that clients have seen"),
-    Flag::switch("mark-compacted", "make clients discard cached data; required with --bump-revision"),
-    Flag::uint("initial-memory-map-size", "10737418240", "no effect"),
-])
-.local(|call| Box::pin(restore(call)));
+.local(|| Task::with_flags(restore));
+
+#[derive(Args)]
+struct RestoreFlags {
+    /// directory to create (default: NAME.etcd)
+    data_dir: String,
+    /// directory for the log, if it is to be outside of the data directory
+    wal_dir: String,
+    /// name of this member
+    #[arg(default_value = "default")]
+    name: String,
+    /// all members of the new cluster: name=url,…
+    #[arg(default_value = "default=http://localhost:2380")]
+    initial_cluster: String,
+    /// text that makes the IDs of the new cluster unique
+    #[arg(default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// addresses of this member in --initial-cluster
+    #[arg(default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+    /// accept a file without a valid digest, such as a copied database
+    skip_hash_check: bool,
+    /// add this to the revision, so that it is higher than any that clients have seen
+    bump_revision: u64,
+    /// make clients discard cached data; required with --bump-revision
+    mark_compacted: bool,
+    /// no effect
+    #[arg(default_value = "10737418240")]
+    initial_memory_map_size: u64,
+}
 
 /// The checked settings of a restore.
 struct RestorePlan {
@@ -73,14 +88,13 @@ struct RestorePlan {
     revision_bump: i64,
 }
 
-fn plan(call: &Call) -> Result<RestorePlan, Exit> {
-    let given = &call.given;
+fn plan(given: &Arguments, flags: &RestoreFlags) -> Result<RestorePlan, Exit> {
     if given.args.len() != 1 {
         return Err(Exit::bad_args("snapshot restore requires exactly one argument"));
     }
     let revision_bump =
-        i64::try_from(given.uint("bump-revision")).map_err(|_| Exit::bad_args("--bump-revision is too large"))?;
-    if (revision_bump > 0) != given.is_on("mark-compacted") {
+        i64::try_from(flags.bump_revision).map_err(|_| Exit::bad_args("--bump-revision is too large"))?;
+    if (revision_bump > 0) != flags.mark_compacted {
         let text = if revision_bump > 0 {
             "--mark-compacted required if --revision-bump > 0"
         } else {
@@ -88,28 +102,27 @@ fn plan(call: &Call) -> Result<RestorePlan, Exit> {
         };
         return Err(Exit::bad_args(text));
     }
-    let name = given.text("name").to_owned();
+    let name = flags.name.clone();
     let parse = |text: &str| Url::parse(text).map(|url| url.to_string());
-    let cluster =
-        InitialCluster::parse(given.text("initial-cluster"), parse).map_err(|e| Exit::failed(e.to_string()))?;
+    let cluster = InitialCluster::parse(&flags.initial_cluster, parse).map_err(|e| Exit::failed(e.to_string()))?;
     if !cluster.has_member(&name) {
         let text = format!("couldn't find local name {name:?} in the initial cluster configuration");
         return Err(Exit::failed(text));
     }
     let advertised =
-        given.list("initial-advertise-peer-urls").iter().map(|url| parse(url)).collect::<Result<Vec<_>, _>>();
+        split_list(&flags.initial_advertise_peer_urls).iter().map(|url| parse(url)).collect::<Result<Vec<_>, _>>();
     let advertised = advertised.map_err(Exit::failed)?;
     cluster.check_advertised_urls(&name, &advertised, str::to_owned).map_err(|e| Exit::failed(e.to_string()))?;
-    let data_dir = match given.text("data-dir") {
+    let data_dir = match flags.data_dir.as_str() {
         "" => PathBuf::from(format!("{name}.etcd")),
         dir => PathBuf::from(dir),
     };
     check_is_free(&data_dir)?;
-    let wal_dir = given.text("wal-dir");
+    let wal_dir = &flags.wal_dir;
     if !wal_dir.is_empty() && Path::new(wal_dir).exists() {
         return Err(Exit::failed(format!("wal-dir {wal_dir:?} exists")));
     }
-    let (backup, token) = (given.arg(0), given.text("initial-cluster-token").to_owned());
+    let (backup, token) = (given.arg(0), flags.initial_cluster_token.clone());
     Ok(RestorePlan { backup, data_dir, wal_dir: PathBuf::from(wal_dir), name, cluster, token, revision_bump })
 }
 
@@ -128,12 +141,12 @@ pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
     }
 }
 
-async fn restore(call: Call) -> Result<(), Exit> {
-    let plan = plan(&call)?;
+async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
+    let plan = plan(&given, &flags)?;
     let path = &plan.backup;
     fs::metadata(path).map_err(|e| Exit::failed(stat_error(path, &e)))?;
     let file = files::open_database(path).map_err(|e| Exit::failed(format!("{path}: {e}")))?;
-    if !call.given.is_on("skip-hash-check") {
+    if !flags.skip_hash_check {
         match backup::verify_digest(&*file) {
             Ok(true) => {}
             Ok(false) => return Err(Exit::failed("snapshot missing hash but --skip-hash-check=false")),
@@ -151,7 +164,7 @@ async fn restore(call: Call) -> Result<(), Exit> {
         }
     }
     result.map_err(|e| Exit::failed(format!("cannot restore {path}: {e:#}")))?;
-    if call.tool == "etcdutl" {
+    if given.tool == "etcdutl" {
         print_log_lines(&plan);
         return Ok(());
     }

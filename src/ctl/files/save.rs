@@ -8,15 +8,15 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{INTERRUPTED, code_name, write},
+};
 use actd_client::Client;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::restore;
-use crate::{
-    command::{Call, Command, Exit, INTERRUPTED},
-    files,
-    output::{code_name, write},
-};
+use crate::{connect::Call, files};
 
 pub static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a backup of a member").group(&[&SAVE]);
 
@@ -29,7 +29,7 @@ static SAVE: Command = Command::new(
     "save <filename>",
     "Writes a backup of a member to a file.\n\nFor example: snapshot save backup.db --endpoints=10.0.0.1:2379",
 )
-.remote(|call| Box::pin(save(call)));
+.remote(|| Task::new(save));
 
 /// The size of a database file is a multiple of `SECTOR_BYTES`. In a backup, a SHA-256 digest follows the database. So
 /// the size of a file shows whether the digest is missing.
@@ -50,7 +50,7 @@ async fn save(call: Call) -> Result<(), Exit> {
     let client = call.client_of(target).await?;
     let temp_path = format!("{path}.part");
     // Without the flag `--command-timeout`, the download has no time limit.
-    let limit = call.timeout().filter(|_| call.given.is_set("command-timeout"));
+    let limit = call.timeout().filter(|_| call.is_timeout_set);
     let download = download_backup(&client, &temp_path);
     let downloaded = match limit {
         Some(limit) => {

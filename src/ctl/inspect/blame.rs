@@ -1,33 +1,36 @@
 //! The command `blame`: shows who has changed a key, and when.
 
+use actd_cli::{Command, Exit, Task, exit::write, http::request};
+use clap::Args;
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::Value;
 
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    http::request,
-    output::{Format, write},
-};
+use crate::{connect::Call, output::Format};
 
 pub static BLAME: Command = Command::new(
     "blame KEY",
     "Shows who has created, changed or deleted a key, and when.\n\nChanges are shown until they are compacted. Each member \
      remembers who has written through it; members that run etcd do not.",
 )
-.flags(&[
-    Flag::switch("prefix", "shows the changes of all keys that begin with KEY"),
-    Flag::int("limit", "20", "maximum number of changes"),
-])
-.remote(|call| Box::pin(blame(call)));
+.remote(|| Task::with_flags(blame));
 
-async fn blame(call: Call) -> Result<(), Exit> {
+#[derive(Args)]
+struct BlameFlags {
+    /// shows the changes of all keys that begin with KEY
+    prefix: bool,
+    /// maximum number of changes
+    #[arg(default_value = "20")]
+    limit: i64,
+}
+
+async fn blame(call: Call, flags: BlameFlags) -> Result<(), Exit> {
     let [key] = &call.given.args[..] else { return Err(Exit::bad_args("expected: blame KEY")) };
     let format = Format::of(&call)?;
     let target = call.target().await?;
     // The client is only used to log in. Its token is sent with the request.
     let client = call.client_of(target.clone()).await?;
-    let (is_prefix, limit) = (call.given.is_on("prefix"), call.given.int("limit"));
+    let (is_prefix, limit) = (flags.prefix, flags.limit);
     let path = format!("/blame?key={}&prefix={is_prefix}&limit={limit}", percent_encode(key, NON_ALPHANUMERIC));
     let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
     if format == Format::Json {

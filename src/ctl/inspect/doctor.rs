@@ -6,6 +6,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use actd_cli::{
+    Command, Exit, Task,
+    connect::Target,
+    exit::write,
+    http::{NO_SUCH_PAGE, request, request_full_response},
+};
 use actd_client::{
     admin::{
         ClusterStatus, MemberStatus,
@@ -18,16 +24,12 @@ use actd_client::{
     pb::etcdserverpb::{StatusRequest, StatusResponse},
 };
 use actd_replica::peer::client::Versions;
+use clap::Args;
 use futures_util::future::join_all;
 use http::{Method, header};
 use serde::Serialize;
 
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    connect::Target,
-    http::{NO_SUCH_PAGE, request, request_full_response},
-    output::{Format, write},
-};
+use crate::{connect::Call, output::Format};
 
 pub static DOCTOR: Command = Command::new(
     "doctor",
@@ -35,8 +37,14 @@ pub static DOCTOR: Command = Command::new(
      While authentication is enabled, only root sees the prefixes behind problems.\n\n\
      Exit codes: 0 no problems, 1 warnings, 2 clients are affected now.",
 )
-.flags(&[Flag::switch_on("cluster", "also connect to the members that are not in --endpoints")])
-.remote(|call| Box::pin(doctor(call)));
+.remote(|| Task::with_flags(doctor));
+
+#[derive(Args)]
+struct DoctorFlags {
+    /// also connect to the members that are not in --endpoints
+    #[arg(default_value = "true")]
+    cluster: bool,
+}
 
 /// Exit code if clients are affected now.
 const CLIENTS_AFFECTED: u8 = 2;
@@ -301,8 +309,8 @@ fn add_port_problems(endpoint: &str, port: &(Option<f64>, Versions), uses_tls: b
     }
 }
 
-async fn doctor(call: Call) -> Result<(), Exit> {
-    let (format, is_whole_cluster) = (Format::of(&call)?, call.given.is_on("cluster"));
+async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
+    let (format, is_whole_cluster) = (Format::of(&call)?, flags.cluster);
     let target = call.target().await?;
     let (listed, prober) = (target.endpoints.clone(), Prober { call, target });
     let answers = join_all(listed.iter().map(|endpoint| prober.ask(endpoint))).await;

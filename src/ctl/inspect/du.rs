@@ -1,23 +1,19 @@
 //! The command `du`: shows which keys fill the store, like the tool of this name for disks.
 
+use actd_cli::{Command, Exit, Task, exit::write, go, http::request};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::Value;
 
-use crate::{
-    command::{Call, Command, Exit},
-    go,
-    http::request,
-    output::{Format, write},
-};
+use crate::{connect::Call, output::Format};
 
 pub static DU: Command = Command::new(
     "du [PREFIX]",
     "Shows which keys fill the store, and how fast they grow.\n\nFor example: du /registry/\n\
             Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are compacted.",
 )
-.remote(|call| Box::pin(du(call)));
+.remote(|| Task::new(du));
 
 /// Length of the bar of the largest child.
 const BAR_LEN: usize = 10;

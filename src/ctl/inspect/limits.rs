@@ -1,32 +1,34 @@
 //! The commands `actors` and `gates`: show the load of a member's actors and gates, and change their limits. A gate
 //! limits how many requests are in progress. The command `limit` does the same for the budgets of users and prefixes.
 
+use actd_cli::{Command, Exit, Task, exit::write, go, http::request};
+use actd_kit::go::GoDuration;
+use clap::Args;
 use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::top::format_seconds;
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    go,
-    http::request,
-    output::{Format, write},
-    table,
-};
+use crate::{connect::Call, output::Format, table};
 
 pub static ACTORS: Command = Command::new(
     "actors [set NAME KEY=VALUE...]",
     "Shows the load of a member's actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
             Settings are capacity, bytes, batch, and state (running, paused or draining).",
 )
-.flags(&[Flag::duration("watch", "0s", "time between updates of the output (0: print once)")])
-.remote(|call| Box::pin(actors(call)));
+.remote(|| Task::with_flags(actors));
+
+#[derive(Args)]
+struct ActorsFlags {
+    /// time between updates of the output (0: print once)
+    watch: GoDuration,
+}
 
 pub static GATES: Command = Command::new(
     "gates [set NAME KEY=VALUE...]",
     "Shows the limits for requests in progress, or changes them.\n\nFor example: gates set proposals slots=2000\n\
             Settings are slots and bytes.",
 )
-.remote(|call| Box::pin(gates(call)));
+.remote(|| Task::new(gates));
 
 pub static LIMIT: Command = Command::new(
     "limit [owner|prefix NAME KEY=VALUE...]",
@@ -35,7 +37,7 @@ pub static LIMIT: Command = Command::new(
      limit owner alice none\n\nAn owner is a user, the name in a certificate, or an address, as `top` shows them. Settings \
      of owners are requests_per_second, bytes_per_second and weight (100 is usual), those of prefixes are bytes and keys.",
 )
-.remote(|call| Box::pin(limit(call)));
+.remote(|| Task::new(limit));
 
 async fn get_json(call: &Call, path: &str) -> Result<Value, Exit> {
     let body = request(call.timeout(), &call.target().await?, None, (Method::GET, path), String::new()).await?;
@@ -104,12 +106,12 @@ fn actors_table(answer: &Value) -> String {
     shown
 }
 
-async fn actors(call: Call) -> Result<(), Exit> {
+async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
     let format = Format::of(&call)?;
     if change_settings_if_given(&call, "actors").await? {
         return Ok(());
     }
-    let interval = call.given.duration("watch").to_std();
+    let interval = flags.watch.to_std();
     loop {
         let answer = get_json(&call, "/actors").await?;
         let shown = if format == Format::Json { format!("{answer}\n") } else { actors_table(&answer) };

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Command, Exit, Task, go, http::request};
 use actd_client::admin::problems::{Problem, Severity};
+use actd_kit::go::GoDuration;
+use clap::Args;
 use http::Method;
 use ratatui::{
     Frame,
@@ -19,18 +22,20 @@ use ratatui::{
 };
 use serde_json::Value;
 
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    go,
-    http::request,
-};
+use crate::connect::Call;
 
 pub static TOP: Command = Command::new(
     "top",
     "Shows the load of a member, who causes it, and the bottleneck, as a live view.\n\nPress q to quit.",
 )
-.flags(&[Flag::duration("interval", "1s", "time between two updates")])
-.remote(|call| Box::pin(top(call)));
+.remote(|| Task::with_flags(top));
+
+#[derive(Args)]
+struct TopFlags {
+    /// time between two updates
+    #[arg(default_value = "1s")]
+    interval: GoDuration,
+}
 
 /// Maximum number of bars in the small chart of an actor's messages per second.
 const BARS_MAX: usize = 20;
@@ -251,9 +256,9 @@ fn owners_table(load_report: &Value, width: u16) -> Table<'static> {
     Table::new(rows, columns_that_fit(&[30, 9, 9, 8, 9, 9, 9], width)).header(headings).block(block)
 }
 
-async fn top(call: Call) -> Result<(), Exit> {
+async fn top(call: Call, flags: TopFlags) -> Result<(), Exit> {
     let target = call.target().await?;
-    let interval = call.given.duration("interval").to_std().max(Duration::from_millis(100));
+    let interval = flags.interval.to_std().max(Duration::from_millis(100));
     let mut state = ScreenData::default();
     let read = || request(call.timeout(), &target, None, (Method::GET, "/actors"), String::new());
     let parse =

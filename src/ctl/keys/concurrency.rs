@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Command, Exit, Task, exit::error_text};
 use actd_client::{
     Client, Election, Mutex, Session,
     pb::{
@@ -16,28 +17,38 @@ use actd_client::{
         record::KeyValue,
     },
 };
+use clap::Args;
 use tokio::{
     process::Command as Program,
     signal::unix::{Signal, SignalKind, signal},
 };
 
 use super::kv;
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    output::{Output, error_text},
-};
+use crate::{connect::Call, output::Output};
 
 pub static LOCK: Command = Command::new(
     "lock <lockname> [exec-command arg1 arg2 ...]",
     "Holds a lock while a program runs, or until this command is interrupted",
 )
-.flags(&[Flag::int("ttl", "10", "seconds after which the lock is released if this process crashes")])
-.remote(|call| Box::pin(lock(call)));
+.remote(|| Task::with_flags(lock));
+
+#[derive(Args)]
+struct LockFlags {
+    /// seconds after which the lock is released if this process crashes
+    #[arg(default_value = "10")]
+    ttl: i64,
+}
 
 pub static ELECT: Command =
     Command::new("elect <election-name> [proposal]", "Takes part in a leader election, or observes it")
-        .flags(&[Flag::switch("listen", "print the leader and each new one").short('l')])
-        .remote(|call| Box::pin(elect(call)));
+        .remote(|| Task::with_flags(elect));
+
+#[derive(Args)]
+struct ElectFlags {
+    /// print the leader and each new one
+    #[arg(short = 'l')]
+    listen: bool,
+}
 
 /// TTL of a candidate's lease. If the leader crashes, another candidate replaces it after this time.
 const ELECTION_TTL: Duration = Duration::from_secs(60);
@@ -80,13 +91,13 @@ async fn read_and_print_key(output: &Output, client: &Client, key: &[u8]) -> Res
     }
 }
 
-async fn lock(call: Call) -> Result<(), Exit> {
+async fn lock(call: Call, flags: LockFlags) -> Result<(), Exit> {
     let [name, program @ ..] = &call.given.args[..] else {
         return Err(Exit::bad_args("lock takes a lock name argument and an optional command to execute"));
     };
     let output = Output::of(&call)?;
     let (mut signals, client) = (Signals::new()?, call.client().await?);
-    let ttl = Duration::from_secs(call.given.int("ttl").unsigned_abs());
+    let ttl = Duration::from_secs(flags.ttl.unsigned_abs());
     let session = Session::new(&client, ttl).await?;
     let mut mutex = Mutex::new(&session, name);
     let locked = tokio::select! {
@@ -128,9 +139,9 @@ pub async fn run_program(program: &[OsString], variables: &[(&str, &OsStr)]) -> 
     }
 }
 
-async fn elect(call: Call) -> Result<(), Exit> {
+async fn elect(call: Call, flags: ElectFlags) -> Result<(), Exit> {
     let given = &call.given;
-    let listens = given.is_on("listen");
+    let listens = flags.listen;
     let (name, proposal) = match &given.args[..] {
         [name] if listens => (name, None),
         [name, proposal] if !listens => (name, Some(proposal)),

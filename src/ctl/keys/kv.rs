@@ -5,6 +5,11 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{
+    Arguments, Command, Exit, Task,
+    exit::{UNSUPPORTED_VALUE, write},
+    go,
+};
 use actd_client::{
     pb::etcdserverpb::{
         CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
@@ -13,12 +18,12 @@ use actd_client::{
     },
     prefix_end,
 };
+use clap::Args;
 
 use crate::{
-    backup::{self, past},
-    command::{Call, Command, Exit, Flag, ParsedArgs, UNSUPPORTED_VALUE},
-    go,
-    output::{Fields, Format, Output, decoded, write},
+    backup::past::{self, PastFlags},
+    connect::Call,
+    output::{Fields, Format, Output, decoded},
 };
 
 pub static PUT: Command = Command::new(
@@ -26,71 +31,108 @@ pub static PUT: Command = Command::new(
     "Writes a key.\n\nA value that begins with '-' needs '--' before it: put <key> -- <value>\n\
             Without a value, all of standard input is the value: cat file | put <key>",
 )
-.flags(&[
-    Flag::text("lease", "0", "lease to attach to the key, in hexadecimal"),
-    Flag::switch("prev-kv", "print the previous key and value"),
-    Flag::switch("ignore-value", "keep the current value of the key"),
-    Flag::switch("ignore-lease", "keep the current lease of the key"),
-])
-.remote(|call| Box::pin(put(call)));
+.remote(|| Task::with_flags(put));
 
-const GET_FLAGS: [Flag; 19] = [
-    Flag::text("consistency", "l", "l: linearizable, always the newest data; s: serializable, may be outdated"),
-    Flag::text("order", "", "order of the results: ASCEND or DESCEND"),
-    Flag::text("sort-by", "", "sort by CREATE, KEY, MODIFY, VALUE or VERSION"),
-    Flag::int("limit", "0", "maximum number of keys"),
-    Flag::switch("prefix", "all keys with this prefix"),
-    Flag::switch("from-key", "all keys from <key> on"),
-    Flag::int("rev", "0", "read the data as of this revision"),
-    Flag::switch("keys-only", "only keys, without their values"),
-    Flag::switch("count-only", "only the number of keys"),
-    Flag::switch("print-value-only", "print values without their keys, in the format simple"),
-    Flag::int("min-create-rev", "0", "only keys created at this revision or later"),
-    Flag::int("max-create-rev", "0", "only keys created at this revision or earlier"),
-    Flag::int("min-mod-rev", "0", "only keys changed at this revision or later"),
-    Flag::int("max-mod-rev", "0", "only keys changed at this revision or earlier"),
-    Flag::switch("stream", "read with the call RangeStream"),
-    past::AT,
-    past::BACKUP_URL,
-    backup::KEY_FILE,
-    backup::SERIES,
-];
-/// Number of flags at the end of [`GET_FLAGS`] that etcdctl does not have.
-const OWN_GET_FLAGS: usize = 4;
+#[derive(Args)]
+pub struct PutFlags {
+    /// lease to attach to the key, in hexadecimal
+    #[arg(default_value = "0")]
+    lease: String,
+    /// print the previous key and value
+    prev_kv: bool,
+    /// keep the current value of the key
+    ignore_value: bool,
+    /// keep the current lease of the key
+    ignore_lease: bool,
+}
 
-pub static GET: Command = get_command(GET_FLAGS.split_at(GET_FLAGS.len() - OWN_GET_FLAGS).0);
-pub static ACTDCTL_GET: Command = get_command(&GET_FLAGS);
+pub static GET: Command = Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
+    .remote(|| Task::with_flags(|call, flags| get(call, flags, None)));
 
-const fn get_command(flags: &'static [Flag]) -> Command {
-    Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
-        .flags(flags)
-        .remote(|call| Box::pin(get(call)))
+#[derive(Args)]
+pub struct GetFlags {
+    /// l: linearizable, always the newest data; s: serializable, may be outdated
+    #[arg(default_value = "l")]
+    consistency: String,
+    /// order of the results: ASCEND or DESCEND
+    order: String,
+    /// sort by CREATE, KEY, MODIFY, VALUE or VERSION
+    sort_by: String,
+    /// maximum number of keys
+    limit: i64,
+    /// all keys with this prefix
+    prefix: bool,
+    #[arg(help = "all keys from <key> on")]
+    from_key: bool,
+    /// read the data as of this revision
+    rev: i64,
+    /// only keys, without their values
+    keys_only: bool,
+    /// only the number of keys
+    count_only: bool,
+    /// print values without their keys, in the format simple
+    print_value_only: bool,
+    /// only keys created at this revision or later
+    min_create_rev: i64,
+    /// only keys created at this revision or earlier
+    max_create_rev: i64,
+    /// only keys changed at this revision or later
+    min_mod_rev: i64,
+    /// only keys changed at this revision or earlier
+    max_mod_rev: i64,
+    /// read with the call RangeStream
+    stream: bool,
+}
+
+pub static ACTDCTL_GET: Command = GET.remote(|| {
+    Task::with_flags(|call, flags: ActdctlGetFlags| get(call, flags.get, flags.at.map(|at| (at, flags.backup))))
+});
+
+#[derive(Args)]
+struct ActdctlGetFlags {
+    #[command(flatten)]
+    get: GetFlags,
+    /// read the data as of this time, such as '2026-12-23 12:03:07' or '10m ago'
+    at: Option<String>,
+    #[command(flatten)]
+    backup: PastFlags,
 }
 
 pub static DEL: Command = Command::new("del [options] <key> [range_end]", "Deletes a key or a range of keys")
-    .flags(&[
-        Flag::switch("prefix", "all keys with this prefix"),
-        Flag::switch("from-key", "all keys from <key> on"),
-        Flag::switch("prev-kv", "print the deleted keys and values"),
-        Flag::switch("range", "delete a range without a warning and a pause"),
-    ])
-    .remote(|call| Box::pin(del(call)));
+    .remote(|| Task::with_flags(del));
+
+#[derive(Args)]
+pub struct DelFlags {
+    /// all keys with this prefix
+    prefix: bool,
+    #[arg(help = "all keys from <key> on")]
+    from_key: bool,
+    /// print the deleted keys and values
+    prev_kv: bool,
+    /// delete a range without a warning and a pause
+    range: bool,
+}
 
 pub static COMPACTION: Command = Command::new(
     "compaction [options] <revision>",
     "Deletes the history before a revision\n\nactdctl also takes the word now, for all old revisions.",
 )
-.flags(&[Flag::switch("physical", "wait until the old revisions are gone from the disk")])
-.remote(|call| Box::pin(compaction(call)));
+.remote(|| Task::with_flags(compaction));
+
+#[derive(Args)]
+struct CompactionFlags {
+    /// wait until the old revisions are gone from the disk
+    physical: bool,
+}
 
 /// Pause before a range is deleted, so that the user can interrupt the command.
 const PAUSE_BEFORE_DELETION: Duration = Duration::from_secs(2);
 
 /// Creates the request of `put`. If the value is not an argument, it is read from `value_input`.
-pub fn put_request(given: &ParsedArgs, value_input: &mut dyn Read) -> Result<PutRequest, Exit> {
-    let lease = go::parse_int(given.text("lease"), 16)
+pub fn put_request(given: &Arguments, flags: &PutFlags, value_input: &mut dyn Read) -> Result<PutRequest, Exit> {
+    let lease = go::parse_int(&flags.lease, 16)
         .map_err(|e| Exit::bad_args(format!("bad lease ID ({e}), expecting ID in Hex")))?;
-    let ignore_value = given.is_on("ignore-value");
+    let ignore_value = flags.ignore_value;
     let Some(key) = given.args.first() else {
         return Err(Exit::bad_args("put command needs 1 argument and input from stdin or 2 arguments"));
     };
@@ -114,16 +156,15 @@ pub fn put_request(given: &ParsedArgs, value_input: &mut dyn Read) -> Result<Put
         key: key.clone().into(),
         value: value.into(),
         lease,
-        prev_kv: given.is_on("prev-kv"),
+        prev_kv: flags.prev_kv,
         ignore_value,
-        ignore_lease: given.is_on("ignore-lease"),
+        ignore_lease: flags.ignore_lease,
     })
 }
 
 /// Returns the first key and the end of the requested range. Reads them from the arguments and the flags `--prefix` and
 /// `--from-key`. `command` is the name of the command.
-fn key_range(given: &ParsedArgs, command: &str) -> Result<(Vec<u8>, Vec<u8>), Exit> {
-    let (is_prefix, is_from_key) = (given.is_on("prefix"), given.is_on("from-key"));
+fn key_range(given: &Arguments, command: &str, is_prefix: bool, is_from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Exit> {
     if given.args.is_empty() || given.args.len() > 2 && command == "del" {
         let text = format!("{command} command needs one argument as key and an optional argument as range_end");
         return Err(Exit::bad_args(text));
@@ -148,32 +189,31 @@ fn key_range(given: &ParsedArgs, command: &str) -> Result<(Vec<u8>, Vec<u8>), Ex
     Ok((key, given.args.get(1).cloned().unwrap_or_default()))
 }
 
-pub fn range_request(given: &ParsedArgs) -> Result<RangeRequest, Exit> {
+pub fn range_request(given: &Arguments, flags: &GetFlags) -> Result<RangeRequest, Exit> {
     let unsupported_value = |text: String| Exit::new(UNSUPPORTED_VALUE, text);
-    if given.is_on("keys-only") && given.is_on("count-only") {
+    if flags.keys_only && flags.count_only {
         return Err(Exit::bad_args("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
     }
-    let (key, range_end) = key_range(given, "get")?;
-    let target = match given.text("sort-by").to_uppercase().as_str() {
+    let (key, range_end) = key_range(given, "get", flags.prefix, flags.from_key)?;
+    let target = match flags.sort_by.to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(unsupported_value(format!("bad sort target {}", given.text("sort-by")))),
+        _ => return Err(unsupported_value(format!("bad sort target {}", flags.sort_by))),
     };
-    let order = match given.text("order").to_uppercase().as_str() {
+    let order = match flags.order.to_uppercase().as_str() {
         "" => SortOrder::None,
         // Keys are always returned in this order, so the server need not sort.
         "ASCEND" if target == SortTarget::Key => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(unsupported_value(format!("bad sort order {}", given.text("order")))),
+        _ => return Err(unsupported_value(format!("bad sort order {}", flags.order))),
     };
-    for (name, min_flag, max_flag) in
-        [("CreateRev", "min-create-rev", "max-create-rev"), ("ModRev", "min-mod-rev", "max-mod-rev")]
+    for (name, min, max) in
+        [("CreateRev", flags.min_create_rev, flags.max_create_rev), ("ModRev", flags.min_mod_rev, flags.max_mod_rev)]
     {
-        let (min, max) = (given.int(min_flag), given.int(max_flag));
         if max > 0 && min > max {
             return Err(unsupported_value(format!("getMin{name}(={min}) > getMax{name}(={max})")));
         }
@@ -181,23 +221,23 @@ pub fn range_request(given: &ParsedArgs) -> Result<RangeRequest, Exit> {
     Ok(RangeRequest {
         key: key.into(),
         range_end: range_end.into(),
-        limit: given.int("limit"),
-        revision: given.int("rev").max(0),
+        limit: flags.limit,
+        revision: flags.rev.max(0),
         sort_order: order.into(),
         sort_target: target.into(),
-        serializable: is_serializable(given)?,
-        keys_only: given.is_on("keys-only"),
-        count_only: given.is_on("count-only"),
-        min_mod_revision: given.int("min-mod-rev"),
-        max_mod_revision: given.int("max-mod-rev"),
-        min_create_revision: given.int("min-create-rev"),
-        max_create_revision: given.int("max-create-rev"),
+        serializable: is_serializable(&flags.consistency)?,
+        keys_only: flags.keys_only,
+        count_only: flags.count_only,
+        min_mod_revision: flags.min_mod_rev,
+        max_mod_revision: flags.max_mod_rev,
+        min_create_revision: flags.min_create_rev,
+        max_create_revision: flags.max_create_rev,
     })
 }
 
 /// Returns whether the flag `--consistency` requests a serializable read.
-pub fn is_serializable(given: &ParsedArgs) -> Result<bool, Exit> {
-    match given.text("consistency") {
+pub fn is_serializable(consistency: &str) -> Result<bool, Exit> {
+    match consistency {
         "l" => Ok(false),
         "s" => Ok(true),
         other => Err(Exit::new(UNSUPPORTED_VALUE, format!("unknown consistency flag {other:?}"))),
@@ -206,16 +246,16 @@ pub fn is_serializable(given: &ParsedArgs) -> Result<bool, Exit> {
 
 /// Creates the request of `del`. If the arguments contain the end of a range, prints a warning and waits, so that the
 /// user can interrupt the command. The flag `--range` skips the warning and the pause.
-pub async fn delete_request(given: &ParsedArgs) -> Result<DeleteRangeRequest, Exit> {
-    let (key, range_end) = key_range(given, "del")?;
-    if given.args.len() > 1 && !given.is_on("range") {
+pub async fn delete_request(given: &Arguments, flags: &DelFlags) -> Result<DeleteRangeRequest, Exit> {
+    let (key, range_end) = key_range(given, "del", flags.prefix, flags.from_key)?;
+    if given.args.len() > 1 && !flags.range {
         let (from, to) = (go::quote(&key), go::quote(&range_end));
         eprintln!(
             "Warning: Keys between {from} and {to} will be deleted. Interrupt within 2 seconds to stop this; --range skips the pause."
         );
         tokio::time::sleep(PAUSE_BEFORE_DELETION).await;
     }
-    Ok(DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: given.is_on("prev-kv") })
+    Ok(DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: flags.prev_kv })
 }
 
 pub fn append_put(output: &Output, out: &mut Vec<u8>, response: &PutResponse) {
@@ -259,48 +299,48 @@ pub fn delete_fields(fields: &mut Fields, response: &DeleteRangeResponse) {
     response.prev_kvs.iter().for_each(|kv| fields.kv("Prev", &decoded(kv)));
 }
 
-async fn put(call: Call) -> Result<(), Exit> {
-    let request = put_request(&call.given, &mut std::io::stdin())?;
+async fn put(call: Call, flags: PutFlags) -> Result<(), Exit> {
+    let request = put_request(&call.given, &flags, &mut std::io::stdin())?;
     let output = Output::of(&call)?;
     let response = call.client_with_timeout().await?.put_with(request).await?;
     let simple = |out: &mut Vec<u8>| append_put(&output, out, &response);
     output.show("PutResponse", &response, simple, Some(&|fields| put_fields(fields, &response)))
 }
 
-async fn get(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let request = range_request(given)?;
+/// `at` is the value of `--at`, and the backup that is read if the store no longer has this time.
+async fn get(call: Call, flags: GetFlags, at: Option<(String, PastFlags)>) -> Result<(), Exit> {
+    let request = range_request(&call.given, &flags)?;
     let output = Output::of(&call)?;
-    let only_values = given.is_on("print-value-only");
+    let only_values = flags.print_value_only;
     if request.count_only && output.format != Format::Fields {
         return Err(Exit::bad_args("--count-only is only for `--write-out=fields`"));
     }
     if only_values && output.format != Format::Simple {
         return Err(Exit::bad_args("print-value-only is only for `--write-out=simple`"));
     }
-    let response = match given.is_on("stream") {
-        _ if given.is_set(past::AT.name) => past::get(&call, request).await?,
-        true => call.client_with_timeout().await?.range_stream(request).await?,
-        false => call.client_with_timeout().await?.range(request).await?,
+    let response = match at {
+        Some((at, backup)) => past::get(&call, &at, &backup, request).await?,
+        None if flags.stream => call.client_with_timeout().await?.range_stream(request).await?,
+        None => call.client_with_timeout().await?.range(request).await?,
     };
     let simple = |out: &mut Vec<u8>| append_range(&output, out, &response, only_values);
     output.show("RangeResponse", &response, simple, Some(&|fields| range_fields(fields, &response)))
 }
 
-async fn del(call: Call) -> Result<(), Exit> {
-    let request = delete_request(&call.given).await?;
+async fn del(call: Call, flags: DelFlags) -> Result<(), Exit> {
+    let request = delete_request(&call.given, &flags).await?;
     let output = Output::of(&call)?;
     let response = call.client_with_timeout().await?.delete_range(request).await?;
     let simple = |out: &mut Vec<u8>| append_delete(&output, out, &response);
     output.show("DeleteRangeResponse", &response, simple, Some(&|fields| delete_fields(fields, &response)))
 }
 
-async fn compaction(call: Call) -> Result<(), Exit> {
+async fn compaction(call: Call, flags: CompactionFlags) -> Result<(), Exit> {
     if call.given.args.len() != 1 {
         return Err(Exit::bad_args("compaction command needs 1 argument"));
     }
     let given = match &*call.given.arg(0) {
-        "now" if call.tool == "actdctl" => None,
+        "now" if call.given.tool == "actdctl" => None,
         text => Some(go::parse_int(text, 10).map_err(Exit::failed)?),
     };
     let client = call.client_with_timeout().await?;
@@ -312,7 +352,7 @@ async fn compaction(call: Call) -> Result<(), Exit> {
             client.range(count).await?.header.map_or(0, |header| header.revision)
         }
     };
-    let request = CompactionRequest { revision, physical: call.given.is_on("physical") };
+    let request = CompactionRequest { revision, physical: flags.physical };
     client.compact(request).await?;
     write(format!("compacted revision {revision}\n").as_bytes())
 }

@@ -2,14 +2,19 @@
 
 use std::io::Write;
 
+use actd_cli::{
+    Command, Exit, Task,
+    exit::{NO_CONNECTION, error_text, write},
+    go,
+};
 use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use clap::Args;
 
 use crate::{
-    command::{Call, Command, Exit, Flag, NO_CONNECTION},
-    go,
-    output::{Format, Output, error_text, header_json_fields, write},
+    connect::Call,
+    output::{Format, Output, header_json_fields},
 };
 
 pub static LEASE: Command = Command::new("lease", "Grants, renews and revokes leases").group(&[
@@ -20,22 +25,32 @@ pub static LEASE: Command = Command::new("lease", "Grants, renews and revokes le
     &TIMETOLIVE,
 ]);
 
-static GRANT: Command = Command::new("grant <ttl>", "Creates a lease that expires after <ttl> seconds")
-    .remote(|call| Box::pin(grant(call)));
+static GRANT: Command =
+    Command::new("grant <ttl>", "Creates a lease that expires after <ttl> seconds").remote(|| Task::new(grant));
 
 static KEEP_ALIVE: Command =
     Command::new("keep-alive [options] <leaseID>", "Renews a lease until the command is interrupted")
-        .flags(&[Flag::switch("once", "renew the lease once")])
-        .remote(|call| Box::pin(keep_alive(call)));
+        .remote(|| Task::with_flags(keep_alive));
 
-static LIST: Command = Command::new("list", "Lists all leases").remote(|call| Box::pin(list(call)));
+#[derive(Args)]
+struct KeepAliveFlags {
+    /// renew the lease once
+    once: bool,
+}
+
+static LIST: Command = Command::new("list", "Lists all leases").remote(|| Task::new(list));
 
 static REVOKE: Command =
-    Command::new("revoke <leaseID>", "Revokes a lease and deletes its keys").remote(|call| Box::pin(revoke(call)));
+    Command::new("revoke <leaseID>", "Revokes a lease and deletes its keys").remote(|| Task::new(revoke));
 
 static TIMETOLIVE: Command = Command::new("timetolive <leaseID> [options]", "Shows the remaining time of a lease")
-    .flags(&[Flag::switch("keys", "also list its keys")])
-    .remote(|call| Box::pin(time_to_live(call)));
+    .remote(|| Task::with_flags(time_to_live));
+
+#[derive(Args)]
+struct TimeToLiveFlags {
+    /// also list its keys
+    keys: bool,
+}
 
 /// Parses the only argument as a lease ID. Fails with `text` if there are more or fewer arguments.
 fn lease_id(call: &Call, text: &str) -> Result<i64, Exit> {
@@ -84,9 +99,9 @@ async fn revoke(call: Call) -> Result<(), Exit> {
     output.show("LeaseRevokeResponse", &revoked, simple, Some(&|fields| fields.header(revoked.header.as_ref())))
 }
 
-async fn time_to_live(call: Call) -> Result<(), Exit> {
+async fn time_to_live(call: Call, flags: TimeToLiveFlags) -> Result<(), Exit> {
     let id = lease_id(&call, "lease timetolive command needs lease ID as argument")?;
-    let (output, shows_keys) = (Output::of(&call)?, call.given.is_on("keys"));
+    let (output, shows_keys) = (Output::of(&call)?, flags.keys);
     let request = LeaseTimeToLiveRequest { id, keys: shows_keys };
     let lease = call.client().await?.lease_time_to_live(request).await.map_err(connection_error)?;
     if output.format == Format::Json {
@@ -147,7 +162,7 @@ async fn list(call: Call) -> Result<(), Exit> {
     )
 }
 
-async fn keep_alive(call: Call) -> Result<(), Exit> {
+async fn keep_alive(call: Call, flags: KeepAliveFlags) -> Result<(), Exit> {
     let id = lease_id(&call, "lease keep-alive command needs lease ID as argument")?;
     let output = Output::of(&call)?;
     let show = |lease: &LeaseKeepAliveResponse| {
@@ -169,7 +184,7 @@ async fn keep_alive(call: Call) -> Result<(), Exit> {
         )
     };
     let client = call.client().await?;
-    if call.given.is_on("once") {
+    if flags.once {
         return show(&client.lease_keep_alive_once(id).await.map_err(connection_error)?);
     }
     let mut renewals = client.lease_keep_alive(id);

@@ -2,21 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use actd_cli::{Command, Exit, Task, exit::write, http::request};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
         Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, response_op::Response,
     },
 };
+use clap::Args;
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
-use crate::{
-    command::{Call, Command, Exit, Flag},
-    http::request,
-    output::{decoded, write},
-};
+use crate::{connect::Call, output::decoded};
 
 pub static MIGRATE_V2: Command = Command::new(
     "migrate-v2",
@@ -25,11 +23,16 @@ pub static MIGRATE_V2: Command = Command::new(
      too. The first endpoint must serve the v2 API (--enable-v2).\n\nFor example: migrate-v2 --prefix=/services \
      --dry-run",
 )
-.flags(&[
-    Flag::text("prefix", "/", "directory of the v2 API to copy"),
-    Flag::switch("dry-run", "only show what would be done"),
-])
-.remote(|call| Box::pin(migrate(call)));
+.remote(|| Task::with_flags(migrate));
+
+#[derive(Args)]
+struct MigrateFlags {
+    /// directory of the v2 API to copy
+    #[arg(default_value = "/")]
+    prefix: String,
+    /// only show what would be done
+    dry_run: bool,
+}
 
 /// Maximum number of keys in one transaction.
 const KEYS_PER_TXN: usize = 64;
@@ -89,12 +92,12 @@ struct Report {
     different: usize,
 }
 
-async fn migrate(call: Call) -> Result<(), Exit> {
+async fn migrate(call: Call, flags: MigrateFlags) -> Result<(), Exit> {
     let (given, target) = (&call.given, call.target().await?);
     if !given.args.is_empty() {
         return Err(Exit::bad_args("migrate-v2 takes no arguments"));
     }
-    let (prefix, is_dry_run) = (given.text("prefix").trim_matches('/'), given.is_on("dry-run"));
+    let (prefix, is_dry_run) = (flags.prefix.trim_matches('/'), flags.dry_run);
     let names = prefix.split('/').filter(|name| !name.is_empty());
     let path: String = names.map(|name| format!("/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
     // The parameter `hidden` makes actd also return hidden keys, whose names begin with `_`. etcd ignores this

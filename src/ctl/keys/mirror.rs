@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write};
 use actd_client::{
     Client,
     pb::{
@@ -13,32 +14,47 @@ use actd_client::{
     },
     prefix_end,
 };
+use clap::Args;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
-    command::{Call, Command, Exit, Flag},
-    connect::{Target, name_and_password},
-    output::{decoded, decoded_event, write},
+    connect::{Call, name_and_password},
+    output::{decoded, decoded_event},
 };
 
 pub static MAKE_MIRROR: Command = Command::new(
     "make-mirror [options] <destination>",
     "Copies keys to another cluster, and keeps the copies up to date until it is stopped",
 )
-.flags(&[
-    Flag::text("prefix", "", "only keys with this prefix"),
-    Flag::text("dest-prefix", "", "replace --prefix with this prefix in the copies"),
-    Flag::switch("no-dest-prefix", "remove --prefix from the copied keys"),
-    Flag::int("rev", "0", "copy only changes from this revision on, without the keys that exist already"),
-    Flag::uint("max-txn-ops", "128", "maximum number of changes in one transaction"),
-    Flag::text("dest-cert", "", "file with the client's TLS certificate for the destination"),
-    Flag::text("dest-key", "", "file with the private key of --dest-cert"),
-    Flag::text("dest-cacert", "", "file with the CA certificates that verify the destination"),
-    Flag::switch_on("dest-insecure-transport", "connect to the destination without TLS"),
-    Flag::text("dest-user", "", "name[:password] at the destination"),
-    Flag::text("dest-password", "", "password at the destination"),
-])
-.remote(|call| Box::pin(mirror(call)));
+.remote(|| Task::with_flags(mirror));
+
+#[derive(Args)]
+struct MirrorFlags {
+    /// only keys with this prefix
+    prefix: String,
+    /// replace --prefix with this prefix in the copies
+    dest_prefix: Option<String>,
+    /// remove --prefix from the copied keys
+    no_dest_prefix: bool,
+    /// copy only changes from this revision on, without the keys that exist already
+    rev: i64,
+    /// maximum number of changes in one transaction
+    #[arg(default_value = "128")]
+    max_txn_ops: u64,
+    /// file with the client's TLS certificate for the destination
+    dest_cert: String,
+    /// file with the private key of --dest-cert
+    dest_key: String,
+    /// file with the CA certificates that verify the destination
+    dest_cacert: String,
+    /// connect to the destination without TLS
+    #[arg(default_value = "true")]
+    dest_insecure_transport: bool,
+    #[arg(help = "name[:password] at the destination")]
+    dest_user: String,
+    /// password at the destination
+    dest_password: String,
+}
 
 /// Number of keys that one request reads while [`Mirror::copy`] copies all keys.
 const KEYS_PER_PAGE: i64 = 1000;
@@ -56,35 +72,35 @@ struct Mirror {
     copied: u64,
 }
 
-async fn mirror(call: Call) -> Result<(), Exit> {
+async fn mirror(call: Call, flags: MirrorFlags) -> Result<(), Exit> {
     let given = &call.given;
     if given.args.len() != 1 {
         return Err(Exit::bad_args("make-mirror takes one destination argument"));
     }
-    if given.is_set("dest-prefix") && given.is_on("no-dest-prefix") {
+    if flags.dest_prefix.is_some() && flags.no_dest_prefix {
         let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
         return Err(Exit::bad_args(text));
     }
     let destination = Target {
         endpoints: vec![given.arg(0)],
-        cert: given.text("dest-cert").to_owned(),
-        key: given.text("dest-key").to_owned(),
-        cacert: given.text("dest-cacert").to_owned(),
-        insecure_transport: given.is_on("dest-insecure-transport"),
-        user: name_and_password(given.text("dest-user"), given.text("dest-password"), "Destination Password: ")?,
+        cert: flags.dest_cert.clone(),
+        key: flags.dest_key.clone(),
+        cacert: flags.dest_cacert.clone(),
+        insecure_transport: flags.dest_insecure_transport,
+        user: name_and_password(&flags.dest_user, &flags.dest_password, "Destination Password: ")?,
         ..Target::default()
     };
-    let (prefix, new_prefix) = (given.text("prefix"), given.text("dest-prefix"));
-    let new_prefix = if new_prefix.is_empty() && !given.is_on("no-dest-prefix") { prefix } else { new_prefix };
+    let (prefix, new_prefix) = (flags.prefix.as_str(), flags.dest_prefix.as_deref().unwrap_or_default());
+    let new_prefix = if new_prefix.is_empty() && !flags.no_dest_prefix { prefix } else { new_prefix };
     let mut mirror = Mirror {
         source: call.client().await?,
         destination: call.client_of(destination).await?,
         prefix: prefix.as_bytes().to_vec(),
         new_prefix: new_prefix.as_bytes().to_vec(),
-        txn_ops_max: usize::try_from(given.uint("max-txn-ops")).unwrap_or(usize::MAX).max(1),
+        txn_ops_max: usize::try_from(flags.max_txn_ops).unwrap_or(usize::MAX).max(1),
         copied: 0,
     };
-    let next_revision = match given.int("rev") {
+    let next_revision = match flags.rev {
         0 | 1 => mirror.copy().await? + 1,
         revision => revision,
     };

@@ -3,17 +3,18 @@
 
 use std::io::{self, BufRead, Write};
 
+use actd_cli::{Command, Exit, Task, exit::BAD_INPUT, go, parse_line};
 use actd_client::pb::etcdserverpb::{
     Compare, RequestOp, TxnRequest, TxnResponse,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op::Request,
     response_op::Response,
 };
+use clap::Args;
 
 use super::kv;
 use crate::{
-    command::{BAD_INPUT, Call, Command, Exit, Flag, parse_line},
-    go,
+    connect::Call,
     output::{Fields, Output},
 };
 
@@ -24,8 +25,14 @@ pub static TXN: Command = Command::new(
             value(\"greeting\") = \"hello\"\n\n  put greeting bye\n\n  get greeting\n\n\
             Comparisons have the targets create, mod, version, value and lease.",
 )
-.flags(&[Flag::switch("interactive", "ask for each part").short('i')])
-.remote(|call| Box::pin(txn(call)));
+.remote(|| Task::with_flags(txn));
+
+#[derive(Args)]
+struct TxnFlags {
+    /// ask for each part
+    #[arg(short = 'i')]
+    interactive: bool,
+}
 
 fn bad_input(text: impl Into<String>) -> Exit {
     Exit::new(BAD_INPUT, text)
@@ -136,14 +143,23 @@ async fn parse_request(line: &[u8]) -> Result<RequestOp, Exit> {
     let name = String::from_utf8_lossy(&words.remove(0)).into_owned();
     let command = [&kv::PUT, &kv::GET, &kv::DEL].into_iter().find(|command| command.name().starts_with(&name));
     let command = command.ok_or_else(invalid)?;
-    let given = parse_line(command, words).map_err(|reason| {
+    let invalid_flags = |reason| {
         eprintln!("{reason}");
         invalid()
-    })?;
+    };
     let request = match command.name() {
-        "put" => Request::RequestPut(kv::put_request(&given, &mut io::empty())?),
-        "get" => Request::RequestRange(kv::range_request(&given)?),
-        _ => Request::RequestDeleteRange(kv::delete_request(&given).await?),
+        "put" => {
+            let (given, flags) = parse_line(words, false).map_err(invalid_flags)?;
+            Request::RequestPut(kv::put_request(&given, &flags, &mut io::empty())?)
+        }
+        "get" => {
+            let (given, flags) = parse_line(words, false).map_err(invalid_flags)?;
+            Request::RequestRange(kv::range_request(&given, &flags)?)
+        }
+        _ => {
+            let (given, flags) = parse_line(words, false).map_err(invalid_flags)?;
+            Request::RequestDeleteRange(kv::delete_request(&given, &flags).await?)
+        }
     };
     Ok(RequestOp { request: Some(request) })
 }
@@ -196,12 +212,12 @@ fn txn_fields(fields: &mut Fields, response: &TxnResponse) {
     }
 }
 
-async fn txn(call: Call) -> Result<(), Exit> {
+async fn txn(call: Call, flags: TxnFlags) -> Result<(), Exit> {
     if !call.given.args.is_empty() {
         return Err(Exit::bad_args("txn command does not accept argument"));
     }
     let output = Output::of(&call)?;
-    let request = read_transaction(&mut io::BufReader::new(io::stdin()), call.given.is_on("interactive")).await?;
+    let request = read_transaction(&mut io::BufReader::new(io::stdin()), flags.interactive).await?;
     let response = call.client().await?.txn(request).await?;
     let append_txn = |out: &mut Vec<u8>| append_txn(&output, out, &response);
     output.show("TxnResponse", &response, append_txn, Some(&|fields| txn_fields(fields, &response)))

@@ -2,6 +2,12 @@
 
 use std::{ffi::OsString, io::BufRead, process::Command as Program};
 
+use actd_cli::{
+    Arguments, Command, Exit, Task,
+    exit::{BAD_INPUT, FAILED, INTERRUPTED, error_text, write},
+    go::quote,
+    parse_line,
+};
 use actd_client::{
     Client,
     pb::{
@@ -10,13 +16,13 @@ use actd_client::{
     },
     prefix_end,
 };
+use clap::Args;
 use tokio::sync::mpsc;
 
 use super::txn::split_words;
 use crate::{
-    command::{BAD_INPUT, Call, Command, Exit, FAILED, Flag, INTERRUPTED, ParsedArgs, parse_line},
-    go::quote,
-    output::{Fields, Format, Output, decoded_event, json, json_string, write},
+    connect::Call,
+    output::{Fields, Format, Output, decoded_event, json, json_string},
 };
 
 pub static WATCH: Command = Command::new(
@@ -24,15 +30,23 @@ pub static WATCH: Command = Command::new(
     "Prints changes of keys while they happen.\n\nA program after '--' runs for each change. It gets the change in the \
             variables\nETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.",
 )
-.flags(&[
-    Flag::switch("interactive", "read watches from standard input").short('i'),
-    Flag::int("rev", "0", "begin with the changes of this revision"),
-    Flag::switch("prefix", "all keys with this prefix"),
-    Flag::switch("prev-kv", "also print the previous key and value"),
-    Flag::switch("progress-notify", "let the server report its revision at regular intervals"),
-])
 .runs_program()
-.remote(|call| Box::pin(watch(call)));
+.remote(|| Task::with_flags(watch));
+
+#[derive(Args)]
+struct WatchFlags {
+    /// read watches from standard input
+    #[arg(short = 'i')]
+    interactive: bool,
+    /// begin with the changes of this revision
+    rev: i64,
+    /// all keys with this prefix
+    prefix: bool,
+    /// also print the previous key and value
+    prev_kv: bool,
+    /// let the server report its revision at regular intervals
+    progress_notify: bool,
+}
 
 /// A requested watch, and the program to run for each change.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +57,12 @@ struct WatchCommand {
 
 /// Creates the watch request from the command line. `env_key` and `env_end` are the values of the environment variables
 /// `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`. Fails with etcdctl's error text.
-fn watch_command(given: &ParsedArgs, env_key: Option<&str>, env_end: Option<&str>) -> Result<WatchCommand, String> {
+fn watch_command(
+    given: &Arguments,
+    flags: &WatchFlags,
+    env_key: Option<&str>,
+    env_end: Option<&str>,
+) -> Result<WatchCommand, String> {
     let program = given.program.clone().unwrap_or_default();
     if given.program.as_ref().is_some_and(Vec::is_empty) {
         return Err("bad number of arguments (found separator --, but no commands)".to_owned());
@@ -59,7 +78,7 @@ fn watch_command(given: &ParsedArgs, env_key: Option<&str>, env_end: Option<&str
         (None, None) => given.args.clone(),
     };
     let [key, rest @ ..] = &args[..] else { return Err("bad number of arguments".to_owned()) };
-    let is_prefix = given.is_on("prefix");
+    let is_prefix = flags.prefix;
     let (key, range_end) = match rest {
         [] if is_prefix && key.is_empty() => (vec![0], vec![0]),
         [] if is_prefix => (key.clone(), prefix_end(key)),
@@ -71,9 +90,9 @@ fn watch_command(given: &ParsedArgs, env_key: Option<&str>, env_end: Option<&str
     let create = WatchCreateRequest {
         key: key.into(),
         range_end: range_end.into(),
-        start_revision: given.int("rev"),
-        prev_kv: given.is_on("prev-kv"),
-        progress_notify: given.is_on("progress-notify"),
+        start_revision: flags.rev,
+        prev_kv: flags.prev_kv,
+        progress_notify: flags.progress_notify,
         ..Default::default()
     };
     Ok(WatchCommand { create, program })
@@ -182,14 +201,15 @@ fn run_program(program: &[OsString], revision: i64, event: &Event) -> Result<(),
     Err(Exit { code: FAILED, ..Exit::default() })
 }
 
-async fn watch(call: Call) -> Result<(), Exit> {
+async fn watch(call: Call, flags: WatchFlags) -> Result<(), Exit> {
     let output = Output::of(&call)?;
     let env_key = env_variable("ETCDCTL_WATCH_KEY");
     let env_end = env_variable("ETCDCTL_WATCH_RANGE_END");
-    if call.given.is_on("interactive") {
+    if flags.interactive {
         return run_interactive(&call, output, env_key.as_deref(), env_end.as_deref()).await;
     }
-    let watch_command = watch_command(&call.given, env_key.as_deref(), env_end.as_deref()).map_err(Exit::bad_args)?;
+    let watch_command =
+        watch_command(&call.given, &flags, env_key.as_deref(), env_end.as_deref()).map_err(Exit::bad_args)?;
     let mut watch = call.client().await?.watch_responses(watch_command.create).ends_without_leader();
     loop {
         let response = watch.next().await.map_err(print_watch_error)?;
@@ -199,7 +219,7 @@ async fn watch(call: Call) -> Result<(), Exit> {
 
 /// Prints the gRPC error that has ended a watch, and returns the error with which the command exits.
 fn print_watch_error(error: actd_client::Error) -> Exit {
-    eprintln!("watch was canceled ({})", crate::output::error_text(&error));
+    eprintln!("watch was canceled ({})", error_text(&error));
     Exit::new(INTERRUPTED, "watch is canceled by the server")
 }
 
@@ -261,12 +281,12 @@ fn parse_watch_line(line: &[u8], env_key: Option<&str>, env_end: Option<&str>) -
         Some(b"progress") => return Ok(InputLine::Progress),
         Some(b"watch") => {
             words.remove(0);
-            let given = parse_line(&WATCH, words).map_err(Exit::bad_args)?;
+            let (given, flags) = parse_line(words, true).map_err(Exit::bad_args)?;
             if given.args.is_empty() && env_key.is_none() {
                 eprintln!("Invalid command {text} (command type or key is not provided)");
                 return Ok(InputLine::Invalid);
             }
-            match watch_command(&given, env_key, env_end) {
+            match watch_command(&given, &flags, env_key, env_end) {
                 Ok(watch_command) => return Ok(InputLine::Watch(Box::new(watch_command))),
                 // If both `range_end` and `--prefix` are given, print the error and continue. No other error begins
                 // with a backquote.
@@ -312,8 +332,8 @@ mod tests {
     use super::*;
 
     fn parsed(line: &str, key: Option<&str>, end: Option<&str>) -> Result<WatchCommand, String> {
-        let given = parse_line(&WATCH, split_words(line.as_bytes()).unwrap()).unwrap();
-        watch_command(&given, key, end)
+        let (given, flags) = parse_line(split_words(line.as_bytes()).unwrap(), true).unwrap();
+        watch_command(&given, &flags, key, end)
     }
 
     #[test]

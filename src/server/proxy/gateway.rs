@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Arguments, Command, Exit, Task};
 use actd_client::names;
-use actd_ctl::command::{Call, Command, Exit, Flag};
-use actd_kit::{actor::spawn_task, web::listen::accept_next};
+use actd_kit::{actor::spawn_task, go::GoDuration, web::listen::accept_next};
+use clap::Args;
 use futures_util::future::join_all;
 use tokio::{
     io::copy_bidirectional,
@@ -20,35 +21,33 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{DISCOVERY, DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN};
+use super::{CommonFlags, start_log};
 
 /// Time limit for a new attempt to connect to an unreachable member. The limit includes the lookup of the member's host
 /// name, which takes long if a name server does not answer.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub static START: Command = Command::new("start", "Starts the gateway")
-    .flags(&[
-        LISTEN,
-        ENDPOINTS,
-        DISCOVERY,
-        DISCOVERY_NAME,
-        INSECURE_DISCOVERY,
-        Flag::text("trusted-ca-file", "", "file with the CA certificates that verify members from SRV records"),
-        Flag::duration("retry-delay", "1m0s", "time after which a member that failed is tried again"),
-    ])
-    .local(|call| Box::pin(start(call)));
+pub static START: Command = Command::new("start", "Starts the gateway").local(|| Task::with_flags(start));
+
+#[derive(Args)]
+struct Flags {
+    #[command(flatten)]
+    common: CommonFlags,
+    /// file with the CA certificates that verify members from SRV records
+    trusted_ca_file: String,
+    /// time after which a member that failed is tried again
+    #[arg(default_value = "1m0s")]
+    retry_delay: GoDuration,
+}
 
 struct Member {
     address: String,
     is_reachable: AtomicBool,
 }
 
-async fn start(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let mut members = call.discover_endpoints().await?;
-    if members.is_empty() {
-        members = given.list("endpoints");
-    }
+async fn start(_: Arguments, flags: Flags) -> Result<(), Exit> {
+    start_log("info")?;
+    let members = flags.common.members().await?;
     let parse_address = |endpoint: &String| {
         let address = endpoint.split_once("://").map_or(&endpoint[..], |(_, rest)| rest);
         let has_port =
@@ -56,7 +55,7 @@ async fn start(call: Call) -> Result<(), Exit> {
         has_port.then(|| address.to_owned()).ok_or_else(|| Exit::failed(format!("error parsing endpoint {endpoint:?}")))
     };
     let members = members.iter().map(parse_address).collect::<Result<Vec<_>, _>>()?;
-    let listen = given.text("listen-addr");
+    let listen = &flags.common.listen_addr;
     let listen_addresses =
         names::resolve(listen).await.map_err(|_| Exit::failed(format!("failed to resolve listen host: {listen}")))?;
     for member in &members {
@@ -78,7 +77,7 @@ async fn start(call: Call) -> Result<(), Exit> {
         .map_err(|e| Exit::failed(format!("cannot listen on {listen}: {e}")))?;
     tracing::info!(endpoints = ?members, "ready to proxy client requests");
     let members = members.into_iter().map(|address| Member { address, is_reachable: AtomicBool::new(true) });
-    serve(listener, members.collect(), given.duration("retry-delay").to_std()).await
+    serve(listener, members.collect(), flags.retry_delay.to_std()).await
 }
 
 async fn serve(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration) -> Result<(), Exit> {

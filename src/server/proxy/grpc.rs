@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{Arguments, Command, Exit, Task, connect::Target, split_list};
 use actd_client::{
     Client, Error, Options,
     pb::etcdserverpb::{
@@ -14,13 +15,9 @@ use actd_client::{
     },
     tls::{self, Acceptor, Connector, ListenerKind},
 };
-use actd_ctl::{
-    command::{Call, Command, Exit, Flag},
-    connect::Target,
-};
 use actd_kit::{
     actor::spawn_task,
-    go::Url,
+    go::{GoDuration, Url},
     web::{
         self, AnySocket, Response,
         clients::{self, Clients},
@@ -29,6 +26,7 @@ use actd_kit::{
     },
 };
 use bytes::Bytes;
+use clap::Args;
 use futures_util::future::{Either, ready};
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
@@ -37,11 +35,12 @@ use tokio::sync::mpsc;
 use tonic::{Status, body::Body, codegen::Service, metadata::AsciiMetadataValue};
 
 use super::{
-    DISCOVERY, DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN,
+    CommonFlags,
     cache::Cache,
     kv::{ClearOnDrop, ReadCache, write_and_invalidate},
     lease::{self, Renewal},
     members::{self, ListedProxies},
+    start_log,
     watch::WatchGroups,
 };
 use crate::{
@@ -52,49 +51,92 @@ use crate::{
     },
 };
 
-pub static START: Command = Command::new("start", "Starts the gRPC proxy")
-    .flags(&[
-        LISTEN,
-        ENDPOINTS,
-        Flag::duration("endpoints-auto-sync-interval", "0s", "time between updates of the endpoints (0: none)"),
-        DISCOVERY,
-        DISCOVERY_NAME,
-        INSECURE_DISCOVERY,
-        Flag::text("advertise-client-url", "127.0.0.1:23790", "address that clients see in the list of members"),
-        Flag::text("resolver-prefix", "", "prefix of the keys with which proxies register"),
-        Flag::int("resolver-ttl", "0", "seconds after which the registration of a stopped proxy expires"),
-        Flag::text("namespace", "", "prefix that the proxy adds to all keys; clients do not see it"),
-        Flag::text("metrics-addr", "", "additional address (URL) for metrics and health checks"),
-        Flag::switch("enable-pprof", "no effect"),
-        Flag::text("data-dir", "default.proxy", "directory for the certificate of --auto-tls"),
-        Flag::int("max-send-bytes", "1572864", "largest request to the cluster in bytes"),
-        Flag::int("max-recv-bytes", "2147483647", "largest response of the cluster in bytes"),
-        Flag::duration("dial-keepalive-time", "0s", "time between pings to the cluster (0: none)"),
-        Flag::duration("dial-keepalive-timeout", "20s", "time limit for the cluster's responses to pings"),
-        Flag::switch("permit-without-stream", "no effect: idle connections are checked as well"),
-        Flag::duration("grpc-keepalive-min-time", "5s", "shortest allowed time between pings of a client"),
-        Flag::duration("grpc-keepalive-interval", "2h0m0s", "time between pings to clients (0: none)"),
-        Flag::duration("grpc-keepalive-timeout", "20s", "time limit for the clients' responses to pings"),
-        Flag::uint("max-concurrent-streams", "4294967295", "maximum number of calls in progress on one connection"),
-        Flag::text("cert", "", "file with the certificate that the proxy presents to the cluster"),
-        Flag::text("key", "", "file with the private key of --cert"),
-        Flag::text("cacert", "", "file with the CA certificates that verify the cluster"),
-        Flag::switch("insecure-skip-tls-verify", "accept any certificate of the cluster (only for tests)"),
-        Flag::text("cert-file", "", "file with the certificate for clients"),
-        Flag::text("key-file", "", "file with the private key of --cert-file"),
-        Flag::text("trusted-ca-file", "", "file with the CA certificates that verify clients"),
-        Flag::text("client-crl-file", "", "file with revoked certificates of clients"),
-        Flag::switch("auto-tls", "use a self-signed certificate for clients"),
-        Flag::uint("self-signed-cert-validity", "1", "years for which the self-signed certificate is valid"),
-        Flag::list("listen-cipher-suites", "", "cipher suites for clients with TLS 1.2"),
-        Flag::text("tls-min-version", "TLS1.2", "oldest TLS version for clients"),
-        Flag::text("tls-max-version", "", "newest TLS version for clients"),
-        Flag::switch("experimental-serializable-ordering", "no effect: responses from the cache may be outdated"),
-        Flag::text("experimental-leasing-prefix", "", "not supported"),
-        Flag::switch("experimental-enable-grpc-logging", "no effect"),
-        Flag::switch("debug", "log debug messages"),
-    ])
-    .local(|call| Box::pin(start(call)));
+pub static START: Command = Command::new("start", "Starts the gRPC proxy").local(|| Task::with_flags(start));
+
+#[derive(Args)]
+struct Flags {
+    #[command(flatten)]
+    common: CommonFlags,
+    /// time between updates of the endpoints (0: none)
+    endpoints_auto_sync_interval: GoDuration,
+    /// address that clients see in the list of members
+    #[arg(default_value = "127.0.0.1:23790")]
+    advertise_client_url: String,
+    /// prefix of the keys with which proxies register
+    resolver_prefix: String,
+    /// seconds after which the registration of a stopped proxy expires
+    resolver_ttl: i64,
+    /// prefix that the proxy adds to all keys; clients do not see it
+    namespace: String,
+    /// additional address (URL) for metrics and health checks
+    metrics_addr: String,
+    /// no effect
+    enable_pprof: bool,
+    /// directory for the certificate of --auto-tls
+    #[arg(default_value = "default.proxy")]
+    data_dir: String,
+    /// largest request to the cluster in bytes
+    #[arg(default_value = "1572864")]
+    max_send_bytes: i64,
+    /// largest response of the cluster in bytes
+    #[arg(default_value = "2147483647")]
+    max_recv_bytes: i64,
+    /// time between pings to the cluster (0: none)
+    dial_keepalive_time: GoDuration,
+    /// time limit for the cluster's responses to pings
+    #[arg(default_value = "20s")]
+    dial_keepalive_timeout: GoDuration,
+    /// no effect: idle connections are checked as well
+    permit_without_stream: bool,
+    /// shortest allowed time between pings of a client
+    #[arg(default_value = "5s")]
+    grpc_keepalive_min_time: GoDuration,
+    /// time between pings to clients (0: none)
+    #[arg(default_value = "2h0m0s")]
+    grpc_keepalive_interval: GoDuration,
+    /// time limit for the clients' responses to pings
+    #[arg(default_value = "20s")]
+    grpc_keepalive_timeout: GoDuration,
+    /// maximum number of calls in progress on one connection
+    #[arg(default_value = "4294967295")]
+    max_concurrent_streams: u64,
+    /// file with the certificate that the proxy presents to the cluster
+    cert: String,
+    /// file with the private key of --cert
+    key: String,
+    /// file with the CA certificates that verify the cluster
+    cacert: String,
+    /// accept any certificate of the cluster (only for tests)
+    insecure_skip_tls_verify: bool,
+    /// file with the certificate for clients
+    cert_file: String,
+    /// file with the private key of --cert-file
+    key_file: String,
+    /// file with the CA certificates that verify clients
+    trusted_ca_file: String,
+    /// file with revoked certificates of clients
+    client_crl_file: String,
+    /// use a self-signed certificate for clients
+    auto_tls: bool,
+    /// years for which the self-signed certificate is valid
+    #[arg(default_value = "1")]
+    self_signed_cert_validity: u64,
+    /// cipher suites for clients with TLS 1.2
+    listen_cipher_suites: Vec<String>,
+    /// oldest TLS version for clients
+    #[arg(default_value = "TLS1.2")]
+    tls_min_version: String,
+    /// newest TLS version for clients
+    tls_max_version: String,
+    /// no effect: responses from the cache may be outdated
+    experimental_serializable_ordering: bool,
+    /// not supported
+    experimental_leasing_prefix: String,
+    /// no effect
+    experimental_enable_grpc_logging: bool,
+    /// log debug messages
+    debug: bool,
+}
 
 /// Limit for the size of a client's request: the default of Go's gRPC library, as in etcd.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -192,7 +234,7 @@ impl Proxy {
             "/metrics" => {
                 let target = Target { endpoints: self.client.endpoints(), ..(*self.target).clone() };
                 let path = (Method::GET, "/metrics");
-                match actd_ctl::http::request(Some(METRICS_TIMEOUT), &target, None, path, String::new()).await {
+                match actd_cli::http::request(Some(METRICS_TIMEOUT), &target, None, path, String::new()).await {
                     Ok(metrics) => web::ok(web::PLAIN_TEXT, metrics),
                     Err(exit) => web::text_error(StatusCode::INTERNAL_SERVER_ERROR, &exit.text),
                 }
@@ -264,41 +306,37 @@ fn health_response(checked: Result<(), String>) -> Response {
     response
 }
 
-fn client(call: &Call, target: &Target) -> Result<Client, Exit> {
-    let given = &call.given;
-    let bytes = |flag| usize::try_from(given.int(flag)).unwrap_or(usize::MAX);
+fn client(flags: &Flags, target: &Target) -> Result<Client, Exit> {
+    let bytes = |bytes: i64| usize::try_from(bytes).unwrap_or(usize::MAX);
     let mut options = Options::from(&target.endpoints);
     options.tls = target.tls()?.map(Connector::for_grpc);
-    options.pings = given
-        .duration("dial-keepalive-time")
-        .if_positive()
-        .map(|interval| (interval, given.duration("dial-keepalive-timeout").to_std()));
-    (options.max_request_bytes, options.max_response_bytes) = (bytes("max-send-bytes"), bytes("max-recv-bytes"));
+    options.pings =
+        flags.dial_keepalive_time.if_positive().map(|interval| (interval, flags.dial_keepalive_timeout.to_std()));
+    (options.max_request_bytes, options.max_response_bytes) =
+        (bytes(flags.max_send_bytes), bytes(flags.max_recv_bytes));
     Ok(Client::new(options)?)
 }
 
 /// Returns the TLS acceptor for clients, or `None` if no certificate is configured.
-fn acceptor(call: &Call) -> Result<Option<Arc<Acceptor>>, Exit> {
-    let given = &call.given;
-    let text = |flag| given.text(flag).to_owned();
+fn acceptor(flags: &Flags) -> Result<Option<Arc<Acceptor>>, Exit> {
     let mut settings = tls::Settings {
-        cert_file: text("cert-file"),
-        key_file: text("key-file"),
-        trusted_ca_file: text("trusted-ca-file"),
-        crl_file: text("client-crl-file"),
-        cipher_suites: given.list("listen-cipher-suites"),
-        min_version: text("tls-min-version"),
-        max_version: text("tls-max-version"),
+        cert_file: flags.cert_file.clone(),
+        key_file: flags.key_file.clone(),
+        trusted_ca_file: flags.trusted_ca_file.clone(),
+        crl_file: flags.client_crl_file.clone(),
+        cipher_suites: split_list(&flags.listen_cipher_suites.join(",")),
+        min_version: flags.tls_min_version.clone(),
+        max_version: flags.tls_max_version.clone(),
         ..tls::Settings::default()
     };
     let failed = |e: tls::Error| Exit::failed(e.to_string());
     settings.check().map_err(failed)?;
-    if given.is_on("auto-tls") && !settings.has_certificate() {
-        let (dir, host) = (text("data-dir"), text("listen-addr"));
+    if flags.auto_tls && !settings.has_certificate() {
+        let (dir, host) = (&flags.data_dir, &flags.common.listen_addr);
         let host = host.rsplit_once(':').map_or(&host[..], |(host, _)| host).trim_matches(['[', ']']);
-        let years = given.uint("self-signed-cert-validity");
+        let years = flags.self_signed_cert_validity;
         let self_signed =
-            actd_kit::web::self_signed(&Path::new(&dir).join("fixtures/proxy"), &[host], years).map_err(failed)?;
+            actd_kit::web::self_signed(&Path::new(dir).join("fixtures/proxy"), &[host], years).map_err(failed)?;
         (settings.cert_file, settings.key_file) = (self_signed.cert_file, self_signed.key_file);
     }
     match settings.has_certificate() {
@@ -309,9 +347,9 @@ fn acceptor(call: &Call) -> Result<Option<Arc<Acceptor>>, Exit> {
     }
 }
 
-async fn start(call: Call) -> Result<(), Exit> {
-    let given = &call.given;
-    let (prefix, ttl) = (given.text("resolver-prefix").to_owned(), given.int("resolver-ttl"));
+async fn start(_: Arguments, flags: Flags) -> Result<(), Exit> {
+    start_log(if flags.debug { "debug" } else { "info" })?;
+    let (prefix, ttl) = (flags.resolver_prefix.clone(), flags.resolver_ttl);
     if prefix.is_empty() != (ttl < 1) {
         let text = if prefix.is_empty() {
             "invalid resolver-prefix \"\"".to_owned()
@@ -320,17 +358,16 @@ async fn start(call: Call) -> Result<(), Exit> {
         };
         return Err(Exit::failed(text));
     }
-    if !given.text("experimental-leasing-prefix").is_empty() {
+    if !flags.experimental_leasing_prefix.is_empty() {
         return Err(Exit::failed("--experimental-leasing-prefix is not supported; remove it"));
     }
-    let discovered = call.discover_endpoints().await?;
     let target = Target {
-        endpoints: if discovered.is_empty() { given.list("endpoints") } else { discovered },
-        cert: given.text("cert").to_owned(),
-        key: given.text("key").to_owned(),
-        cacert: given.text("cacert").to_owned(),
+        endpoints: flags.common.members().await?,
+        cert: flags.cert.clone(),
+        key: flags.key.clone(),
+        cacert: flags.cacert.clone(),
         insecure_transport: true,
-        insecure_skip_verify: given.is_on("insecure-skip-tls-verify"),
+        insecure_skip_verify: flags.insecure_skip_tls_verify,
         ..Target::default()
     };
     if !target.cert.is_empty() {
@@ -341,9 +378,9 @@ async fn start(call: Call) -> Result<(), Exit> {
             return Err(Exit::failed(format!("cert has non empty Common Name ({name}): {}", target.cert)));
         }
     }
-    let client = client(&call, &target)?.in_namespace(given.text("namespace"));
-    let acceptor = acceptor(&call)?;
-    let (advertised_address, host) = (given.text("advertise-client-url").to_owned(), host_name());
+    let client = client(&flags, &target)?.in_namespace(&flags.namespace);
+    let acceptor = acceptor(&flags)?;
+    let (advertised_address, host) = (flags.advertise_client_url.clone(), host_name());
     let mut registrations = None;
     if !prefix.is_empty() {
         let ttl = Duration::from_secs(ttl.unsigned_abs());
@@ -352,7 +389,7 @@ async fn start(call: Call) -> Result<(), Exit> {
         registrations =
             Some(cache.map_err(|status| Exit::failed(format!("cannot read the list of proxies: {status}")))?);
     }
-    if let Some(interval) = given.duration("endpoints-auto-sync-interval").if_positive() {
+    if let Some(interval) = flags.endpoints_auto_sync_interval.if_positive() {
         spawn_task(sync_endpoints(client.clone(), interval));
     }
     let proxy = Proxy {
@@ -364,17 +401,17 @@ async fn start(call: Call) -> Result<(), Exit> {
         target: Arc::new(target),
     };
     let limits = Http2Limits {
-        max_concurrent_streams: u32::try_from(given.uint("max-concurrent-streams")).unwrap_or(u32::MAX),
-        pings: given
-            .duration("grpc-keepalive-interval")
+        max_concurrent_streams: u32::try_from(flags.max_concurrent_streams).unwrap_or(u32::MAX),
+        pings: flags
+            .grpc_keepalive_interval
             .if_positive()
-            .map(|interval| (interval, given.duration("grpc-keepalive-timeout").to_std())),
-        min_ping_interval: given.duration("grpc-keepalive-min-time").to_std(),
+            .map(|interval| (interval, flags.grpc_keepalive_timeout.to_std())),
+        min_ping_interval: flags.grpc_keepalive_min_time.to_std(),
     };
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let connections_max = descriptors.saturating_sub(RESERVED_DESCRIPTORS).max(CLIENTS_MIN);
     let clients = Clients::new(usize::try_from(connections_max).unwrap_or(usize::MAX), client_memory_max(0));
-    let metrics_url = given.text("metrics-addr");
+    let metrics_url = &flags.metrics_addr;
     if !metrics_url.is_empty() {
         let acceptor = if metrics_url.starts_with("https") { acceptor.clone() } else { None };
         let (listener, proxy) = (open_listener(metrics_url).await?, proxy.clone());
@@ -384,7 +421,7 @@ async fn start(call: Call) -> Result<(), Exit> {
         };
         spawn_task(accept(listener, acceptor, handle, limits.clone(), clients.clone()));
     }
-    let address = given.text("listen-addr");
+    let address = &flags.common.listen_addr;
     let listener = open_listener(&format!("http://{address}")).await?;
     tracing::info!(address, endpoints = ?proxy.client.endpoints(), "started gRPC proxy");
     accept(listener, acceptor, move |client, request| proxy.clone().respond(client, request), limits, clients).await;

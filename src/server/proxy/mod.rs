@@ -15,11 +15,9 @@ mod watch;
 
 use std::{ffi::OsString, process::ExitCode};
 
-use actd_ctl::{
-    command::{self, Command, Exit, Flag, ParsedCommandLine},
-    output::write,
-};
+use actd_cli::{Command, Exit, ParsedCommandLine, connect::discover_endpoints, exit::write, parse, split_list};
 use actd_kit::logs::{self, Format};
+use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 
 static ROOT: Command = Command::new("actd", "Proxies for etcd and actd.").group(&[&GATEWAY, &GRPC_PROXY]);
@@ -31,12 +29,30 @@ static GRPC_PROXY: Command =
     Command::new("grpc-proxy", "Forwards calls to a cluster, and answers some of them from a cache")
         .group(&[&grpc::START]);
 
-// The flags that both proxies have.
-const ENDPOINTS: Flag = Flag::list("endpoints", "127.0.0.1:2379", "addresses of members");
-const LISTEN: Flag = Flag::text("listen-addr", "127.0.0.1:23790", "address for clients");
-const DISCOVERY: Flag = Flag::text("discovery-srv", "", "domain whose SRV records list the members");
-const DISCOVERY_NAME: Flag = Flag::text("discovery-srv-name", "", "suffix of the service name in SRV records");
-const INSECURE_DISCOVERY: Flag = Flag::switch("insecure-discovery", "accept members without TLS from SRV records");
+/// The flags that both proxies have.
+#[derive(Args)]
+struct CommonFlags {
+    /// addresses of members
+    #[arg(default_value = "127.0.0.1:2379")]
+    endpoints: Vec<String>,
+    /// address for clients
+    #[arg(default_value = "127.0.0.1:23790")]
+    listen_addr: String,
+    /// domain whose SRV records list the members
+    discovery_srv: String,
+    /// suffix of the service name in SRV records
+    discovery_srv_name: String,
+    /// accept members without TLS from SRV records
+    insecure_discovery: bool,
+}
+
+impl CommonFlags {
+    /// Returns the members in the SRV records, or else those in `--endpoints`.
+    async fn members(&self) -> Result<Vec<String>, Exit> {
+        let found = discover_endpoints(&self.discovery_srv, &self.discovery_srv_name, self.insecure_discovery).await?;
+        Ok(if found.is_empty() { split_list(&self.endpoints.join(",")) } else { found })
+    }
+}
 
 /// Runs a proxy if the first argument is `gateway` or `grpc-proxy`.
 pub fn run(args: &[OsString]) -> Option<ExitCode> {
@@ -47,24 +63,16 @@ pub fn run(args: &[OsString]) -> Option<ExitCode> {
         eprint!("{}", exit.usage);
         ExitCode::FAILURE
     };
-    let (call, task) = match command::parse(&ROOT, args) {
+    let run = match parse(&ROOT, args, []) {
         Ok(ParsedCommandLine::HelpPage(text)) => {
             return Some(write(text.as_bytes()).map_or_else(report_failure, |()| ExitCode::SUCCESS));
         }
-        Ok(ParsedCommandLine::Run(call, task)) => (call, task),
+        Ok(ParsedCommandLine::Run(run)) => run,
         Err(exit) => return Some(report_failure(exit)),
     };
-    let format = Format::for_terminal(&std::env::args().next().unwrap_or_default()).unwrap_or(Format::Json);
-    let level = if call.given.is_on_if_present("debug") { "debug" } else { "info" };
-    let settings = logs::Settings { outputs: &["stderr".to_owned()], level, format, rotation: None };
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = match (logs::init(&settings), runtime) {
-        (Ok(log), Ok(runtime)) => {
-            log.report_panics();
-            runtime
-        }
-        (Err(e), _) => return Some(report_failure(Exit::failed(format!("cannot start logging: {e}")))),
-        (_, Err(e)) => return Some(report_failure(Exit::failed(format!("cannot start: {e}")))),
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(e) => return Some(report_failure(Exit::failed(format!("cannot start: {e}")))),
     };
     let exit_code = runtime.block_on(async {
         let signals = async {
@@ -79,10 +87,17 @@ pub fn run(args: &[OsString]) -> Option<ExitCode> {
             }
         };
         tokio::select! {
-            result = task(call) => result.map_or_else(report_failure, |()| ExitCode::SUCCESS),
+            result = run => result.map_or_else(report_failure, |()| ExitCode::SUCCESS),
             code = signals => ExitCode::from(code),
         }
     });
     runtime.shutdown_background();
     Some(exit_code)
+}
+
+fn start_log(level: &str) -> Result<(), Exit> {
+    let format = Format::for_terminal(&std::env::args().next().unwrap_or_default()).unwrap_or(Format::Json);
+    let settings = logs::Settings { outputs: &["stderr".to_owned()], level, format, rotation: None };
+    logs::init(&settings).map_err(|e| Exit::failed(format!("cannot start logging: {e}")))?.report_panics();
+    Ok(())
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 
-use super::{command::Exit, connect::Target};
+use crate::{Exit, connect::Target};
 
 /// Stands for no timeout. Longer times cannot be added to the current time.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
