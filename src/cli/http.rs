@@ -8,6 +8,7 @@ use actd_replica::peer::{dial, dial::DialOptions};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use serde::de::DeserializeOwned;
 
 use crate::{Exit, connect::Target};
 
@@ -16,6 +17,11 @@ const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
 
 /// The end of the error text if the server does not know the path.
 pub const NO_SUCH_PAGE: &str = "this server has no such page; it may be etcd";
+
+/// Parses the JSON in the body of a response.
+pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Exit> {
+    serde_json::from_slice(body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
+}
 
 /// Like [`request_full_response`], but returns only the body of the response.
 pub async fn request(

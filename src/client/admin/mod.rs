@@ -1,5 +1,10 @@
 //! The types of actd's admin API. Its endpoints use JSON, and are on the same port as gRPC.
+//!
+//! Fields that an older server does not send get their default values.
 
+pub mod keys;
+pub mod limits;
+pub mod load;
 pub mod problems;
 
 use problems::Problem;

@@ -10,7 +10,13 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, connect, exit::write, go::format_size, http::request};
+use actd_cli::{
+    Command, Exit, Task, connect,
+    exit::write,
+    go::format_size,
+    http::{parse_json, request},
+};
+use actd_client::admin::keys::RevisionAt;
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -119,20 +125,18 @@ impl Backup {
 
     /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are those of the
     /// members to `/revision`.
-    pub fn retain_own(&mut self, answers: &[&Value]) -> Result<(), Exit> {
+    pub fn retain_own(&mut self, answers: &[&RevisionAt]) -> Result<(), Exit> {
         if self.is_chosen {
             return Ok(());
         }
-        let links = answers.iter().filter_map(|answer| answer["epoch_links"].as_array()).flatten();
-        links.filter_map(Value::as_str).for_each(|name| _ = self.ancestry.add(name));
+        answers.iter().flat_map(|answer| &answer.epoch_links).for_each(|name| _ = self.ancestry.add(name));
+        let lineage = |[_, _, epoch]: [u64; 3]| self.ancestry.lineage(epoch, u64::MAX);
+        let lineages: Vec<_> = answers.iter().map(|answer| lineage(answer.ids())).collect();
         // Members and series of older releases do not tell the id, the identity or the epoch.
-        let number =
-            |answer: &Value, field| u64::from_str_radix(answer[field].as_str().unwrap_or("0"), 16).unwrap_or(0);
-        let lineages: Vec<_> =
-            answers.iter().map(|answer| self.ancestry.lineage(number(answer, "epoch"), u64::MAX)).collect();
-        let has_same_ids = |answer: &Value, series: SeriesId| {
-            let fits = |field, id| id == 0 || [0, id].contains(&number(answer, field));
-            fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
+        let has_same_ids = |answer: &RevisionAt, series: SeriesId| {
+            let [cluster_id, identity, _] = answer.ids();
+            let fits = |own, id| id == 0 || [0, id].contains(&own);
+            fits(cluster_id, series.cluster_id) && fits(identity, series.identity)
         };
         let has_epochs = lineages.iter().any(Lineage::is_known);
         let is_own = |branch: &Series, object: &Object| {
@@ -235,11 +239,11 @@ pub async fn ask_member(
     mut target: connect::Target,
     endpoint: String,
     second: u64,
-) -> Result<Value, Exit> {
+) -> Result<RevisionAt, Exit> {
     target.endpoints = vec![endpoint];
     let timeout = call.flags.dial_timeout.if_positive();
     let body = request(timeout, &target, None, (Method::GET, &format!("/revision?at={second}")), String::new()).await?;
-    serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
+    parse_json(&body)
 }
 
 async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
@@ -249,10 +253,8 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     let mut error = Exit::failed("the cluster has no --backup-url");
     for endpoint in &target.endpoints {
         match ask_member(call, target.clone(), endpoint.clone(), 0).await {
-            Ok(answer) => match answer["backup_url"].as_str() {
-                Some("") | None => {}
-                Some(url) => return Ok(url.to_owned()),
-            },
+            Ok(answer) if answer.backup_url.is_empty() => {}
+            Ok(answer) => return Ok(answer.backup_url),
             Err(e) => error = Exit::failed(format!("cannot ask the cluster for its backup: {}", e.text)),
         }
     }
@@ -263,15 +265,16 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
 /// is empty if it has not, or if there is no backup.
 pub async fn describe_newer_data(call: &Call, target: connect::Target, endpoint: String, revision: i64) -> String {
     let Ok(answer) = ask_member(call, target, endpoint, 0).await else { return String::new() };
-    let Some(url) = answer["backup_url"].as_str().filter(|url| !url.is_empty()).map(str::to_owned) else {
+    let url = answer.backup_url.clone();
+    if url.is_empty() {
         return String::new();
-    };
+    }
     let (result_tx, result) = tokio::sync::oneshot::channel();
     let parsed = url.parse::<BackupUrl>().map_err(|e| backup::Error::Failed(e.to_string()));
     let list = move || {
         let target = Target::new(&parsed?, None)?;
         let is_own = |id: &SeriesId| {
-            answer["cluster_id"] == format!("{:x}", id.cluster_id) && answer["identity"] == format!("{:x}", id.identity)
+            answer.cluster_id == format!("{:x}", id.cluster_id) && answer.identity == format!("{:x}", id.identity)
         };
         let own = target.series_ids()?.into_iter().filter(is_own);
         own.filter_map(|id| target.newest_changes(id).transpose()).collect::<Result<Vec<_>, _>>()

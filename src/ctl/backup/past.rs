@@ -11,6 +11,7 @@ use std::{
 use actd_cli::{Command, Exit, Task, connect::Target, exit::write, go::quote};
 use actd_client::{
     Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
+    admin::keys::RevisionAt,
     pb::etcdserverpb::{LeaseTimeToLiveRequest, MemberListRequest, RangeResponse},
 };
 use actd_replica::backup::{
@@ -30,7 +31,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::future::join_all;
 use prost::Message;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::times::past_second;
 use crate::{
@@ -120,7 +121,7 @@ impl fmt::Display for Moment {
 /// What a member knows about a second.
 struct Answer {
     endpoint: String,
-    body: Value,
+    body: RevisionAt,
     /// By how much its clock is ahead of the local one, at least and at most.
     clock_ahead_ms: Option<(i64, i64)>,
 }
@@ -156,15 +157,17 @@ impl<'a> History<'a> {
         let ask = |endpoint: String| async move {
             let sent = unix_time().as_millis() as i64;
             let body = ask_member(self.call, self.target.clone(), endpoint.clone(), second).await.ok()?;
-            let ahead = |field: &str, local: i64| Some(body[field].as_i64()? - local);
-            let clock_ahead_ms = ahead("answered_ms", unix_time().as_millis() as i64).zip(ahead("received_ms", sent));
+            let ahead = |remote: Option<i64>, local: i64| Some(remote? - local);
+            let clock_ahead_ms =
+                ahead(body.answered_ms, unix_time().as_millis() as i64).zip(ahead(body.received_ms, sent));
             Some(Answer { endpoint, body, clock_ahead_ms })
         };
         let answers = join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten();
         let (mut given, mut others): (Vec<Answer>, Vec<Answer>) =
             answers.partition(|answer| self.target.endpoints.contains(&answer.endpoint));
         // Another cluster may answer at a listed URL, for example at the default one on localhost.
-        let listing = json!({ "cluster_id": format!("{:x}", list.header.map_or(0, |header| header.cluster_id)) });
+        let cluster_id = format!("{:x}", list.header.map_or(0, |header| header.cluster_id));
+        let listing = RevisionAt { cluster_id, ..RevisionAt::default() };
         others.retain(|other| match given.is_empty() {
             true => is_same_cluster(&listing, &other.body),
             false => given.iter().any(|given| is_same_cluster(&given.body, &other.body)),
@@ -193,7 +196,7 @@ impl<'a> History<'a> {
                 answers = self.ask_members(&client, second).await?;
                 let revision = match moment {
                     // A member that was behind reports a lower revision, so the highest counts.
-                    Moment::Second(_) => answers.iter().filter_map(|answer| answer.body["revision"].as_i64()).max(),
+                    Moment::Second(_) => answers.iter().filter_map(|answer| answer.body.revision).max(),
                     Moment::Revision(revision) => Some(revision),
                 };
                 let Some(revision) = revision else { return Ok(None) };
@@ -283,17 +286,14 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
 }
 
 /// Compares two answers to `/revision`. Older releases do not tell all fields, and 0 means unknown.
-fn is_same_cluster(a: &Value, b: &Value) -> bool {
-    ["cluster_id", "identity", "epoch"].into_iter().all(|field| {
-        let [a, b] = [a, b].map(|answer| answer[field].as_str().unwrap_or("0"));
-        a == b || a == "0" || b == "0"
-    })
+fn is_same_cluster(a: &RevisionAt, b: &RevisionAt) -> bool {
+    a.ids().into_iter().zip(b.ids()).all(|(a, b)| a == b || a == 0 || b == 0)
 }
 
 /// Returns a line that tells how far back the store reaches, according to the answers of the members.
 fn oldest_in_store(answers: &[Answer]) -> String {
-    let second = answers.iter().filter_map(|answer| answer.body["next_readable_second"].as_u64()).min();
-    match (second, answers.iter().filter_map(|answer| answer.body["oldest_revision"].as_i64()).max()) {
+    let second = answers.iter().filter_map(|answer| answer.body.next_readable_second).min();
+    match (second, answers.iter().filter_map(|answer| answer.body.oldest_revision).max()) {
         (Some(second), Some(revision)) => format!(
             "\nThe next time that the store has is {}. Its oldest revision is {revision}.",
             format_second(second)

@@ -1,10 +1,14 @@
 //! The command `blame`: shows who has changed a key, and when.
 
-use actd_cli::{Command, Exit, Task, exit::write, http::request};
+use actd_cli::{
+    Command, Exit, Task,
+    exit::write,
+    http::{parse_json, request},
+};
+use actd_client::admin::keys::{KeyChange, KeyChanges, MissingMember};
 use clap::Args;
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde_json::Value;
 
 use crate::{connect::Call, output::Format};
 
@@ -36,33 +40,30 @@ async fn blame(call: Call, flags: BlameFlags) -> Result<(), Exit> {
     if format == Format::Json {
         return write(&body);
     }
-    let found = serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
+    let found = parse_json(&body)?;
     write(changes_table(&found, is_prefix).as_bytes())
 }
 
 /// Formats the response of the endpoint `/blame`.
-fn changes_table(found: &Value, with_keys: bool) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or("?").to_owned();
+fn changes_table(found: &KeyChanges, with_keys: bool) -> String {
     let line = |cells: [&str; 5], key: &str| {
         let [revision, time, change, by, from] = cells;
         let line = format!("{revision:>10}  {time:<20}  {change:<8}  {by:<20}  {from:<21}  {key}");
         line.trim_end().to_owned() + "\n"
     };
     let mut table = line(["REVISION", "TIME", "", "BY", "FROM"], if with_keys { "KEY" } else { "" });
-    let changes = || found["changes"].as_array().into_iter().flatten();
-    for change in changes() {
-        let [time, kind, by, from, key] = ["time", "change", "by", "from", "key"].map(|name| text(&change[name]));
-        let key = if with_keys { key } else { String::new() };
-        table += &line([&change["revision"].to_string(), &time, &kind, &by, &from], &key);
+    for KeyChange { revision, key, change, time, by, from } in &found.changes {
+        let [time, by, from] = [time, by, from].map(|text| text.as_deref().unwrap_or("?"));
+        table += &line([&revision.to_string(), time, change, by, from], if with_keys { key } else { "" });
     }
-    if changes().next().is_none() {
+    if found.changes.is_empty() {
         return "No changes found: the key has never existed, or its changes are compacted.\n".to_owned();
     }
-    if changes().any(|change| change["by"].is_null()) {
+    if found.changes.iter().any(|change| change.by.is_none()) {
         table += "?: no member knows who has made this change.\n";
     }
-    for member in found["missing_members"].as_array().into_iter().flatten() {
-        table += &format!("Cannot ask member {}: {}\n", text(&member["name"]), text(&member["reason"]));
+    for MissingMember { name, reason } in &found.missing_members {
+        table += &format!("Cannot ask member {name}: {reason}\n");
     }
     table
 }
@@ -82,6 +83,7 @@ mod tests {
             ],
             "missing_members": [{ "name": "n2", "reason": "it runs etcd, which does not record this" }],
         });
+        let found = serde_json::from_value(found).unwrap();
         let expected = "
   REVISION  TIME                            BY                    FROM
          9  2026-12-23T12:03:07Z  deleted   alice                 10.0.0.1:5555
@@ -91,6 +93,6 @@ Cannot ask member n2: it runs etcd, which does not record this
 ";
         assert_eq!(format!("\n{}", changes_table(&found, false)), expected);
         assert!(changes_table(&found, true).contains("10.0.0.1:5555          /a\n"));
-        assert!(changes_table(&json!({ "changes": [] }), false).starts_with("No changes"));
+        assert!(changes_table(&KeyChanges::default(), false).starts_with("No changes"));
     }
 }

@@ -1,10 +1,15 @@
 //! The command `du`: shows which keys fill the store, like the tool of this name for disks.
 
-use actd_cli::{Command, Exit, Task, exit::write, go, http::request};
+use actd_cli::{
+    Command, Exit, Task,
+    exit::write,
+    go,
+    http::{parse_json, request},
+};
+use actd_client::admin::keys::{OtherChildren, PrefixSize, PrefixSizes};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde_json::Value;
 
 use crate::{connect::Call, output::Format};
 
@@ -33,36 +38,36 @@ async fn du(call: Call) -> Result<(), Exit> {
     if format == Format::Json {
         return write(&body);
     }
-    let sizes = serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
+    let sizes = parse_json(&body)?;
     write(sizes_table(&sizes).as_bytes())
 }
 
 /// Formats the response of the endpoint `/du`.
-fn sizes_table(sizes: &Value) -> String {
-    let children = || sizes["children"].as_array().into_iter().flatten();
-    let largest = children().filter_map(|child| child["bytes"].as_u64()).max().unwrap_or(0).max(1);
+fn sizes_table(sizes: &PrefixSizes) -> String {
+    let children = || sizes.children.iter().map(|child| &child.size);
+    let largest = children().map(|child| child.bytes).max().unwrap_or(0).max(1);
     let bar = |bytes: u64| "█".repeat((bytes * BAR_LEN as u64).div_ceil(largest) as usize);
     let line = |size: &str, growth: &str, keys: &str, bar: &str, name: &str| {
         format!("{size:>8} {growth:>10} {keys:>10}  {bar:<BAR_LEN$}  {name}\n")
     };
-    let line_of = |value: &Value, bar: &str, name: &str| {
-        let size = go::format_size(value["bytes"].as_u64().unwrap_or(0));
-        line(&size, &format_growth(&value["growth_bytes_per_hour"]), &value["keys"].to_string(), bar, name)
+    let line_of = |size: &PrefixSize, bar: &str, name: &str| {
+        let growth = format_growth(size.growth_bytes_per_hour);
+        line(&go::format_size(size.bytes), &growth, &size.keys.to_string(), bar, name)
     };
     let mut table = line("SIZE", "PER HOUR", "KEYS", "", "PREFIX");
     for child in children() {
-        table += &line_of(child, &bar(child["bytes"].as_u64().unwrap_or(0)), &name(child));
+        table += &line_of(child, &bar(child.bytes), &name(child));
     }
-    let others = &sizes["others"];
-    if others["count"] != 0 {
-        table += &line_of(others, "", &format!("({} others)", others["count"]));
+    let OtherChildren { count, keys, bytes } = sizes.others;
+    if count != 0 {
+        table += &line_of(&PrefixSize { keys, bytes, ..PrefixSize::default() }, "", &format!("({count} others)"));
     }
-    let name = name(sizes);
-    table + &line_of(sizes, "", &format!("{name}{}total", if name.is_empty() { "" } else { " " }))
+    let name = name(&sizes.total);
+    table + &line_of(&sizes.total, "", &format!("{name}{}total", if name.is_empty() { "" } else { " " }))
 }
 
-fn format_growth(bytes_per_hour: &Value) -> String {
-    match bytes_per_hour.as_i64() {
+fn format_growth(bytes_per_hour: Option<i64>) -> String {
+    match bytes_per_hour {
         None => String::new(),
         Some(0) => "0".to_owned(),
         Some(growth) => format!("{}{}", if growth > 0 { '+' } else { '-' }, go::format_size(growth.unsigned_abs())),
@@ -70,19 +75,19 @@ fn format_growth(bytes_per_hour: &Value) -> String {
 }
 
 /// Returns the name of a prefix. Quotes it if it contains characters that a terminal cannot show.
-fn name(value: &Value) -> String {
-    let text = value["prefix"].as_str().unwrap_or_default();
-    let encoded = value["prefix_base64"].as_str().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
+fn name(size: &PrefixSize) -> String {
+    let text = &size.prefix;
+    let encoded = size.prefix_base64.as_ref().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
     match encoded {
         Some(bytes) => go::quote(&bytes),
         None if text.contains(char::is_control) => go::quote(text.as_bytes()),
-        None => text.to_owned(),
+        None => text.clone(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -102,6 +107,6 @@ mod tests {
   100 kB                     4              (3 others)
   5.1 MB     -20 kB          7              /a/ total
 "#;
-        assert_eq!(format!("\n{}", sizes_table(&sizes)), expected);
+        assert_eq!(format!("\n{}", sizes_table(&serde_json::from_value(sizes).unwrap())), expected);
     }
 }

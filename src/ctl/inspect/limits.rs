@@ -1,8 +1,18 @@
 //! The commands `actors` and `gates`: show the load of a member's actors and gates, and change their limits. A gate
 //! limits how many requests are in progress. The command `limit` does the same for the budgets of users and prefixes.
 
-use actd_cli::{Command, Exit, Task, exit::write, go, http::request};
+use actd_cli::{
+    Command, Exit, Task,
+    exit::write,
+    go,
+    http::{parse_json, request},
+};
+use actd_client::admin::{
+    limits::{BudgetReport, ChangedSettings, GateLoad, OwnerLimits, PrefixReport},
+    load::{ActorLoad, Bottleneck, LoadReport},
+};
 use actd_kit::go::GoDuration;
+use bytes::Bytes;
 use clap::Args;
 use http::Method;
 use serde_json::{Map, Value, json};
@@ -39,9 +49,8 @@ pub static LIMIT: Command = Command::new(
 )
 .remote(|| Task::new(limit));
 
-async fn get_json(call: &Call, path: &str) -> Result<Value, Exit> {
-    let body = request(call.timeout(), &call.target().await?, None, (Method::GET, path), String::new()).await?;
-    serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
+async fn get(call: &Call, path: &str) -> Result<Bytes, Exit> {
+    request(call.timeout(), &call.target().await?, None, (Method::GET, path), String::new()).await
 }
 
 /// Handles `set NAME KEY=VALUE...`. Returns false if there are no arguments.
@@ -66,42 +75,30 @@ async fn change_settings_if_given(call: &Call, kind: &str) -> Result<bool, Exit>
     let answer =
         request(call.timeout(), &target, Some(&client), (Method::PATCH, &path), Value::from(new_settings).to_string())
             .await?;
-    let answer: Value = serde_json::from_slice(&answer).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
-    let changed = answer["changed"].as_object().into_iter().flatten();
-    let lines = changed.map(|(key, change)| format!("{name}: {key} is {} (was {})\n", change["new"], change["old"]));
+    let changed = parse_json::<ChangedSettings>(&answer)?.changed;
+    let lines =
+        changed.iter().map(|(key, change)| format!("{name}: {key} is {:?} (was {:?})\n", change.new, change.old));
     let lines: String = lines.collect();
     write(if lines.is_empty() { format!("{name}: nothing to change\n") } else { lines }.as_bytes())?;
     Ok(true)
 }
 
-fn value_text(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        Value::Number(number) => match number.as_f64() {
-            Some(float) if !number.is_u64() && !number.is_i64() => format!("{float:.1}"),
-            _ => number.to_string(),
-        },
-        other => other.to_string(),
-    }
-}
-
-fn actors_table(answer: &Value) -> String {
-    let row = |actor: &Value| {
+fn actors_table(report: &LoadReport) -> String {
+    let row = |actor: &ActorLoad| {
         vec![
-            value_text(&actor["name"]),
-            value_text(&actor["settings"]["state"]),
-            value_text(&actor["waiting"]),
-            value_text(&actor["per_second"]),
-            actor["busy"].as_f64().map_or_else(String::new, |busy| format!("{:.0}%", busy * 100.0)),
-            format_seconds(&actor["wait_p99_seconds"]),
-            format_seconds(&actor["service_p99_seconds"]),
+            actor.name.clone(),
+            actor.settings.state.clone().unwrap_or_default(),
+            actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
+            format!("{:.1}", actor.per_second),
+            format!("{:.0}%", actor.busy * 100.0),
+            format_seconds(actor.wait_p99_seconds),
+            format_seconds(actor.service_p99_seconds),
         ]
     };
-    let rows: Vec<_> = answer["actors"].as_array().into_iter().flatten().map(row).collect();
+    let rows: Vec<_> = report.actors.iter().map(row).collect();
     let mut shown = table::render(&["actor", "state", "waiting", "messages/s", "busy", "wait p99", "work p99"], &rows);
-    if let Some(name) = answer["bottleneck"]["actor"].as_str() {
-        shown += &format!("Most requests wait for {name}: {}\n", value_text(&answer["bottleneck"]["text"]));
+    if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
+        shown += &format!("Most requests wait for {actor}: {text}\n");
     }
     shown
 }
@@ -113,8 +110,12 @@ async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
     }
     let interval = flags.watch.to_std();
     loop {
-        let answer = get_json(&call, "/actors").await?;
-        let shown = if format == Format::Json { format!("{answer}\n") } else { actors_table(&answer) };
+        let answer = get(&call, "/actors").await?;
+        let shown = if format == Format::Json {
+            String::from_utf8_lossy(&answer).into_owned()
+        } else {
+            actors_table(&parse_json(&answer)?)
+        };
         if interval.is_zero() {
             return write(shown.as_bytes());
         }
@@ -166,23 +167,22 @@ async fn limit(call: Call) -> Result<(), Exit> {
     if format == Format::Json {
         return write(&answer);
     }
-    let budgets = serde_json::from_slice(&answer).map_err(|e| Exit::failed(format!("invalid answer: {e}")))?;
+    let budgets = parse_json(&answer)?;
     write(budgets_tables(&budgets).as_bytes())
 }
 
-fn budgets_tables(budgets: &Value) -> String {
-    let entries = |name: &str| budgets[name].as_object().cloned().unwrap_or_default().into_iter();
-    let size = |value: &Value| value.as_u64().map_or_else(String::new, go::format_size);
-    let owner = |(name, budget): (String, Value)| {
-        let [requests, weight] = ["requests_per_second", "weight"].map(|key| value_text(&budget[key]));
-        vec![name, requests, size(&budget["bytes_per_second"]), weight]
+fn budgets_tables(budgets: &BudgetReport) -> String {
+    let number = |number: Option<u64>| number.map_or_else(String::new, |number| number.to_string());
+    let size = |bytes: Option<u64>| bytes.map_or_else(String::new, go::format_size);
+    let owner = |(name, budget): (&String, &OwnerLimits)| {
+        let [requests, weight] = [budget.requests_per_second, budget.weight].map(|limit| number(limit.map(u64::from)));
+        vec![name.clone(), requests, size(budget.bytes_per_second), weight]
     };
-    let prefix = |(name, found): (String, Value)| {
-        let (budget, used) = (&found["budget"], &found["used"]);
-        vec![name, value_text(&used["keys"]), value_text(&budget["keys"]), size(&used["bytes"]), size(&budget["bytes"])]
+    let prefix = |(name, PrefixReport { budget, used }): (&String, &PrefixReport)| {
+        vec![name.clone(), number(used.keys), number(budget.keys), size(used.bytes), size(budget.bytes)]
     };
-    let (owners, prefixes): (Vec<_>, Vec<_>) =
-        (entries("owners").map(owner).collect(), entries("prefixes").map(prefix).collect());
+    let owners: Vec<_> = budgets.owners.iter().map(owner).collect();
+    let prefixes: Vec<_> = budgets.prefixes.iter().map(prefix).collect();
     let mut shown = String::new();
     if !owners.is_empty() {
         shown += &table::render(&["owner", "requests/s", "bytes/s", "weight"], &owners);
@@ -193,8 +193,7 @@ fn budgets_tables(budgets: &Value) -> String {
     if shown.is_empty() {
         return "There are no limits.\n".to_owned();
     }
-    let others: Vec<String> =
-        budgets["members_without_budgets"].as_array().into_iter().flatten().map(value_text).collect();
+    let others = &budgets.members_without_budgets;
     if !others.is_empty() {
         shown += &format!(
             "Requests to these members are not limited, because they run etcd or are away: {}\n",
@@ -209,22 +208,21 @@ async fn gates(call: Call) -> Result<(), Exit> {
     if change_settings_if_given(&call, "gates").await? {
         return Ok(());
     }
-    let answer = get_json(&call, "/gates").await?;
+    let answer = get(&call, "/gates").await?;
     if format == Format::Json {
-        return write(format!("{answer}\n").as_bytes());
+        return write(&answer);
     }
-    let size = |value: &Value| go::format_size(value.as_u64().unwrap_or(0));
-    let row = |gate: &Value| {
+    let row = |gate: GateLoad| {
         vec![
-            value_text(&gate["name"]),
-            value_text(&gate["slots_used"]),
-            value_text(&gate["settings"]["slots"]),
-            size(&gate["bytes_used"]),
-            size(&gate["settings"]["bytes"]),
-            value_text(&gate["waiting"]),
+            gate.name,
+            gate.slots_used.to_string(),
+            gate.settings.slots.to_string(),
+            go::format_size(gate.bytes_used as u64),
+            go::format_size(gate.settings.bytes as u64),
+            gate.waiting.to_string(),
         ]
     };
-    let rows: Vec<_> = answer.as_array().into_iter().flatten().map(row).collect();
+    let rows: Vec<_> = parse_json::<Vec<GateLoad>>(&answer)?.into_iter().map(row).collect();
     write(table::render(&["gate", "used", "slots", "bytes used", "bytes", "waiting"], &rows).as_bytes())
 }
 
@@ -245,14 +243,15 @@ mod tests {
         {
             assert_eq!(change(wrong), None, "{wrong:?}");
         }
-        let shown = budgets_tables(&json!({
+        let budgets = json!({
             "owners": { "alice": { "weight": 5 } },
             "prefixes": { "/a/": { "budget": { "bytes": 1_000_000 }, "used": { "keys": 7, "bytes": 500_000 } } },
             "members_without_budgets": ["n2"],
-        }));
+        });
+        let shown = budgets_tables(&serde_json::from_value(budgets).unwrap());
         for part in ["alice", "│    /a/ │", "500 kB", "1.0 MB", "run etcd or are away: n2"] {
             assert!(shown.contains(part), "{part} is missing in\n{shown}");
         }
-        assert_eq!(budgets_tables(&json!({})), "There are no limits.\n");
+        assert_eq!(budgets_tables(&BudgetReport::default()), "There are no limits.\n");
     }
 }

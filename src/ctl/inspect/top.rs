@@ -6,8 +6,14 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, go, http::request};
-use actd_client::admin::problems::{Problem, Severity};
+use actd_cli::{
+    Command, Exit, Task, go,
+    http::{parse_json, request},
+};
+use actd_client::admin::{
+    load::{Bottleneck, LoadReport},
+    problems::{Problem, Severity},
+};
 use actd_kit::go::GoDuration;
 use clap::Args;
 use http::Method;
@@ -20,7 +26,6 @@ use ratatui::{
     text::Line,
     widgets::{Block, Cell, Paragraph, Row, Table},
 };
-use serde_json::Value;
 
 use crate::connect::Call;
 
@@ -43,7 +48,7 @@ const BARS_MAX: usize = 20;
 /// The data on the screen.
 #[derive(Default)]
 struct ScreenData {
-    load_report: Value,
+    load_report: LoadReport,
     /// For each actor: how many messages per second it handled, at each of the last updates.
     rate_history: BTreeMap<String, VecDeque<f64>>,
     /// Whether the screen shows owners instead of actors.
@@ -53,11 +58,10 @@ struct ScreenData {
 }
 
 impl ScreenData {
-    fn update(&mut self, load_report: Value) {
-        for actor in load_report["actors"].as_array().into_iter().flatten() {
-            let rate_history =
-                self.rate_history.entry(actor["name"].as_str().unwrap_or_default().to_owned()).or_default();
-            rate_history.push_back(actor["per_second"].as_f64().unwrap_or(0.0));
+    fn update(&mut self, load_report: LoadReport) {
+        for actor in &load_report.actors {
+            let rate_history = self.rate_history.entry(actor.name.clone()).or_default();
+            rate_history.push_back(actor.per_second);
             if rate_history.len() > BARS_MAX {
                 rate_history.pop_front();
             }
@@ -73,9 +77,8 @@ impl ScreenData {
         if let Some(error) = &self.error {
             return wrap(error).map(Stylize::red).collect();
         }
-        let problems: Vec<Problem> = serde_json::from_value(self.load_report["problems"].clone()).unwrap_or_default();
         let mut lines = Vec::new();
-        for (i, Problem { severity, since, text, effect, advice, .. }) in problems.into_iter().enumerate() {
+        for (i, Problem { severity, since, text, effect, advice, .. }) in self.load_report.problems.iter().enumerate() {
             lines.extend(wrap(&format!("{}: {text} (since {since})", severity.name())).map(|line| match severity {
                 Severity::Critical => line.red(),
                 Severity::Warning => line.yellow(),
@@ -86,10 +89,9 @@ impl ScreenData {
             }
         }
         if lines.is_empty() {
-            let bottleneck = &self.load_report["bottleneck"];
-            lines.push(match bottleneck["actor"].as_str() {
-                Some(actor) => {
-                    Line::from(format!("No problems. Most requests wait for {actor}: {}", text(&bottleneck["text"])))
+            lines.push(match &self.load_report.bottleneck {
+                Some(Bottleneck { actor, text, .. }) => {
+                    Line::from(format!("No problems. Most requests wait for {actor}: {text}"))
                 }
                 None => Line::from("No problems. Hardly any requests wait.").green(),
             });
@@ -133,16 +135,12 @@ fn wrap_text(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+fn rate(rate: f64) -> String {
+    format!("{rate:.0}")
 }
 
-fn rate(value: &Value) -> String {
-    value.as_f64().map_or_else(String::new, |rate| format!("{rate:.0}"))
-}
-
-pub fn format_seconds(value: &Value) -> String {
-    match value.as_f64() {
+pub fn format_seconds(seconds: Option<f64>) -> String {
+    match seconds {
         None => String::new(),
         Some(seconds) if seconds < 0.001 => format!("{:.0} µs", seconds * 1e6),
         Some(seconds) if seconds < 1.0 => format!("{:.1} ms", seconds * 1e3),
@@ -175,7 +173,7 @@ fn join_parts_that_fit(mut parts: Vec<String>, width: u16) -> String {
 
 fn draw(frame: &mut Frame<'_>, state: &ScreenData) {
     let load_report = &state.load_report;
-    let members = load_report["members"].as_array().cloned().unwrap_or_default();
+    let members = &load_report.members;
     let status_lines = state.status_lines(frame.area().width);
     let heights = [
         Constraint::Length(2 + status_lines.len() as u16),
@@ -184,26 +182,26 @@ fn draw(frame: &mut Frame<'_>, state: &ScreenData) {
     ];
     let [head, middle, rest] = Layout::vertical(heights).areas(frame.area());
 
-    let member = &load_report["member"];
+    let member = &load_report.member;
     let summary = vec![
-        text(&member["name"]),
-        format!("{} requests/s", rate(&member["requests_per_second"])),
-        format!("keys: {}", member["keys"]),
-        go::format_size(member["store_bytes"].as_u64().unwrap_or(0)),
-        format!("revision {}", member["revision"]),
+        member.name.clone().unwrap_or_default(),
+        format!("{} requests/s", member.requests_per_second.map_or_else(String::new, rate)),
+        format!("keys: {}", member.keys),
+        go::format_size(member.store_bytes),
+        format!("revision {}", member.revision),
     ];
     let summary = join_parts_that_fit(summary, head.width);
-    let bottleneck = &load_report["bottleneck"];
+    let bottleneck = load_report.bottleneck.as_ref().map(|bottleneck| &bottleneck.actor);
     let mut lines = vec![Line::from(summary).bold()];
     lines.extend(status_lines);
     frame.render_widget(Paragraph::new(lines), head);
 
     let heading_style = Style::new().add_modifier(Modifier::DIM);
     let rows = members.iter().map(|member| {
-        let connected = if member["connected"] == true { "connected" } else { "not connected" };
-        let lag = member["lag_entries"].as_u64().map_or_else(String::new, |lag| lag.to_string());
-        let row = Row::new([text(&member["name"]), text(&member["role"]), connected.to_owned(), lag]);
-        if member["connected"] == true { row } else { row.style(Color::Red) }
+        let connected = if member.connected { "connected" } else { "not connected" };
+        let lag = member.lag_entries.map_or_else(String::new, |lag| lag.to_string());
+        let row = Row::new([member.name.clone(), member.role.clone(), connected.to_owned(), lag]);
+        if member.connected { row } else { row.style(Color::Red) }
     });
     let widths = columns_that_fit(&[12, 10, 14, 16], middle.width);
     let table =
@@ -213,19 +211,18 @@ fn draw(frame: &mut Frame<'_>, state: &ScreenData) {
     if state.shows_owners {
         return frame.render_widget(owners_table(load_report, rest.width), rest);
     }
-    let rows = load_report["actors"].as_array().into_iter().flatten().map(|actor| {
-        let name = text(&actor["name"]);
-        let style =
-            if bottleneck["actor"].as_str() == Some(&name) { Style::new().yellow().bold() } else { Style::new() };
-        let busy = actor["busy"].as_f64().unwrap_or(0.0);
-        let waiting = actor["waiting"].as_f64().map_or_else(String::new, |waiting| format!("{waiting:.1}"));
+    let rows = load_report.actors.iter().map(|actor| {
+        let name = actor.name.clone();
+        let style = if bottleneck == Some(&name) { Style::new().yellow().bold() } else { Style::new() };
+        let busy = actor.busy;
+        let waiting = actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}"));
         let cells = [
             Cell::from(name.clone()),
             Cell::from(waiting),
-            Cell::from(format_seconds(&actor["wait_p99_seconds"])),
-            Cell::from(format_seconds(&actor["service_p99_seconds"])),
+            Cell::from(format_seconds(actor.wait_p99_seconds)),
+            Cell::from(format_seconds(actor.service_p99_seconds)),
             Cell::from(format!("{:.0} %", busy * 100.0)),
-            Cell::from(rate(&actor["per_second"])),
+            Cell::from(rate(actor.per_second)),
             Cell::from(state.bars(&name)),
         ];
         Row::new(cells).style(style)
@@ -237,17 +234,17 @@ fn draw(frame: &mut Frame<'_>, state: &ScreenData) {
 }
 
 /// Returns the table of those who cause most of the load.
-fn owners_table(load_report: &Value, width: u16) -> Table<'static> {
-    let rows = load_report["owners"].as_array().into_iter().flatten().map(|owner| {
-        let size = owner["bytes_per_second"].as_f64().unwrap_or(0.0);
+fn owners_table(load_report: &LoadReport, width: u16) -> Table<'static> {
+    let rows = load_report.owners.iter().map(|owner| {
+        let size = owner.bytes_per_second;
         Row::new([
-            text(&owner["name"]),
-            rate(&owner["requests_per_second"]),
-            rate(&owner["refused_per_second"]),
-            format!("{:.0} %", owner["apply"].as_f64().unwrap_or(0.0) * 100.0),
-            rate(&owner["rows_per_second"]),
+            owner.name.clone(),
+            rate(owner.requests_per_second),
+            rate(owner.refused_per_second),
+            format!("{:.0} %", owner.apply * 100.0),
+            rate(owner.rows_per_second),
             go::format_size(size as u64),
-            rate(&owner["watchers"]),
+            rate(owner.watchers),
         ])
     });
     let headings = ["user, certificate or address", "per s", "refused", "applier", "rows/s", "sent/s", "watchers"];
@@ -260,11 +257,10 @@ async fn top(call: Call, flags: TopFlags) -> Result<(), Exit> {
     let target = call.target().await?;
     let interval = flags.interval.to_std().max(Duration::from_millis(100));
     let mut state = ScreenData::default();
-    let read = || request(call.timeout(), &target, None, (Method::GET, "/actors"), String::new());
-    let parse =
-        |body: bytes::Bytes| serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")));
+    let read =
+        async || parse_json(&request(call.timeout(), &target, None, (Method::GET, "/actors"), String::new()).await?);
     // Read once before the screen is changed, so that an error ends the command with a normal message.
-    state.update(parse(read().await?)?);
+    state.update(read().await?);
 
     let mut terminal = ratatui::try_init().map_err(|e| Exit::failed(format!("cannot use the terminal: {e}")))?;
     let run_screen = async {
@@ -285,7 +281,7 @@ async fn top(call: Call, flags: TopFlags) -> Result<(), Exit> {
                     state.shows_owners = !state.shows_owners;
                 }
             }
-            match read().await.and_then(parse) {
+            match read().await {
                 Ok(load_report) => state.update(load_report),
                 Err(exit) => state.error = Some(exit.text),
             }
@@ -304,16 +300,20 @@ mod tests {
 
     use super::*;
 
+    fn parse(report: serde_json::Value) -> LoadReport {
+        serde_json::from_value(report).unwrap()
+    }
+
     #[test]
     fn the_screen_shows_members_and_actors_and_the_bottleneck() {
         let mut state = ScreenData::default();
         for per_second in [100.0, 50.0] {
-            state.update(json!({
+            state.update(parse(json!({
                 "member": { "name": "a", "requests_per_second": 1234.5, "keys": 7, "store_bytes": 20480, "revision": 9 },
                 "members": [{ "name": "b", "role": "follower", "connected": false, "lag_entries": 12 }],
                 "bottleneck": { "actor": "wal", "text": "log entries wait for this member's disk" },
                 "actors": [{ "name": "wal", "waiting": 3.25, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }],
-            }));
+            })));
         }
         let render = |state: &ScreenData| {
             let mut terminal = Terminal::new(TestBackend::new(100, 20)).unwrap();
@@ -333,14 +333,15 @@ mod tests {
             assert!(screen.contains(part), "{part} is missing in\n{screen}");
         }
         state.shows_owners = true;
-        state.load_report["owners"] = json!([{ "name": "alice", "requests_per_second": 42.0, "apply": 0.5, "bytes_per_second": 2e6, "watchers": 7 }]);
+        let owner = json!({ "name": "alice", "requests_per_second": 42.0, "apply": 0.5, "bytes_per_second": 2e6, "watchers": 7 });
+        state.load_report.owners = vec![serde_json::from_value(owner).unwrap()];
         let screen = render(&state);
         for part in ["alice", "42", "50 %", "2.0 MB", "o: actors"] {
             assert!(screen.contains(part), "{part} is missing in\n{screen}");
         }
         // A problem replaces the line about the bottleneck. Its advice is shown completely.
         let problem = Problem::new(&NO_QUORUM, "2026-12-23T12:03:07Z".to_owned(), "b missing");
-        state.load_report["problems"] = json!([problem]);
+        state.load_report.problems = vec![problem];
         let screen = render(&state);
         assert!(screen.contains("critical: No quorum: ") && !screen.contains("Most requests wait"), "{screen}");
         assert!(NO_QUORUM.advice.split(' ').all(|word| screen.contains(word)), "{screen}");
@@ -349,12 +350,12 @@ mod tests {
     #[test]
     fn a_narrow_terminal_shows_fewer_columns_and_no_incomplete_values() {
         let mut state = ScreenData::default();
-        state.update(json!({
+        state.update(parse(json!({
             "member": { "name": "default", "requests_per_second": 12345.6, "keys": 1234567, "store_bytes": 123456789, "revision": 1234567 },
             "members": [{ "name": "default", "role": "leader", "connected": true, "lag_entries": 0 }],
             "actors": [{ "name": "peer-8e9e05c52164694d", "waiting": 1234.5, "busy": 0.5, "per_second": 99999.0,
                          "wait_p99_seconds": 0.0182, "service_p99_seconds": 0.9999 }],
-        }));
+        })));
         for (width, shown, hidden) in [(60, "18.2 ms   999.9 ms  50 %", "per s"), (50, "18.2 ms ", "work p99")] {
             let mut terminal = Terminal::new(TestBackend::new(width, 20)).unwrap();
             terminal.draw(|frame| draw(frame, &state)).unwrap();

@@ -11,6 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_client::admin::{
+    limits::{
+        ActorLimits, BudgetReport, ChangedSettings, ChangedValue, GateLimits, GateLoad, OwnerLimits, PrefixAmounts,
+        PrefixReport,
+    },
+    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, OwnerLoad, SenderWait},
+};
 use actd_control::{
     accounts::{budgets::BudgetChange, owners},
     monitor::{
@@ -25,7 +32,7 @@ use actd_kit::{
         control::{self, SettingChange},
         placement,
         threads::{self, ThreadStats},
-        tuning::{ActorSettings, ActorState, GateSettings, PrefixBudget},
+        tuning::{ActorSettings, ActorState, GateSettings, OwnerBudget, PrefixBudget},
     },
     web::{self, BodyError, Response},
 };
@@ -37,7 +44,7 @@ use actd_store::{
 };
 use futures_util::FutureExt;
 use http::{Method, Request, StatusCode, header};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::{
@@ -120,7 +127,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
         ["", "actors", name] => {
             let actors = node.registry.actors();
             let actor = actors.iter().find(|actor| actor.name == name).ok_or_else(|| not_found("actor", name))?;
-            let mut actor_json = report.actor_json(actor);
+            let mut actor_json = json!(report.actor_load(actor));
             actor_json["types"] = report.message_type_totals(actor);
             Ok(actor_json)
         }
@@ -179,30 +186,32 @@ where
     })?;
     handler.node.replica.audit_administration(&caller, &audited);
     control::log_changes(name, &changed, &authorized_client);
-    let change_json = |SettingChange { setting, old, new }: &SettingChange| {
-        ((*setting).to_owned(), json!({ "old": old, "new": new }))
-    };
-    Ok(json!({ "name": name, "changed": changed.iter().map(change_json).collect::<serde_json::Map<_, _>>() }))
+    let changed =
+        changed.into_iter().map(|SettingChange { setting, old, new }| (setting.to_owned(), ChangedValue { old, new }));
+    Ok(json!(ChangedSettings { name: name.to_owned(), changed: changed.collect() }))
 }
 
 /// Returns all budgets, with the current use of those of prefixes.
 fn budgets_json(node: &Node) -> Value {
     let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
-    let prefix_json = |(prefix, budget): (&String, &PrefixBudget)| {
+    let owner = |(name, budget): (&String, &OwnerBudget)| {
+        let OwnerBudget { weight, requests_per_second, bytes_per_second } = *budget;
+        (name.clone(), OwnerLimits { weight, requests_per_second, bytes_per_second })
+    };
+    let prefix = |(prefix, &PrefixBudget { bytes, keys }): (&String, &PrefixBudget)| {
         let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
-        let used = json!({ "keys": sum.live_keys, "bytes": sum.stored_bytes() });
-        (prefix.clone(), json!({ "budget": budget, "used": used }))
+        let used = PrefixAmounts { keys: Some(sum.live_keys as u64), bytes: Some(sum.stored_bytes()) };
+        (prefix.clone(), PrefixReport { budget: PrefixAmounts { bytes, keys }, used })
     };
     let is_etcd = |member: &&Member| {
         let is_self = member.id == node.replica.settings().member_id;
         !is_self && node.replica.member_connections().report(member.id).release.is_none()
     };
-    json!({
-        "version": budgets.version,
-        "owners": budgets.owners,
-        "prefixes": budgets.prefixes.iter().map(prefix_json).collect::<serde_json::Map<_, _>>(),
-        // Members that run etcd, or that are not connected.
-        "members_without_budgets": view.members.iter().filter(is_etcd).map(|member| &member.name).collect::<Vec<_>>(),
+    json!(BudgetReport {
+        version: budgets.version,
+        owners: budgets.owners.iter().map(owner).collect(),
+        prefixes: budgets.prefixes.iter().map(prefix).collect(),
+        members_without_budgets: view.members.iter().filter(is_etcd).map(|member| member.name.clone()).collect(),
     })
 }
 
@@ -265,65 +274,67 @@ impl StatusReport<'_> {
         let members = view.members.iter().map(|member| {
             let is_self = member.id == node.replica.settings().member_id;
             let matched = load.matched_index(member.id);
-            json!({
-                "id": hex(member.id),
-                "name": member.name,
-                "role": match member.id {
+            MemberConnection {
+                id: hex(member.id),
+                name: member.name.clone(),
+                role: match member.id {
                     id if id == raft.leader => "leader",
                     _ if node.replica.is_standby(member) => "standby",
                     _ if member.is_learner => "learner",
                     _ => "follower",
-                },
-                "is_self": is_self,
-                "connected": is_self || node.replica.connected_since(member.id).is_some(),
-                // Only the leader knows how many entries the other members have not received yet.
-                "lag_entries": matched.map(|matched| raft.last_index.saturating_sub(matched)),
-            })
+                }
+                .to_owned(),
+                is_self,
+                connected: is_self || node.replica.connected_since(member.id).is_some(),
+                lag_entries: matched.map(|matched| raft.last_index.saturating_sub(matched)),
+            }
         });
         let applied_per_second =
             self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
         let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
         let writes = write_count(&node.replica.metrics().stages.write_totals());
         let own_member = view.members.get(node.replica.settings().member_id);
-        json!({
-            "member": {
-                "id": hex(node.replica.settings().member_id),
-                "name": own_member.map(|member| member.name.as_str()),
-                "version": ETCD_VERSION,
-                "leader": hex(raft.leader),
-                "term": raft.term,
-                "revision": view.kv.revision,
-                "keys": view.kv.index.count(actd_store::mvcc::KeyRange::ALL, view.kv.revision),
-                "store_bytes": view.store_bytes(),
-                "requests_per_second": node.calls_per_second(),
-                // Writes of this member's clients. They are part of the requests.
-                "writes_per_second": self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
-                // Applied log entries. They contain the writes of all members' clients.
-                "entries_per_second": applied_per_second,
+        let report = LoadReport {
+            member: MemberLoad {
+                id: hex(node.replica.settings().member_id),
+                name: own_member.map(|member| member.name.clone()),
+                version: ETCD_VERSION.to_owned(),
+                leader: hex(raft.leader),
+                term: raft.term,
+                revision: view.kv.revision,
+                keys: view.kv.index.count(actd_store::mvcc::KeyRange::ALL, view.kv.revision),
+                store_bytes: view.store_bytes(),
+                requests_per_second: node.calls_per_second(),
+                writes_per_second: self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
+                entries_per_second: applied_per_second,
             },
-            "members": members.collect::<Vec<_>>(),
-            "problems": self.health.problems,
-            "bottleneck": load.bottleneck().map(|(actor, waiting)| json!({
-                "actor": actor,
-                "waiting": waiting,
-                "seconds": match actor {
+            members: members.collect(),
+            problems: self.health.problems.clone(),
+            bottleneck: load.bottleneck().map(|(actor, waiting)| Bottleneck {
+                actor: actor.to_owned(),
+                waiting,
+                seconds: match actor {
                     CLIENTS => Some(load.watch_lag(self.now).as_secs_f64()),
                     _ => load.wait_time(actor).map(|time| time.as_secs_f64()),
                 },
-                "text": load.explain_wait(actor),
-            })),
-            "stages": self.average_stage_times(),
-            "clients_waiting": load.waiting.get(CLIENTS),
-            "actors": actors.iter().map(|actor| self.actor_json(actor)).collect::<Vec<_>>(),
-            "threads": node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect::<Vec<_>>(),
-            "thread_cpu_seconds": threads::cpu_times().into_iter().map(|(name, time)| (name, json!(time.as_secs_f64()))).collect::<Value>(),
-            "gates": node.registry.gates().iter().map(gate_json).collect::<Vec<_>>(),
-            "owners": self.owners(),
-        })
+                text: load.explain_wait(actor),
+            }),
+            actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
+            owners: self.owners(),
+        };
+        // Only the dashboard reads the other fields.
+        let mut overview = json!(report);
+        overview["stages"] = self.average_stage_times();
+        overview["clients_waiting"] = json!(load.waiting.get(CLIENTS));
+        overview["threads"] = node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect();
+        overview["thread_cpu_seconds"] =
+            threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
+        overview["gates"] = node.registry.gates().iter().map(gate_json).collect();
+        overview
     }
 
     /// Returns the owners with the highest rates of each kind, those with most time in the applier first.
-    fn owners(&self) -> Vec<Value> {
+    fn owners(&self) -> Vec<OwnerLoad> {
         let reports = self.node.replica.accounts().owners.reports(self.now);
         let mut found: Vec<&owners::Report> = Vec::new();
         for rank in owners::RANKS {
@@ -333,20 +344,17 @@ impl StatusReport<'_> {
                 }
             }
         }
-        let owner_json = |owners::Report { name, totals, per_second, .. }: &owners::Report| {
-            json!({
-                "name": name,
-                "requests_per_second": per_second.requests,
-                "refused_per_second": per_second.refused,
-                // The part of the time in which the applier worked for this owner.
-                "apply": per_second.apply_seconds,
-                "rows_per_second": per_second.rows_read,
-                "bytes_per_second": per_second.sent_bytes,
-                "watchers": totals.watchers,
-                "requests": totals.requests,
-            })
+        let owner_load = |owners::Report { name, totals, per_second, .. }: &owners::Report| OwnerLoad {
+            name: name.clone(),
+            requests_per_second: per_second.requests,
+            refused_per_second: per_second.refused,
+            apply: per_second.apply_seconds,
+            rows_per_second: per_second.rows_read,
+            bytes_per_second: per_second.sent_bytes,
+            watchers: totals.watchers,
+            requests: totals.requests,
         };
-        found.into_iter().map(owner_json).collect()
+        found.into_iter().map(owner_load).collect()
     }
 
     /// Returns how much a counter has grown per second since `earlier`, from `old_value` to `new_value`.
@@ -373,7 +381,7 @@ impl StatusReport<'_> {
         json!({ "name": &*thread.name, "busy": busy })
     }
 
-    fn actor_json(&self, actor: &Stats) -> Value {
+    fn actor_load(&self, actor: &Stats) -> ActorLoad {
         let snapshot = actor.snapshot(self.now);
         let work = Work::of(&snapshot, &self.node.registry);
         let before = self.earlier.and_then(|earlier| earlier.actors.get(actor.name)).cloned().unwrap_or_default();
@@ -384,25 +392,33 @@ impl StatusReport<'_> {
         let p99 = |times: Option<&actd_kit::metrics::AtomicHistogram>,
                    now: &actd_kit::metrics::BucketCounts,
                    before| { times.and_then(|times| times.quantile(0.99, &now.since(before))) };
-        json!({
-            "name": actor.name,
-            "about": placement::actor_info(actor.name).task,
-            "messages": snapshot.depth,
-            "bytes": snapshot.bytes,
-            "oldest_seconds": snapshot.oldest_age_seconds,
-            "doing": snapshot.current_message_kind,
-            "doing_seconds": snapshot.current_turn_time.as_secs_f64(),
-            "waiting": self.health.load.waiting.get(actor.name),
-            "busy": (work.busy_time.saturating_sub(before.busy_time).as_secs_f64() / seconds).min(1.0),
-            "per_second": work.messages.saturating_sub(before.messages) as f64 / seconds,
-            "wait_p99_seconds": p99(any_kind.map(|kind| &*kind.wait_times), &work.wait_times, &before.wait_times),
-            "service_p99_seconds": p99(any_kind.map(|kind| &*kind.service_times), &work.service_times, &before.service_times),
-            "refused": snapshot.refusals.iter().map(|(_, count)| count).sum::<u64>(),
-            "restarts": snapshot.restarts,
-            "blocks": snapshot.total_sender_wait.map(|(actor, time)| json!({ "actor": actor, "seconds": time.as_secs_f64() })),
-            "settings": ActorSettings::of(actor),
-            "state": self.actor_state(actor.name),
-        })
+        let ActorSettings { capacity, bytes, batch, state } = ActorSettings::of(actor);
+        let state = json!(state).as_str().map(str::to_owned);
+        ActorLoad {
+            name: actor.name.to_owned(),
+            about: placement::actor_info(actor.name).task.to_owned(),
+            messages: snapshot.depth,
+            bytes: snapshot.bytes,
+            oldest_seconds: snapshot.oldest_age_seconds,
+            doing: snapshot.current_message_kind.map(str::to_owned),
+            doing_seconds: snapshot.current_turn_time.as_secs_f64(),
+            waiting: self.health.load.waiting.get(actor.name).copied(),
+            busy: (work.busy_time.saturating_sub(before.busy_time).as_secs_f64() / seconds).min(1.0),
+            per_second: work.messages.saturating_sub(before.messages) as f64 / seconds,
+            wait_p99_seconds: p99(any_kind.map(|kind| &*kind.wait_times), &work.wait_times, &before.wait_times),
+            service_p99_seconds: p99(
+                any_kind.map(|kind| &*kind.service_times),
+                &work.service_times,
+                &before.service_times,
+            ),
+            refused: snapshot.refusals.iter().map(|(_, count)| count).sum::<u64>(),
+            restarts: snapshot.restarts,
+            blocks: snapshot
+                .total_sender_wait
+                .map(|(actor, time)| SenderWait { actor: actor.to_owned(), seconds: time.as_secs_f64() }),
+            settings: ActorLimits { capacity, bytes, batch, state },
+            state: self.actor_state(actor.name),
+        }
     }
 
     /// Returns for each type of message how many the actor has handled since the start of the server, how long they
@@ -462,28 +478,15 @@ impl StatusReport<'_> {
 
 fn gate_json(gate: &Gate) -> Value {
     let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
-    #[derive(Serialize)]
-    struct GateJson {
-        name: &'static str,
-        slots_used: usize,
-        bytes_used: usize,
-        waiting: usize,
-        waits: u64,
-        /// How many requests are admitted at the moment. This follows the load.
-        window: usize,
-        settings: GateSettings,
-    }
-    let settings = GateSettings { slots: Some(slots), bytes: Some(bytes) };
-    let values = GateJson {
-        name: gate.name(),
+    json!(GateLoad {
+        name: gate.name().to_owned(),
         slots_used,
         bytes_used,
         waiting: gate.waiting(),
         window: gate.window().0,
         waits: gate.total_waits(),
-        settings,
-    };
-    serde_json::to_value(values).expect("a struct of numbers is valid JSON")
+        settings: GateLimits { slots, bytes },
+    })
 }
 
 #[cfg(test)]

@@ -17,7 +17,10 @@
 
 use std::time::Duration;
 
-use actd_client::prefix_end;
+use actd_client::{
+    admin::keys::{KeyChange, KeyChanges, MissingMember},
+    prefix_end,
+};
 use actd_control::monitor::problems::format_time;
 use actd_kit::web::{self, Response};
 use http::{Request, StatusCode, header};
@@ -60,24 +63,24 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
 }
 
 fn to_json(blame: &Blame) -> Value {
-    let change_json = |Change { revision, key, kind, author }: &Change| {
+    let change = |Change { revision, key, kind, author }: &Change| {
         let kind = match kind {
             ChangeKind::Created => "created",
             ChangeKind::Changed => "changed",
             ChangeKind::Deleted => "deleted",
         };
-        json!({
-            "revision": revision,
-            "key": String::from_utf8_lossy(key),
-            "change": kind,
-            "time": author.as_ref().map(|author| format_time(Duration::from_secs(author.unix_secs))),
-            "by": author.as_ref().map(|author| &author.name),
-            "from": author.as_ref().map(|author| &author.address),
-        })
+        KeyChange {
+            revision: *revision,
+            key: String::from_utf8_lossy(key).into_owned(),
+            change: kind.to_owned(),
+            time: author.as_ref().map(|author| format_time(Duration::from_secs(author.unix_secs))),
+            by: author.as_ref().map(|author| author.name.clone()),
+            from: author.as_ref().map(|author| author.address.clone()),
+        }
     };
-    let missing = |(name, reason): &(String, String)| json!({ "name": name, "reason": reason });
-    json!({
-        "changes": blame.changes.iter().map(change_json).collect::<Vec<_>>(),
-        "missing_members": blame.missing_members.iter().map(missing).collect::<Vec<_>>(),
+    let missing = |(name, reason): &(String, String)| MissingMember { name: name.clone(), reason: reason.clone() };
+    json!(KeyChanges {
+        changes: blame.changes.iter().map(change).collect(),
+        missing_members: blame.missing_members.iter().map(missing).collect(),
     })
 }

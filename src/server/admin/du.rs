@@ -20,6 +20,7 @@
 //!
 //! While authentication is enabled, the caller must have the permission to read all keys that begin with the prefix.
 
+use actd_client::admin::keys::{ChildSize, OtherChildren, PrefixSize, PrefixSizes};
 use actd_kit::web::{self, Response};
 use actd_store::mvcc::{growth::GrowthHistory, index::Summary, prefix_sizes::Children};
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -58,24 +59,21 @@ pub fn requested_bytes(query: &str, name: &str) -> Vec<u8> {
 }
 
 fn to_json(prefix: &[u8], sum: &Summary, children: &Children, growth: &GrowthHistory) -> Value {
-    let with_prefix = |prefix: &[u8], mut value: Value| {
-        value["prefix"] = String::from_utf8_lossy(prefix).into();
-        if std::str::from_utf8(prefix).is_err() {
-            value["prefix_base64"] = BASE64_STANDARD.encode(prefix).into();
-        }
-        value["growth_bytes_per_hour"] = growth.bytes_per_hour(prefix).into();
-        value
+    let size = |prefix: &[u8], keys, bytes| PrefixSize {
+        prefix: String::from_utf8_lossy(prefix).into_owned(),
+        prefix_base64: std::str::from_utf8(prefix).is_err().then(|| BASE64_STANDARD.encode(prefix)),
+        keys,
+        bytes,
+        growth_bytes_per_hour: growth.bytes_per_hour(prefix),
     };
-    let listed = children.listed.iter().map(|child| {
-        with_prefix(&child.prefix, json!({ "is_key": child.is_key, "keys": child.keys, "bytes": child.bytes }))
-    });
-    let value = json!({
-        "keys": sum.live_keys,
-        "bytes": sum.stored_bytes(),
-        "children": listed.collect::<Vec<_>>(),
-        "others": { "count": children.other_count, "keys": children.other_keys, "bytes": children.other_bytes },
-    });
-    with_prefix(prefix, value)
+    let listed = children.listed.iter();
+    let listed =
+        listed.map(|child| ChildSize { size: size(&child.prefix, child.keys, child.bytes), is_key: child.is_key });
+    json!(PrefixSizes {
+        total: size(prefix, sum.live_keys as u64, sum.stored_bytes()),
+        children: listed.collect(),
+        others: OtherChildren { count: children.other_count, keys: children.other_keys, bytes: children.other_bytes },
+    })
 }
 
 #[cfg(test)]

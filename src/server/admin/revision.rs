@@ -15,6 +15,7 @@
 
 use std::time::Duration;
 
+use actd_client::admin::keys::RevisionAt;
 use actd_kit::web::{self, Response};
 use actd_replica::backup::{Position, ancestry::link_name, unix_time};
 use serde_json::json;
@@ -37,17 +38,17 @@ pub async fn respond(node: &Node, query: &str) -> Response {
     }
     let view = node.replica.view().load();
     let (current, oldest_revision) = (Position::of(&view), view.kv.compact_revision.max(1));
-    let body = json!({
-        "revision": second.and_then(|second| timeline.position_at(second, current)).map(|position| position.revision),
-        "oldest_revision": oldest_revision,
-        "next_readable_second": second.and_then(|second| timeline.next_known_second(second, oldest_revision)),
-        "cluster_id": format!("{:x}", node.replica.settings().cluster_id),
-        "identity": format!("{:x}", node.replica.peer_client().identity().random),
-        "epoch": format!("{:x}", current.epoch),
-        "epoch_links": view.epochs.links.iter().map(link_name).collect::<Vec<_>>(),
-        "backup_url": backup.url,
-        "received_ms": received.as_millis() as u64,
-        "answered_ms": unix_time().as_millis() as u64,
-    });
-    web::ok("application/json", format!("{body}\n"))
+    let body = RevisionAt {
+        revision: second.and_then(|second| timeline.position_at(second, current)).map(|position| position.revision),
+        oldest_revision: Some(oldest_revision),
+        next_readable_second: second.and_then(|second| timeline.next_known_second(second, oldest_revision)),
+        cluster_id: format!("{:x}", node.replica.settings().cluster_id),
+        identity: format!("{:x}", node.replica.peer_client().identity().random),
+        epoch: format!("{:x}", current.epoch),
+        epoch_links: view.epochs.links.iter().map(link_name).collect(),
+        backup_url: backup.url.clone(),
+        received_ms: Some(received.as_millis() as i64),
+        answered_ms: Some(unix_time().as_millis() as i64),
+    };
+    web::ok("application/json", format!("{}\n", json!(body)))
 }

@@ -1,0 +1,104 @@
+//! The responses of `/du`, `/blame` and `/revision`: the size and the history of keys.
+
+use serde::{Deserialize, Serialize};
+
+/// The response of `/du`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefixSizes {
+    #[serde(flatten)]
+    pub total: PrefixSize,
+    /// The largest children, in descending order of their size.
+    pub children: Vec<ChildSize>,
+    pub others: OtherChildren,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefixSize {
+    /// Only a readable form if the prefix is not valid UTF-8. Then `prefix_base64` has its bytes.
+    pub prefix: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix_base64: Option<String>,
+    /// Number of keys that are not deleted.
+    pub keys: u64,
+    /// Includes old revisions that are not compacted yet.
+    pub bytes: u64,
+    /// `None` if the prefix is small, or if its growth is not known yet.
+    pub growth_bytes_per_hour: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChildSize {
+    #[serde(flatten)]
+    pub size: PrefixSize,
+    /// Whether the child is a single key.
+    pub is_key: bool,
+}
+
+/// The sum of the children that are not listed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OtherChildren {
+    pub count: u64,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// The response of `/blame`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyChanges {
+    /// The newest change comes first.
+    pub changes: Vec<KeyChange>,
+    pub missing_members: Vec<MissingMember>,
+}
+
+/// A change of a key. `time`, `by` and `from` are `None` if no member knows them.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyChange {
+    pub revision: i64,
+    pub key: String,
+    /// `created`, `changed` or `deleted`.
+    pub change: String,
+    pub time: Option<String>,
+    pub by: Option<String>,
+    pub from: Option<String>,
+}
+
+/// A member that could not be asked for the authors of changes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MissingMember {
+    pub name: String,
+    pub reason: String,
+}
+
+/// The response of `/revision`. IDs are hexadecimal. Older releases do not send all fields.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RevisionAt {
+    /// `None` if the member did not run at this time, was behind, or has forgotten it.
+    pub revision: Option<i64>,
+    pub oldest_revision: Option<i64>,
+    /// The first second from the requested one on whose revision is known and not compacted.
+    pub next_readable_second: Option<u64>,
+    pub cluster_id: String,
+    pub identity: String,
+    pub epoch: String,
+    pub epoch_links: Vec<String>,
+    /// Empty if there is no continuous backup.
+    pub backup_url: String,
+    /// The member's clock when it received the request, in milliseconds since 1970.
+    pub received_ms: Option<i64>,
+    pub answered_ms: Option<i64>,
+}
+
+impl RevisionAt {
+    /// Returns the cluster ID, the identity and the epoch. 0 means unknown.
+    pub fn ids(&self) -> [u64; 3] {
+        [&self.cluster_id, &self.identity, &self.epoch].map(|id| u64::from_str_radix(id, 16).unwrap_or(0))
+    }
+}
