@@ -10,6 +10,13 @@ use std::{
     time::Duration,
 };
 
+use actd_cli::{
+    Command, Exit, Task, connect,
+    exit::write,
+    go::format_size,
+    http::{parse_json, request},
+};
+use actd_client::admin::keys::RevisionAt;
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -20,50 +27,63 @@ use actd_replica::backup::{
     settings::BackupUrl,
     target::Target,
 };
+use clap::Args;
 use http::Method;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use super::{
-    command::{Call, Command, Exit, Flag},
-    connect,
-    go::format_size,
-    http::request,
-    output::{Format, write},
-};
-use crate::backup::past::is_confirmed;
+use crate::{backup::past::is_confirmed, connect::Call, output::Format};
 
 /// Time limit for listing the backup during `recover`.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub const FROM: Flag = Flag::text("from", "", "URL of the backup (default: --backup-url of the running cluster)");
-pub const KEY_FILE: Flag = Flag::text("backup-key-file", "", "file with the key of an encrypted backup");
-pub const SERIES: Flag = Flag::text("series", "", "use only this series of the backup; `backup list` shows them");
+/// Names a backup, and says how to read it.
+#[derive(Args)]
+pub struct FromFlags {
+    /// URL of the backup (default: --backup-url of the running cluster)
+    from: String,
+    #[command(flatten)]
+    read: ReadFlags,
+}
+
+/// Says how to read a backup.
+#[derive(Args)]
+pub struct ReadFlags {
+    /// file with the key of an encrypted backup
+    backup_key_file: String,
+    /// use only this series of the backup; `backup list` shows them
+    series: String,
+}
+
+impl FromFlags {
+    pub async fn open(&self, call: &Call) -> Result<Backup, Exit> {
+        Backup::open(call, "from", &self.from, &self.read).await
+    }
+}
 
 pub static BACKUP: Command =
     Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY, &DELETE]);
 
 static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
-    .flags(&[FROM, KEY_FILE, SERIES])
-    .remote(|call| Box::pin(list(call)));
+    .remote(|| Task::with_flags(list));
 
 static VERIFY: Command =
     Command::new("verify", "Reads the whole backup, and checks that nothing is damaged or missing")
-        .flags(&[FROM, KEY_FILE, SERIES])
-        .remote(|call| Box::pin(verify(call)));
+        .remote(|| Task::with_flags(verify));
 
 static DELETE: Command = Command::new(
     "delete --series SERIES",
     "Deletes a series of the backup.\n\nA cluster deletes only old parts of its own history. The series of earlier clusters \
      stay until you delete them.",
 )
-.flags(&[FROM, KEY_FILE, SERIES, Flag::switch("yes", "do not ask")])
-.remote(|call| Box::pin(delete(call)));
+.remote(|| Task::with_flags(delete));
 
-impl From<backup::Error> for Exit {
-    fn from(error: backup::Error) -> Self {
-        Exit::failed(error.to_string())
-    }
+#[derive(Args)]
+struct DeleteFlags {
+    #[command(flatten)]
+    backup: FromFlags,
+    /// do not ask
+    yes: bool,
 }
 
 /// A backup, and the list of its objects.
@@ -79,19 +99,19 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens the backup in the flag `url_flag`. If that is not set, opens the backup of the running cluster.
-    pub async fn open(call: &Call, url_flag: &str) -> Result<Self, Exit> {
-        let url = match call.given.text(url_flag) {
+    /// Opens the backup at `url`, the value of the flag `url_flag`. If it is empty, opens that of the running cluster.
+    async fn open(call: &Call, url_flag: &str, url: &str, flags: &ReadFlags) -> Result<Self, Exit> {
+        let url = match url {
             "" => url_of_cluster(call)
                 .await
                 .map_err(|e| Exit::failed(format!("{}; name a backup with --{url_flag}=URL", e.text)))?,
             url => url.to_owned(),
         };
         let parsed = url.parse().map_err(|e| Exit::bad_args(format!("--{url_flag} is invalid: {e}")))?;
-        let target = Target::new(&parsed, Key::read(call.given.text(KEY_FILE.name))?)?;
+        let target = Target::new(&parsed, Key::read(&flags.backup_key_file)?)?;
         let listed = blocking(|| Ok::<_, backup::Error>((target.list("")?, target.ancestry()?)));
         let (objects, ancestry) = listed.map_err(|e| Exit::failed(format!("cannot list {url}: {e}")))?;
-        let wanted = call.given.text(SERIES.name);
+        let wanted = flags.series.as_str();
         let is_wanted = |series: &Series| ["", &series.id.to_string(), &series.name()].contains(&wanted);
         let (catalog, others): (Vec<_>, Vec<_>) = Series::group(objects, &ancestry).into_iter().partition(is_wanted);
         let other_branches = others.iter().filter(|other| catalog.iter().any(|series| series.id == other.id));
@@ -105,20 +125,18 @@ impl Backup {
 
     /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are those of the
     /// members to `/revision`.
-    pub fn retain_own(&mut self, answers: &[&Value]) -> Result<(), Exit> {
+    pub fn retain_own(&mut self, answers: &[&RevisionAt]) -> Result<(), Exit> {
         if self.is_chosen {
             return Ok(());
         }
-        let links = answers.iter().filter_map(|answer| answer["epoch_links"].as_array()).flatten();
-        links.filter_map(Value::as_str).for_each(|name| _ = self.ancestry.add(name));
+        answers.iter().flat_map(|answer| &answer.epoch_links).for_each(|name| _ = self.ancestry.add(name));
+        let lineage = |[_, _, epoch]: [u64; 3]| self.ancestry.lineage(epoch, u64::MAX);
+        let lineages: Vec<_> = answers.iter().map(|answer| lineage(answer.ids())).collect();
         // Members and series of older releases do not tell the id, the identity or the epoch.
-        let number =
-            |answer: &Value, field| u64::from_str_radix(answer[field].as_str().unwrap_or("0"), 16).unwrap_or(0);
-        let lineages: Vec<_> =
-            answers.iter().map(|answer| self.ancestry.lineage(number(answer, "epoch"), u64::MAX)).collect();
-        let has_same_ids = |answer: &Value, series: SeriesId| {
-            let fits = |field, id| id == 0 || [0, id].contains(&number(answer, field));
-            fits("cluster_id", series.cluster_id) && fits("identity", series.identity)
+        let has_same_ids = |answer: &RevisionAt, series: SeriesId| {
+            let [cluster_id, identity, _] = answer.ids();
+            let fits = |own, id| id == 0 || [0, id].contains(&own);
+            fits(cluster_id, series.cluster_id) && fits(identity, series.identity)
         };
         let has_epochs = lineages.iter().any(Lineage::is_known);
         let is_own = |branch: &Series, object: &Object| {
@@ -221,24 +239,22 @@ pub async fn ask_member(
     mut target: connect::Target,
     endpoint: String,
     second: u64,
-) -> Result<Value, Exit> {
+) -> Result<RevisionAt, Exit> {
     target.endpoints = vec![endpoint];
-    let timeout = call.given.duration("dial-timeout").if_positive();
+    let timeout = call.flags.dial_timeout.if_positive();
     let body = request(timeout, &target, None, (Method::GET, &format!("/revision?at={second}")), String::new()).await?;
-    serde_json::from_slice(&body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
+    parse_json(&body)
 }
 
 async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     let mut anonymous = call.clone();
-    anonymous.given.set("user", String::new());
+    anonymous.flags.user.clear();
     let target = anonymous.target().await?;
     let mut error = Exit::failed("the cluster has no --backup-url");
     for endpoint in &target.endpoints {
         match ask_member(call, target.clone(), endpoint.clone(), 0).await {
-            Ok(answer) => match answer["backup_url"].as_str() {
-                Some("") | None => {}
-                Some(url) => return Ok(url.to_owned()),
-            },
+            Ok(answer) if answer.backup_url.is_empty() => {}
+            Ok(answer) => return Ok(answer.backup_url),
             Err(e) => error = Exit::failed(format!("cannot ask the cluster for its backup: {}", e.text)),
         }
     }
@@ -249,15 +265,16 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
 /// is empty if it has not, or if there is no backup.
 pub async fn describe_newer_data(call: &Call, target: connect::Target, endpoint: String, revision: i64) -> String {
     let Ok(answer) = ask_member(call, target, endpoint, 0).await else { return String::new() };
-    let Some(url) = answer["backup_url"].as_str().filter(|url| !url.is_empty()).map(str::to_owned) else {
+    let url = answer.backup_url.clone();
+    if url.is_empty() {
         return String::new();
-    };
+    }
     let (result_tx, result) = tokio::sync::oneshot::channel();
     let parsed = url.parse::<BackupUrl>().map_err(|e| backup::Error::Failed(e.to_string()));
     let list = move || {
         let target = Target::new(&parsed?, None)?;
         let is_own = |id: &SeriesId| {
-            answer["cluster_id"] == format!("{:x}", id.cluster_id) && answer["identity"] == format!("{:x}", id.identity)
+            answer.cluster_id == format!("{:x}", id.cluster_id) && answer.identity == format!("{:x}", id.identity)
         };
         let own = target.series_ids()?.into_iter().filter(is_own);
         own.filter_map(|id| target.newest_changes(id).transpose()).collect::<Result<Vec<_>, _>>()
@@ -293,16 +310,16 @@ fn total_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().map(|object| object.bytes).sum()
 }
 
-async fn open_without_arguments(call: &Call) -> Result<Backup, Exit> {
+async fn open_without_arguments(call: &Call, flags: &FromFlags) -> Result<Backup, Exit> {
     if !call.given.args.is_empty() {
         return Err(Exit::bad_args("this command has no arguments; name the backup with --from=URL"));
     }
-    Backup::open(call, FROM.name).await
+    flags.open(call).await
 }
 
-async fn list(call: Call) -> Result<(), Exit> {
+async fn list(call: Call, flags: FromFlags) -> Result<(), Exit> {
     let format = Format::of(&call)?;
-    let backup = open_without_arguments(&call).await?;
+    let backup = open_without_arguments(&call, &flags).await?;
     let text = match format {
         Format::Json => format!("{}\n", to_json(&backup.catalog)),
         _ => timeline(&backup.catalog, current_second()),
@@ -404,17 +421,17 @@ fn format_age(seconds: u64) -> String {
     }
 }
 
-async fn delete(call: Call) -> Result<(), Exit> {
-    if call.given.text(SERIES.name).is_empty() {
+async fn delete(call: Call, flags: DeleteFlags) -> Result<(), Exit> {
+    if flags.backup.read.series.is_empty() {
         return Err(Exit::bad_args("expected: backup delete --series SERIES; `actdctl backup list` shows the series"));
     }
-    let Backup { target, mut catalog, shared, .. } = open_without_arguments(&call).await?;
+    let Backup { target, mut catalog, shared, .. } = open_without_arguments(&call, &flags.backup).await?;
     if catalog.len() > 1 {
         let names: Vec<_> = catalog.iter().map(|branch| format!("--series={}", branch.name())).collect();
         return Err(Exit::failed(format!("this series has several histories; choose {}", names.join(" or "))));
     }
     write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())).as_bytes())?;
-    if !call.given.is_on("yes") && !is_confirmed()? {
+    if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
     }
     let series = &mut catalog[0];
@@ -424,8 +441,8 @@ async fn delete(call: Call) -> Result<(), Exit> {
     write(format!("Deleted {} objects.\n", series.objects().count()).as_bytes())
 }
 
-async fn verify(call: Call) -> Result<(), Exit> {
-    let Backup { url, target, catalog, ancestry, .. } = open_without_arguments(&call).await?;
+async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
+    let Backup { url, target, catalog, ancestry, .. } = open_without_arguments(&call, &flags).await?;
     check_no_rivals(&catalog)?;
     let mut objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
     objects.sort_by_key(|object| (object.series, object.order()));
