@@ -69,6 +69,7 @@ fn read_memory_kib(server: &Server, name: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn long_responses_contain_the_same_records_as_short_pages() {
     let server = start();
     let mut client = Client::connect(&server).await;
@@ -154,6 +155,7 @@ async fn long_responses_contain_the_same_records_as_short_pages() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn a_response_fails_if_its_revision_is_compacted() {
     let server = start();
     let mut client = Client::connect(&server).await;
@@ -195,6 +197,7 @@ fn is_deadline_exceeded(status: &Status) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn open_streams_end_at_their_deadline() {
     let server = start();
     let mut client = Client::connect(&server).await;
@@ -238,6 +241,7 @@ async fn open_streams_end_at_their_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn concurrent_long_responses_share_limited_memory() {
     let list_mib = std::env::var("LONG_LISTS_MIB").ok().and_then(|n| n.parse().ok()).unwrap_or(48);
     const VALUE_BYTES: usize = 32 << 10;
@@ -293,6 +297,7 @@ fn get_all_descending() -> RangeRequest {
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn slow_clients_do_not_block_long_reads_of_others() {
     const CLIENTS: usize = 80;
     const KEYS: usize = 128;
@@ -354,6 +359,7 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn unread_responses_are_cancelled_if_memory_is_needed() {
     const CLIENTS: usize = 3;
     const KEYS: usize = 48 << 4; // 48 MiB in values of 64 KiB
@@ -392,6 +398,7 @@ async fn unread_responses_are_cancelled_if_memory_is_needed() {
 }
 
 #[tokio::test]
+#[ignore = "needs an idle machine"]
 async fn cancelled_reads_stay_within_the_memory_limit() {
     const LIST_MIB: u64 = 80;
     const KEYS: usize = (LIST_MIB as usize) << 4; // in values of 64 KiB

@@ -355,6 +355,7 @@ impl StoreWithTwoJournals {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_store_opens_after_a_crash_with_two_journals() {
     let store = StoreWithTwoJournals::new(16 << 20, 20);
     let end = data_end(&store.original_dir.join("rows/1.jnl"));

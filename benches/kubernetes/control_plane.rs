@@ -49,7 +49,7 @@ impl ControlPlane {
     /// Starts all programs, with their files in a new directory below `parent`.
     pub fn start(programs: &Programs, store: &Server, parent: &Path) -> Self {
         let dir = tempfile::Builder::new().prefix("kubernetes-").tempdir_in(parent).expect("create a directory");
-        let (authority, [port]) = (Authority::new(), free_ports());
+        let (authority, [port]) = (Authority::generate(), free_ports());
         let flags = api_server_flags(store, port, &authority, dir.path());
         let mut plane = Self {
             api: Api::new(port, &authority.file("ca", "crt")),

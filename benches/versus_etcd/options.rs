@@ -35,7 +35,7 @@ impl Options {
             .map_or_else(|| PathBuf::from(env!("CARGO_TARGET_TMPDIR")).with_file_name("versus_etcd"), PathBuf::from);
         // The short check always uses TLS, because this runs more of the code.
         let tls = (args.has("--tls") || args.tiny).then(|| {
-            let authority = Authority::new();
+            let authority = Authority::generate();
             authority.sign("server");
             authority
         });

@@ -127,7 +127,7 @@ impl Client {
     // [`Client::put`] is the short form.
     call!(KvClient, call_in_namespace, put_with = put(PutRequest) -> PutResponse, NOT_RETRYABLE);
 
-    /// Downloads a backup, as a stream of its parts. The timeout for calls does not apply.
+    /// Downloads a snapshot, as a stream of its parts. The timeout for calls does not apply.
     pub async fn snapshot(&self) -> Result<Streaming<SnapshotResponse>, Error> {
         let response_bytes_max = self.shared.options.max_response_bytes;
         let send = |channel, request| async move {

@@ -105,8 +105,10 @@ mod transaction;
 mod watch;
 
 use std::{
+    any::Any,
     collections::HashSet,
     error::Error as _,
+    pin::Pin,
     sync::{Arc, PoisonError, RwLock as Lock},
     time::Duration,
 };
@@ -138,7 +140,7 @@ use self::{
     pool::{PickedMember, Pool},
 };
 use crate::pb::etcdserverpb::{
-    AuthenticateRequest, MemberListRequest, StatusRequest, auth_client::AuthClient,
+    AuthenticateRequest, AuthenticateResponse, MemberListRequest, StatusRequest, auth_client::AuthClient,
     maintenance_client::MaintenanceClient,
 };
 pub use crate::pb::{
@@ -302,8 +304,7 @@ impl Client {
     /// missing or has expired.
     pub async fn log_in(&self) -> Result<(), Error> {
         let Some(user) = &self.shared.user else { return Ok(()) };
-        let send = |channel, request| async move { AuthClient::new(channel).authenticate(request).await };
-        let token = match self.call_without_login(true, user, &send).await {
+        let token = match self.authenticate(user).await.map(typed::<AuthenticateResponse>) {
             Ok(response) => {
                 Some(response.token.parse().map_err(|_| Status::internal("the server sent an invalid token"))?)
             }
@@ -312,6 +313,14 @@ impl Client {
         };
         *self.shared.token.write().unwrap_or_else(PoisonError::into_inner) = token;
         Ok(())
+    }
+
+    fn authenticate<'a>(&'a self, user: &'a AuthenticateRequest) -> UntypedCall<'a> {
+        let send = |channel, head: Request<()>| {
+            let request = head.map(|()| user.clone());
+            untyped(async move { AuthClient::new(channel).authenticate(request).await })
+        };
+        Box::pin(async move { self.call_without_login(true, &send).await })
     }
 
     /// Returns whether this client can get a new token: it has a password, and does not use the token of
@@ -332,12 +341,12 @@ impl Client {
         &self,
         is_retryable: bool,
         mut request: Q,
-        send: impl Fn(Channel, Request<Q>) -> F,
+        send: impl Fn(Channel, Request<Q>) -> F + Sync,
     ) -> Result<A, Status>
     where
-        Q: Clone + HasKeys,
-        A: HasKeys,
-        F: Future<Output = Result<Response<A>, Status>>,
+        Q: Clone + HasKeys + Sync,
+        A: HasKeys + Send + 'static,
+        F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
     {
         if self.prefix.is_empty() {
             return self.call(is_retryable, request, send).await;
@@ -356,14 +365,9 @@ impl Client {
     ) -> Result<T, Error> {
         #[cfg(feature = "metrics")]
         let began = Instant::now();
-        let result = call.instrument(tracing::debug_span!("etcd call", method)).await;
+        let result = call.instrument(call_span(method)).await;
         #[cfg(feature = "metrics")]
-        {
-            let code = result.as_ref().map_or_else(|status| status.code(), |_| Code::Ok);
-            metrics::counter!("etcd_client_calls_total", "method" => method, "code" => format!("{code:?}"))
-                .increment(1);
-            metrics::histogram!("etcd_client_call_seconds", "method" => method).record(began.elapsed().as_secs_f64());
-        }
+        record_call(method, result.as_ref().map_or_else(Status::code, |_| Code::Ok), began.elapsed());
         Ok(result?)
     }
 
@@ -373,15 +377,26 @@ impl Client {
         &self,
         is_retryable: bool,
         request: Q,
-        send: impl Fn(Channel, Request<Q>) -> F,
+        send: impl Fn(Channel, Request<Q>) -> F + Sync,
     ) -> Result<A, Status>
     where
-        Q: Clone,
-        F: Future<Output = Result<Response<A>, Status>>,
+        Q: Clone + Sync,
+        A: Send + 'static,
+        F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
     {
+        let send = |channel, head: Request<()>| untyped(send(channel, head.map(|()| request.clone())));
+        self.call_boxed(is_retryable, &send).await.map(typed)
+    }
+
+    /// The compiler copies an `async fn` into each crate that awaits it. The box lets it compile the retries only once.
+    fn call_boxed<'a>(&'a self, is_retryable: bool, send: SendAttempt<'a>) -> UntypedCall<'a> {
+        Box::pin(self.call_with_login(is_retryable, send))
+    }
+
+    async fn call_with_login(&self, is_retryable: bool, send: SendAttempt<'_>) -> Result<UntypedResponse, Status> {
         let mut attempts = 0;
         loop {
-            let result = self.call_without_login(is_retryable, &request, &send).await;
+            let result = self.call_without_login(is_retryable, send).await;
             attempts += 1;
             match result {
                 Err(status) if self.can_log_in() && attempts == 1 && needs_login(&status) => self.log_in().await?,
@@ -395,16 +410,7 @@ impl Client {
     }
 
     /// Like [`Self::call`], but does not log in: returns an error if the token is missing or has expired.
-    async fn call_without_login<Q, A, F>(
-        &self,
-        is_retryable: bool,
-        request: &Q,
-        send: &impl Fn(Channel, Request<Q>) -> F,
-    ) -> Result<A, Status>
-    where
-        Q: Clone,
-        F: Future<Output = Result<Response<A>, Status>>,
-    {
+    async fn call_without_login(&self, is_retryable: bool, send: SendAttempt<'_>) -> Result<UntypedResponse, Status> {
         let began = Instant::now();
         let deadline = self.timeout.map(|timeout| began + timeout);
         let last_attempt = Lock::new(LastAttempt::default());
@@ -415,7 +421,7 @@ impl Client {
             loop {
                 let (channel, member) = self.pick_member();
                 last_attempt.write().unwrap_or_else(PoisonError::into_inner).member = Some(member.clone());
-                let mut request = self.request_with_token(request.clone());
+                let mut request = self.request_with_token(());
                 if let Some(deadline) = deadline {
                     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
                 }
@@ -428,7 +434,7 @@ impl Client {
                 let status = match with_time_limit(attempt_timeout, send(channel, request)).await {
                     Ok(response) => {
                         member.report_success();
-                        return Ok(response.into_inner());
+                        return Ok(response);
                     }
                     Err(status) => status,
                 };
@@ -538,6 +544,32 @@ impl Client {
         }
         request
     }
+}
+
+/// A response without its type, so that the code for retries is not compiled once for each method of the API.
+type UntypedResponse = Box<dyn Any + Send>;
+type UntypedCall<'a> = Pin<Box<dyn Future<Output = Result<UntypedResponse, Status>> + Send + 'a>>;
+/// Adds the message of a call to a request with the metadata, and sends it once.
+type SendAttempt<'a> = &'a (dyn Fn(Channel, Request<()>) -> UntypedCall<'static> + Sync);
+
+fn untyped<A: Send + 'static>(
+    call: impl Future<Output = Result<Response<A>, Status>> + Send + 'static,
+) -> UntypedCall<'static> {
+    Box::pin(async { Ok(Box::new(call.await?.into_inner()) as UntypedResponse) })
+}
+
+fn typed<A: 'static>(response: UntypedResponse) -> A {
+    *response.downcast().expect("each attempt of a call returns the same type")
+}
+
+fn call_span(method: &'static str) -> tracing::Span {
+    tracing::debug_span!("etcd call", method)
+}
+
+#[cfg(feature = "metrics")]
+fn record_call(method: &'static str, code: Code, time: Duration) {
+    metrics::counter!("etcd_client_calls_total", "method" => method, "code" => format!("{code:?}")).increment(1);
+    metrics::histogram!("etcd_client_call_seconds", "method" => method).record(time.as_secs_f64());
 }
 
 /// The last attempt of a call that is repeated.

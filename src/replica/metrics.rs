@@ -5,7 +5,7 @@ use actd_kit::metrics::{Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled, d
 /// Histogram buckets from 0.1 ms to 3.2768 s.
 const ROUND_TRIP_TIME_BUCKETS: &[f64] = &doubling::<16>(0.0001);
 /// Histogram buckets from 10 ms to 655.36 s.
-const BACKUP_TIME_BUCKETS: &[f64] = &doubling::<17>(0.01);
+const DOWNLOAD_TIME_BUCKETS: &[f64] = &doubling::<17>(0.01);
 /// Histogram buckets from 0.1 s to 51.2 s.
 const SNAPSHOT_TIME_BUCKETS: &[f64] = &doubling::<10>(0.1);
 
@@ -14,10 +14,10 @@ actd_kit::metrics_table! {
         store_sync_times: Histogram, "actd_store_sync_duration_seconds",
             "Time to sync the store to disk, which happens in the background.", DISK_TIME_BUCKETS;
         store_disk_bytes: Gauge, "actd_store_disk_bytes", "Size of the store's files on disk.";
-        backups_running: Gauge, "etcd_mvcc_db_open_read_transactions",
-            "Number of backups in progress, each of which keeps old data on disk.";
-        backup_times: Histogram, "etcd_disk_backend_snapshot_duration_seconds",
-            "Time to send a backup to a client.", BACKUP_TIME_BUCKETS;
+        downloads_running: Gauge, "etcd_mvcc_db_open_read_transactions",
+            "Number of snapshot downloads in progress, each of which keeps old data on disk.";
+        download_times: Histogram, "etcd_disk_backend_snapshot_duration_seconds",
+            "Time to send a snapshot to a client.", DOWNLOAD_TIME_BUCKETS;
         snapshot_save_times: Histogram, "etcd_snap_db_save_total_duration_seconds",
             "Time to receive a snapshot from the leader and save it.", SNAPSHOT_TIME_BUCKETS;
         active_peers: Labeled<Gauge>, "etcd_network_active_peers",

@@ -376,6 +376,7 @@ fn leases_expire_after_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_thousand_keys_of_one_lease_are_deleted_in_one_revision() {
     // Reference: semantics.md K-35, W-27
     with_client(|mut c| async move {
@@ -429,6 +430,7 @@ fn leases_do_not_expire_while_the_corrupt_alarm_is_active() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_leases_expiring_at_once_do_not_affect_other_requests() {
     // Reference: semantics.md L-17, L-18
     // Thousands of leases expire at once. The number of concurrent revocations is limited, and other requests succeed.

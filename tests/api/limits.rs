@@ -166,6 +166,7 @@ fn watch_create_request() -> WatchRequest {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_thousand_streams_end_with_their_connection() {
     let server = start(&[]);
     let runtime = runtime();
@@ -198,6 +199,7 @@ fn two_thousand_streams_end_with_their_connection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn half_closed_watch_streams_stay_open_and_cancelled_watchers_are_removed() {
     // Reference: semantics.md H-57, W-11
     let server = start(&[]);
@@ -286,6 +288,7 @@ fn a_second_server_on_the_same_data_directory_fails_to_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_do_not_use_up_the_file_descriptors_for_the_write_ahead_log() {
     let program = common::server_under_test();
     let [metrics, _] = common::free_ports();

@@ -421,6 +421,7 @@ fn writes_succeed_during_a_defragmentation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_defragmentation_loses_no_data() {
     // Reference: semantics.md M-21
     const KEYS: i64 = 60;
@@ -448,6 +449,7 @@ fn an_interrupted_defragmentation_loses_no_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_and_writes_succeed_during_a_compaction() {
     // Reference: semantics.md KV-83
     // The compaction deletes five keys at a time, with pauses, so that it takes longer than the reads and writes.

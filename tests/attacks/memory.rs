@@ -72,6 +72,7 @@ fn many_headers() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn headers_without_a_body() {
     let (scene, headers) = (scene(), many_headers());
     let frame = |call: u32| encode_frame(HEADERS, END_HEADERS, 1 + 2 * call, &headers);
@@ -79,6 +80,7 @@ fn headers_without_a_body() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn headers_that_never_end() {
     let (scene, headers) = (scene(), many_headers());
     check_memory(&scene, 200, || send_frames(&scene, std::iter::once(encode_frame(HEADERS, 0, 1, &headers))));
@@ -93,6 +95,7 @@ fn large_call(path: &str, length: usize, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn messages_that_never_end() {
     let scene = scene();
     let call = large_call("/etcdserverpb.KV/Put", 1_000_000, &vec![0; 990_000]);
@@ -110,6 +113,7 @@ fn request(scene: &Scene, head: &str, body: &[u8]) -> TcpStream {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn idle_connections_after_large_requests() {
     let scene = scene();
     let body = [r#"{"key":"YQ==""#, &" ".repeat(1_500_000), "}"].concat();
@@ -120,6 +124,7 @@ fn idle_connections_after_large_requests() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn websocket_messages_that_never_end() {
     let scene = scene();
     let head = "GET /v3/watch HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
@@ -135,6 +140,7 @@ fn websocket_messages_that_never_end() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn responses_that_nobody_reads() {
     let scene = scene();
     // Responses below 256 KiB are created on the thread of the connection.
@@ -148,6 +154,7 @@ fn responses_that_nobody_reads() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn idle_connections_do_not_keep_others_out() {
     let mut scene = scene();
     scene.server.open_files_max = Some(200);

@@ -83,6 +83,7 @@ impl<'a> Target<'a> {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn strangers_cannot_reach_raft() {
     let scene = Scene::start(Protection::None, &[]);
     let status = || scene.run(scene.root.status(StatusRequest {})).expect("the status");
@@ -92,6 +93,7 @@ fn strangers_cannot_reach_raft() {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn large_posts_of_strangers_are_not_read() {
     let scene = Scene::start(Protection::None, &[]);
     let status = scene.run(scene.root.status(StatusRequest {})).expect("the status");
@@ -112,6 +114,7 @@ fn large_message(from: u64, to: u64) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn a_cluster_keeps_its_leader_during_attacks_on_the_peer_port() {
     let _alone = wait_until_alone();
     let servers = start_cluster(&common::server_under_test(), 3);

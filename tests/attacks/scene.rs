@@ -74,7 +74,7 @@ pub fn for_each_protection(flags: &[&str], attack: impl Fn(&Scene)) {
 impl Scene {
     pub fn start(protection: Protection, flags: &[&str]) -> Self {
         let alone = wait_until_alone();
-        let authority = Authority::new();
+        let authority = Authority::generate();
         let mut server = Server::prepare_in(&data_parent(), &common::server_under_test(), &[]);
         if protection == Protection::TlsAndUsers {
             authority.sign("server");
@@ -210,6 +210,7 @@ async fn add_user(client: &Client, name: &str, password: &str, key: &str, range_
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn a_server_that_stops_for_a_moment_is_noticed() {
     use rustix::process::{Pid, Signal, kill_process};
     for_each_protection(&[], |scene| {

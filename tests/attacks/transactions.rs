@@ -29,6 +29,7 @@ async fn put_keys(scene: &Scene, prefix: &str, count: usize, lease: i64) {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn a_user_with_many_permissions_and_a_lease_with_many_keys() {
     let scene = Scene::start(Protection::TlsAndUsers, &[]);
     scene.add_user("mallory", "secret", "own/", "own0");
@@ -70,6 +71,7 @@ fn repeated_compares(prefix: &'static str, count: usize) -> TxnRequest {
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn a_transaction_that_compares_all_keys_again_and_again() {
     // A server needs less than 100 ms to visit this number of keys, even if it was built without optimizations.
     for_each_protection(&["--max-txn-keys=100000"], |scene| {

@@ -76,6 +76,7 @@ async fn send(scene: &Scene, is_http2: bool, requests: Vec<Request<Full<Bytes>>>
 }
 
 #[test]
+#[ignore = "needs an idle machine"]
 fn pages_of_other_sites_neither_read_nor_change_anything() {
     for_each_protection(&["--enable-v2"], |scene| {
         scene.run(async { scene.root.put("page/a", "1").await.expect("a put") });

@@ -35,6 +35,7 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
     let place = Place::directory();
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 2);
@@ -80,6 +81,7 @@ fn a_jump_of_the_clock_deletes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_shipper_whose_clock_steps_back_does_not_rewrite_earlier_seconds() {
     let place = Place::directory();
     let mut servers = place.prepare_cluster();

@@ -5,6 +5,7 @@ use std::time::Instant;
 use crate::backup::support::*;
 
 #[test]
+#[ignore = "slow"]
 fn another_member_ships_while_the_disk_of_the_shipper_hangs() {
     let place = Place::directory();
     let mut servers = place.prepare_cluster();

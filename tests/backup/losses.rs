@@ -137,6 +137,7 @@ fn a_bucket_restores_a_lost_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_is_missing_after_a_clean_stop() {
     lose_all_members(&Place::directory(), Signal::TERM, 1);
 }

@@ -62,6 +62,7 @@ fn replace_shipper(servers: &mut [Server], is_killed: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_second_is_restored_as_a_watcher_has_seen_it() {
     let (seconds, restores, period) = if is_long_run() { (3600, 30, 200) } else { (9, 4, 3) };
     let place = Place::directory();

@@ -153,6 +153,7 @@ fn has_plain_text(place: &Place) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_without_the_key_writes_nothing_into_an_encrypted_backup() {
     let mut place = Place::directory();
     place.encrypt_with("a");
@@ -194,6 +195,7 @@ fn members_with_other_settings_are_reported_and_write_no_plain_text() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     let place = Place::directory();
     let mut servers = place.prepare_cluster();

@@ -2,9 +2,8 @@
 //! and the Rust crate `etcd-client`. The last three are tested without TLS, and with TLS and a password. Another test
 //! uses etcd's Go client and ours at the same time, for the same locks and elections. Two tests run `actdctl bench`.
 //!
-//! The scripts of the clients are in `tests/clients/`. If a client is not installed, its test is skipped. In CI, the
-//! test fails instead. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real etcd and must pass, too.
-//! `UPDATE_EXPECTED=1` writes the actual output of etcdctl to `etcdctl.txt`.
+//! The scripts of the clients are in this directory. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real
+//! etcd and must pass, too. `UPDATE_EXPECTED=1` writes the actual output of etcdctl to `etcdctl.txt`.
 
 use std::{
     env, fs,
@@ -281,7 +280,7 @@ fn install_packages(name: &str, files: &[&str], lock: &str, install: &mut Comman
 /// returns the client program. Its arguments are the address of the server and, with TLS, the file of the CA
 /// certificate.
 fn check_client(command: impl Fn() -> Command) {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     authority.sign("server");
     let program = common::server_under_test();
     let (plain, secure) = (start_server(), Server::start_with_tls(&program, &authority.server_flags("server")));

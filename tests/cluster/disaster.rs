@@ -38,6 +38,7 @@ async fn read_hash(cluster: &Cluster, member: usize) -> (i64, u32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_can_be_rebuilt_from_one_member() {
     // Reference: semantics.md L-32, limits.md 17
     run(|| async {

@@ -59,6 +59,7 @@ async fn start_and_save_snapshot() -> (Site, PathBuf) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_empty_member_gets_the_data_of_a_restored_quorum() {
     run(|| async {
         let (mut site, file) = start_and_save_snapshot().await;

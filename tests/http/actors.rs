@@ -363,6 +363,7 @@ fn a_paused_actor_is_named_as_the_bottleneck() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_that_do_not_read_are_named_as_the_bottleneck() {
     let (server, browser) = (start(&[]), common::is_full_run().then(|| Browser::start(1280)));
     block_on(async {

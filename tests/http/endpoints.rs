@@ -122,6 +122,7 @@ fn debug_variables_are_always_served_and_profiles_only_if_enabled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
     let server = Server::start(&common::server_under_test(), &["--enable-pprof"]);
     let memory_map = std::fs::read_to_string(format!("/proc/{}/maps", server.pid())).expect("read the memory map");

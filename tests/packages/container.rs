@@ -169,7 +169,7 @@ impl Container {
             }
         }
         if !pki.is_empty() {
-            let authority = Authority::new();
+            let authority = Authority::generate();
             authority.sign("server");
             authority.sign("peer");
             for name in ["ca.crt", "server.crt", "server.key", "peer.crt", "peer.key"] {

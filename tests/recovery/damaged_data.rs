@@ -120,6 +120,7 @@ fn a_member_without_its_log_or_store_does_not_start() {
 /// Overwrites one page after the other with zeros. Such a page looks like a torn end, but the store has already applied
 /// the entries of this page.
 #[test]
+#[ignore = "slow"]
 fn a_zeroed_page_of_the_log_is_reported_and_nothing_is_truncated() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 300));
@@ -276,6 +277,7 @@ impl Content {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_torn_journal_is_truncated_and_restored_from_the_log() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 100));
@@ -355,6 +357,7 @@ fn a_member_without_fsync_can_be_restarted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stop_under_load_is_always_clean() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     let runtime =

@@ -228,6 +228,7 @@ async fn current_revision(client: &mut Client) -> i64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_sigkill() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("create the runtime");

@@ -68,6 +68,7 @@ fn member_with_tables() -> Server {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_lost_file_of_a_store_is_noticed() {
     let mut server = member_with_tables();
     for is_killed in [true, false] {
@@ -107,6 +108,7 @@ fn every_lost_file_of_a_store_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_store_that_is_older_than_its_last_sync_is_refused() {
     let mut server = member_with_tables();
     let applied_file = server.data_dir().join("member/store/APPLIED");

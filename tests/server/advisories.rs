@@ -247,7 +247,7 @@ fn cve_2026_84304_tiny_frames_take_little_memory() {
 
 #[test]
 fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_each_port() {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     for name in ["server", "good", "bad"] {
         authority.sign(name);
     }

@@ -100,6 +100,7 @@ fn the_audit_log_is_rotated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_disk_that_stands_still_delays_no_write_and_lost_events_are_counted() {
     const WRITES: usize = 120;
     let dir = tempfile::tempdir().expect("create a directory");

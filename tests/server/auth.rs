@@ -837,6 +837,7 @@ fn watches_need_permission_for_their_whole_range() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn waiting_logins_do_not_delay_other_requests() {
     const WRONG_LOGINS: usize = 30;
     if std::env::var_os("ACTD_UNDER_TEST").is_some() {

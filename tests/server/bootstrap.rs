@@ -695,7 +695,7 @@ fn members_can_authenticate_to_the_discovery_service() {
 
 /// Starts members through a discovery service that accepts only clients with a certificate and a password.
 fn check_start_through_discovery_with_tls(service: &Path) {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     for name in ["server", "member"] {
         authority.sign(name);
     }

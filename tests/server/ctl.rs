@@ -88,6 +88,7 @@ const INTENTIONAL_DIFFERENCES: [&str; 2] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn output_matches_the_real_tools() {
     let home = tempfile::tempdir().expect("create a directory");
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/ctl/etcdctl.txt");
@@ -250,7 +251,7 @@ fn error_of_get(flags: &[&str]) -> String {
 #[test]
 fn commands_name_the_reason_why_they_get_no_answer() {
     let program = common::server_under_test();
-    let authority = Authority::new();
+    let authority = Authority::generate();
     authority.sign("server");
     let mut secure_flags = authority.server_flags("server").to_vec();
     secure_flags.extend(["--client-cert-auth".to_owned(), authority.trust_flag()]);

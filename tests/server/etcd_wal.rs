@@ -1,5 +1,4 @@
-//! Reads a write-ahead log that a real etcd has written, and appends to it. If etcd is not installed, the test fails in
-//! CI and is skipped elsewhere.
+//! Reads a write-ahead log that a real etcd has written, and appends to it.
 
 use std::{
     path::Path,

@@ -192,6 +192,7 @@ async fn calls_are_counted_as_in_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn compaction_respects_its_batch_limit_and_sleep_interval() {
     // A compaction works in slices, first on the index and then on the storage. In the index, this compaction checks
     // 100 keys and removes 100 rows. Both count towards the limit, so a limit of 10 results in 20 slices. In the

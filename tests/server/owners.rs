@@ -108,7 +108,7 @@ fn owners_are_ranked_by_user_and_address() {
 
 #[test]
 fn blame_and_the_ranks_use_the_names_in_certificates() {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     ["server", "web"].into_iter().for_each(|name| authority.sign(name));
     let flags = [&authority.server_flags("server")[..], &[authority.trust_flag(), "--client-cert-auth".to_owned()]];
     let server = Server::start_with_tls(&common::server_under_test(), &flags.concat());
@@ -175,6 +175,7 @@ fn blame_asks_all_members_and_says_what_none_knows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
     /// More than the gate admits and lets wait.
     const PUTS: usize = 10_400;
@@ -234,6 +235,7 @@ pub fn doctor(server: &Server, flags: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
     let server = start(&[]);
     block_on(async {

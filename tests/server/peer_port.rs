@@ -38,7 +38,7 @@ fn prepare_with_certificates(authority: &Authority) -> (Server, String) {
 
 #[test]
 fn only_a_connection_with_a_certificate_can_join() {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     let (mut server, tls_url) = prepare_with_certificates(&authority);
     server.restart();
     enable_auth(&server);
@@ -88,7 +88,7 @@ fn only_members_learn_authors_and_budgets() {
 
 #[test]
 fn a_member_warns_if_it_accepts_the_certificates_of_clients() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let (authority, other) = (Authority::generate(), Authority::generate());
     let bundle = authority.file("bundle", "crt");
     let read = |authority: &Authority| std::fs::read(authority.file("ca", "crt")).expect("the certificate");
     std::fs::write(&bundle, [read(&other), read(&authority)].concat()).expect("write the file");

@@ -186,7 +186,7 @@ fn refused_clients() {
 
 #[test]
 fn certificates_that_expire_soon() {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     #[allow(clippy::disallowed_methods)] // the certificate must expire soon
     let days = |days| OffsetDateTime::now_utc() + time::Duration::days(days);
     authority.sign_until("server", days(10));

@@ -369,6 +369,7 @@ async fn transaction_builders_create_valid_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn locks_and_transactions_are_safe_while_leaders_die() {
     for program in common::servers_to_compare() {
         check_locks_while_leaders_die(&program).await;

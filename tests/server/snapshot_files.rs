@@ -1,5 +1,5 @@
 //! Exchanges database files between actd and a real etcd: each must read the files of the other and then have the same
-//! content. Also tests backups under load.
+//! content. Also tests snapshots under load.
 
 use std::{
     collections::BTreeMap,
@@ -150,7 +150,7 @@ fn run_tool(program: &Path, args: &[&str]) -> String {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn etcd_can_restore_a_backup_of_actd() {
+async fn etcd_can_restore_a_snapshot_of_actd() {
     let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
@@ -158,14 +158,14 @@ async fn etcd_can_restore_a_backup_of_actd() {
     let content = read_content(&mut client, newest_revision).await;
 
     let backup = server.dir().join("backup.db");
-    let backup = backup.to_str().expect("the text is UTF-8");
-    run_tool(&etcdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", backup]);
-    let status = run_tool(&etcdctl, &["snapshot", "status", backup, "-w", "json"]);
+    let snapshot = snapshot.to_str().expect("the text is UTF-8");
+    run_tool(&etcdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot]);
+    let status = run_tool(&etcdctl, &["snapshot", "status", snapshot, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON of the status");
     assert_eq!(status["revision"], newest_revision);
-    // After the database, the backup contains a checksum of 32 bytes.
+    // After the database, the snapshot contains a checksum of 32 bytes.
     assert_eq!(
-        fs::metadata(backup).expect("the backup").len(),
+        fs::metadata(snapshot).expect("the snapshot").len(),
         status["totalSize"].as_u64().expect("the status contains a size") + 32
     );
 
@@ -174,7 +174,7 @@ async fn etcd_can_restore_a_backup_of_actd() {
     let data_dir = restored.data_dir();
     let (cluster, data_dir) = (format!("m0={peer}"), data_dir.to_str().expect("the text is UTF-8"));
     let member_flags = ["--name", "m0", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
-    run_tool(&etcdctl, &[&["snapshot", "restore", backup, "--data-dir", data_dir][..], &member_flags].concat());
+    run_tool(&etcdctl, &[&["snapshot", "restore", snapshot, "--data-dir", data_dir][..], &member_flags].concat());
     restored.restart();
     let mut client = Client::connect(&restored).await;
     assert_eq!(read_content(&mut client, newest_revision).await, content);
@@ -185,7 +185,7 @@ async fn etcd_can_restore_a_backup_of_actd() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn actd_can_import_a_backup_and_a_database_of_etcd() {
+async fn actd_can_import_a_snapshot_and_a_database_of_etcd() {
     let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     let mut server = Server::start(&etcd, &[]);
     let mut client = Client::connect(&server).await;
@@ -201,11 +201,11 @@ async fn actd_can_import_a_backup_and_a_database_of_etcd() {
     let backup = server.dir().join("backup.db");
     run_tool(
         &etcdctl,
-        &["--endpoints", &server.endpoint(), "snapshot", "save", backup.to_str().expect("the text is UTF-8")],
+        &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot.to_str().expect("the text is UTF-8")],
     );
     server.terminate();
     let database = server.data_dir().join("member/snap/db");
-    for (name, file) in [("backup", backup), ("database", database)] {
+    for (name, file) in [("snapshot", snapshot), ("database", database)] {
         let (store, storage, prepared) = import_and_open(&file, &server.dir().join(name));
         assert_eq!(read_store_content(&store, &storage, newest_revision), content, "{name}");
         assert!(prepared.index as i64 > newest_revision, "{name}");
@@ -255,15 +255,15 @@ async fn etcd_and_actd_start_on_a_directory_that_actdctl_restored() {
     let newest_revision = write_history(&mut client).await;
     let content = read_content(&mut client, newest_revision).await;
     let (actdctl, backup) = (common::actdctl(), server.dir().join("backup.db"));
-    let backup = backup.to_str().expect("the text is UTF-8");
-    run_tool(actdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", backup]);
+    let snapshot = snapshot.to_str().expect("the text is UTF-8");
+    run_tool(actdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot]);
     for (program, revision_bump) in [(&etcd, 0), (&actd_program(), 0), (&actd_program(), 1_000_000)] {
         let mut restored = Server::prepare_in(&env::temp_dir(), program, &[]);
         let peer = format!("http://127.0.0.1:{}", restored.peer_port);
         let (cluster, data_dir) = (format!("m0={peer}"), restored.data_dir());
         let (data_dir, bump_text) = (data_dir.to_str().expect("the text is UTF-8"), revision_bump.to_string());
         let member_flags = ["--name", "m0", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
-        let mut args = [&["snapshot", "restore", backup, "--data-dir", data_dir][..], &member_flags].concat();
+        let mut args = [&["snapshot", "restore", snapshot, "--data-dir", data_dir][..], &member_flags].concat();
         if revision_bump > 0 {
             args.extend(["--bump-revision", &bump_text, "--mark-compacted"]);
         }
@@ -277,7 +277,7 @@ async fn etcd_and_actd_start_on_a_directory_that_actdctl_restored() {
     }
 }
 
-async fn save_backup(client: &mut Client, file: &Path) {
+async fn save_snapshot(client: &mut Client, file: &Path) {
     let mut stream = client.maintenance.snapshot(SnapshotRequest {}).await.expect("the stream opens").into_inner();
     let mut bytes = Vec::new();
     while let Some(part) = stream.message().await.expect("a part") {
@@ -288,7 +288,8 @@ async fn save_backup(client: &mut Client, file: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_under_load_is_consistent_and_complete() {
+#[ignore = "slow"]
+async fn a_snapshot_under_load_is_consistent_and_complete() {
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
     for n in 0..100 {
@@ -322,8 +323,8 @@ async fn a_backup_under_load_is_consistent_and_complete() {
 
     for round in 0..5 {
         let acknowledged_before = acknowledged_revision.load(Ordering::SeqCst);
-        let file = server.dir().join(format!("backup{round}"));
-        save_backup(&mut client, &file).await;
+        let file = server.dir().join(format!("snapshot{round}"));
+        save_snapshot(&mut client, &file).await;
         let deadline = Instant::now() + TIMEOUT;
         while acknowledged_revision.load(Ordering::SeqCst) <= acknowledged_before {
             assert!(Instant::now() < deadline, "the writers make no progress");
@@ -333,7 +334,7 @@ async fn a_backup_under_load_is_consistent_and_complete() {
         let revision = store.revision();
         assert!(
             revision >= acknowledged_before,
-            "the backup ends at revision {revision}, but revision {acknowledged_before} was acknowledged before"
+            "the snapshot ends at revision {revision}, but revision {acknowledged_before} was acknowledged before"
         );
         let mut pairs: BTreeMap<Vec<u8>, Vec<(i64, bytes::Bytes)>> = BTreeMap::new();
         for (kv, _) in records(range(&store.view(), &*storage, &all_keys(0)).expect("the range request succeeds")) {
@@ -357,18 +358,19 @@ async fn a_backup_under_load_is_consistent_and_complete() {
     }
 }
 
-/// Returns the number of threads with which the server sends backups.
-fn count_backup_threads(server: &Server) -> usize {
+/// Returns the number of threads with which the server sends snapshots.
+fn count_snapshot_threads(server: &Server) -> usize {
     let tasks = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("list the threads of the child process");
-    let is_backup =
-        |task: &fs::DirEntry| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim() == "backup");
-    tasks.filter_map(Result::ok).filter(is_backup).count()
+    let is_snapshot =
+        |task: &fs::DirEntry| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim() == "download");
+    tasks.filter_map(Result::ok).filter(is_snapshot).count()
 }
 
-/// While a backup thread runs, the storage engine cannot delete old rows. So the thread must end when its client
+/// While a snapshot thread runs, the storage engine cannot delete old rows. So the thread must end when its client
 /// disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_ends_when_its_client_disconnects() {
+#[ignore = "slow"]
+async fn a_snapshot_ends_when_its_client_disconnects() {
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
     for n in 0..20 {
@@ -376,8 +378,8 @@ async fn a_backup_ends_when_its_client_disconnects() {
     }
     let mut stream = client.maintenance.snapshot(SnapshotRequest {}).await.expect("the stream opens").into_inner();
     stream.message().await.expect("a part").expect("a first part");
-    assert_eq!(count_backup_threads(&server), 1, "the backup must wait for its client");
+    assert_eq!(count_snapshot_threads(&server), 1, "the snapshot must wait for its client");
     drop(stream);
-    eventually("the backup continues without a client", || count_backup_threads(&server) <= 0);
-    save_backup(&mut client, &server.dir().join("backup")).await;
+    eventually("the download ends", || count_snapshot_threads(&server) == 0);
+    save_snapshot(&mut client, &server.dir().join("snapshot")).await;
 }

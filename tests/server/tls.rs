@@ -33,13 +33,13 @@ fn etcdctl(etcdctl: &Path, server: &Server, tls_flags: &[String], command: &str)
 #[ignore = "needs etcd"]
 fn one_port_serves_clients_with_and_without_tls() {
     let ctl = common::tool("etcdctl");
-    let authority = Authority::new();
+    let authority = Authority::generate();
     authority.sign("server");
     let server = Server::start_with_tls(&common::server_under_test(), &authority.server_flags("server"));
     let trusted = [format!("--cacert={}", authority.file("ca", "crt").display())];
     assert_eq!(etcdctl(&ctl, &server, &trusted, "put a 1").as_deref(), Ok("OK"));
     assert_eq!(etcdctl(&ctl, &server, &trusted, "get a --print-value-only").as_deref(), Ok("1"));
-    let untrusted = [format!("--cacert={}", Authority::new().file("ca", "crt").display())];
+    let untrusted = [format!("--cacert={}", Authority::generate().file("ca", "crt").display())];
     assert!(etcdctl(&ctl, &server, &untrusted, "get a").is_err(), "the client trusts a different authority");
     // This client uses the same port without TLS.
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -53,7 +53,7 @@ fn one_port_serves_clients_with_and_without_tls() {
 /// With TLS, clients such as curl use HTTP/2 for all requests.
 #[test]
 fn http_endpoints_are_served_over_http2_with_tls() {
-    let authority = Authority::new();
+    let authority = Authority::generate();
     authority.sign("server");
     let server = Server::start_with_tls(&common::server_under_test(), &authority.server_flags("server"));
     let url: http::Uri = format!("https://127.0.0.1:{}/version", server.client_port).parse().unwrap();
@@ -75,7 +75,7 @@ fn http_endpoints_are_served_over_http2_with_tls() {
 #[ignore = "needs etcd"]
 fn clients_are_identified_by_their_certificate() {
     let ctl = common::tool("etcdctl");
-    let authority = Authority::new();
+    let authority = Authority::generate();
     for name in ["server", "root", "alice"] {
         authority.sign(name);
     }

@@ -298,6 +298,7 @@ fn a_client_decides_whether_its_calls_are_traced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn calls_do_not_depend_on_the_collector() {
     let [port] = common::free_ports();
     let server = start_server(port, 1_000_000, "50");

@@ -331,7 +331,7 @@ impl Member {
             cluster_id: CLUSTER_ID,
             member_id: self.id,
             progress_interval_ms: config.progress_ms,
-            stream_budget_bytes: config.stream_budget,
+            stream_queue_bytes_max: config.stream_budget,
             catch_up_bytes: 500,
             ..HubConfig::default()
         };

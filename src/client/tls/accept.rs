@@ -15,7 +15,7 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use super::{
     Error, Identity, Settings, address,
-    der::Certificate,
+    certificate::Certificate,
     files::CertificateAndKey,
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::ClientVerifier,

@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     Error, Settings,
-    der::Certificate,
+    certificate::Certificate,
     files::CertificateAndKey,
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::{ServerVerifier, parse_host_name},

@@ -20,7 +20,7 @@ use rustls::{
 
 use super::{
     Error,
-    der::{Certificate, RevocationList},
+    certificate::{Certificate, RevocationList},
 };
 
 /// Interval between attempts to reload invalid files. It limits the number of log lines, because each failed attempt

@@ -9,8 +9,8 @@
 
 mod accept;
 mod address;
+mod certificate;
 mod connect;
-mod der;
 mod files;
 mod settings;
 mod stream;
@@ -19,29 +19,29 @@ mod tests;
 mod verify;
 
 pub use accept::{Acceptor, ListenerKind, Rejected};
+pub use certificate::Identity;
 pub use connect::Connector;
-pub use der::Identity;
 pub use settings::{Settings, check_versions};
 pub use stream::Stream;
 
 /// Returns the common name of the first certificate in a file. Returns an empty string if this certificate has none.
 pub fn common_name(cert_file: &str) -> Result<String, Error> {
     let certificates = files::DescribedPath::new("certificate", cert_file).certificates()?;
-    let parsed = certificates.first().and_then(|certificate| der::Certificate::parse(certificate));
+    let parsed = certificates.first().and_then(|certificate| certificate::Certificate::parse(certificate));
     Ok(parsed.and_then(|certificate| certificate.identity()).unwrap_or_default().common_name)
 }
 
 /// Returns when each certificate in a file expires, as the time since 1970. Returns no times if the file cannot be read.
 pub fn certificate_ends(file: &str) -> Vec<std::time::Duration> {
     let certificates = files::DescribedPath::new("certificate", file).certificates().unwrap_or_default();
-    let parsed = certificates.iter().filter_map(|certificate| der::Certificate::parse(certificate));
-    parsed.map(|parsed| std::time::Duration::from_secs(parsed.not_after.try_into().unwrap_or(0))).collect()
+    let parsed = certificates.iter().filter_map(|certificate| certificate::Certificate::parse(certificate));
+    parsed.map(|parsed| std::time::Duration::from_secs(parsed.not_after().try_into().unwrap_or(0))).collect()
 }
 
 /// Returns whether the first certificate in a file is valid now.
 pub fn is_valid_now(cert_file: &str) -> bool {
     let certificates = files::DescribedPath::new("certificate", cert_file).certificates().unwrap_or_default();
-    let first = certificates.first().and_then(|certificate| der::Certificate::parse(certificate));
+    let first = certificates.first().and_then(|certificate| certificate::Certificate::parse(certificate));
     first.is_some_and(|first| first.is_valid_at(rustls::pki_types::UnixTime::now().as_secs()))
 }
 
@@ -57,7 +57,7 @@ pub fn share_authority(ca_file: &str, other_ca_file: &str) -> bool {
 
 /// Returns the public key in a certificate as a DER `SubjectPublicKeyInfo`. Returns `None` if `der` is not a certificate.
 pub fn public_key(der: &[u8]) -> Option<&[u8]> {
-    der::Certificate::parse(der).map(|certificate| certificate.public_key)
+    certificate::Certificate::parse(der).map(|certificate| certificate.public_key)
 }
 
 /// An error text for operators: what failed, the reason, and the remedy.

@@ -25,7 +25,7 @@ use webpki::RawPublicKeyEntity;
 
 use super::{
     Error, Settings,
-    der::{CLIENT_AUTH, Certificate, RevocationList, SERVER_AUTH},
+    certificate::{Certificate, Purpose, RevocationList},
     files::{self, DescribedPath, FileBacked},
 };
 
@@ -47,7 +47,7 @@ fn root_store<'a>(cas: impl Iterator<Item = &'a CertificateDer<'static>>) -> Arc
 }
 
 impl TrustedCertificates {
-    fn new(settings: &Settings, provider: &CryptoProvider, purpose: &[u8]) -> Result<Self, Error> {
+    fn new(settings: &Settings, provider: &CryptoProvider, purpose: Purpose) -> Result<Self, Error> {
         let file = &settings.trusted_ca_file;
         let certificates =
             if file.is_empty() { files::system_cas() } else { DescribedPath::new("CA file", file).certificates() }?;
@@ -78,7 +78,7 @@ impl TrustedCertificates {
     fn verify(
         &self,
         der: &CertificateDer<'_>,
-        purpose: &[u8],
+        purpose: Purpose,
         now: UnixTime,
         verify_chain: impl Fn(&Arc<RootCertStore>) -> Result<(), TlsError>,
     ) -> Result<(), TlsError> {
@@ -120,7 +120,7 @@ impl TrustedCertificates {
                 .filter(|algorithm| algorithm.signature_alg_id().as_ref() == certificate.signature_algorithm);
             issuer.name_constraints.is_none()
                 && algorithms.any(|algorithm| {
-                    key.verify_signature(*algorithm, certificate.signed_part, certificate.signature).is_ok()
+                    key.verify_signature(*algorithm, certificate.signed_part, certificate.signature()).is_ok()
                 })
         })
     }
@@ -225,7 +225,7 @@ pub struct ClientVerifier {
 
 impl ClientVerifier {
     pub fn new(settings: &Settings, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
-        let trust = TrustedCertificates::new(settings, provider, CLIENT_AUTH)?;
+        let trust = TrustedCertificates::new(settings, provider, Purpose::Client)?;
         let chain_verifier = chain_verifier(&trust.roots, provider);
         let mut ca_names = Vec::new();
         // Send no names of the system's CAs, because there are too many.
@@ -270,7 +270,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        self.trust.verify(certificate, CLIENT_AUTH, now, |roots| {
+        self.trust.verify(certificate, Purpose::Client, now, |roots| {
             let has_all_roots = Arc::ptr_eq(roots, &self.trust.roots);
             let chain_verifier =
                 if has_all_roots { self.chain_verifier.clone() } else { chain_verifier(roots, &self.provider) };
@@ -326,7 +326,7 @@ impl ServerVerifier {
         let trust = if settings.insecure_skip_verify {
             None
         } else {
-            Some(TrustedCertificates::new(settings, provider, SERVER_AUTH)?)
+            Some(TrustedCertificates::new(settings, provider, Purpose::Server)?)
         };
         let algorithms = provider.signature_verification_algorithms;
         Ok(Self { trust, allowed_names: AllowedNames::new(settings)?, algorithms })
@@ -344,7 +344,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, TlsError> {
         if let Some(trust) = &self.trust {
             let parsed = ParsedCertificate::try_from(certificate)?;
-            trust.verify(certificate, SERVER_AUTH, now, |roots| {
+            trust.verify(certificate, Purpose::Server, now, |roots| {
                 let algorithms = trust.algorithms.all;
                 verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)
             })?;

@@ -555,3 +555,72 @@ impl StoreState {
         writer.add(&Record::Commit(self.position))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use actd_replica::backup::settings::BackupUrl;
+    use actd_store::storage::MemStorage;
+
+    use super::*;
+    use crate::backup::timeline::{Reading, TimelineCheck};
+
+    fn at(index: u64) -> Position {
+        Position { index, revision: index as i64, epoch: 0 }
+    }
+
+    /// A member takes over a backup that has the entries up to 8 and ends at second 20. It has applied the entries from
+    /// 7 on only in second 21. Returns the marks that it uploads.
+    fn marks_after_takeover(last_change: u64, clock: ClockState) -> Vec<Mark> {
+        let (dir, timeline) = (tempfile::tempdir().unwrap(), Arc::new(Timeline::default()));
+        let reading = |second, index| Reading {
+            uptime: Duration::from_secs(second),
+            second,
+            position: at(index),
+            term: 1,
+            is_alone: true,
+        };
+        let mut check = TimelineCheck::new(reading(19, 6), &timeline);
+        timeline.add(Mark { second: 21, position: at(6) });
+        check.on_round(reading(22, 9), reading(22, 9), &timeline);
+        let member = Arc::new(Wiring {
+            target: Target::new(&BackupUrl::Directory(dir.path().to_owned()), None).unwrap(),
+            rule: KeepRule::DEFAULT.parse().unwrap(),
+            cluster_id: 1,
+            member_id: 1,
+            identity: Box::new(|| 0),
+            storage: Arc::new(CurrentStore::new(MemStorage::new())),
+            view: ViewCell::new(View::empty()),
+            timeline,
+            wait_until_current: Box::new(|| Ok(())),
+            budgets_unless: Box::new(|_| None),
+            clock_state: Box::new(move || clock),
+            metrics: Metrics::default(),
+        });
+        let previous = Object { to: at(8), to_second: 20, ..Object::default() };
+        let object = Object { from_index: 8, to: at(9), to_second: 22, ..previous };
+        let mut uploader = Uploader::new(member.clone());
+        let (object, writer) = uploader.begin_changes(object, &previous, last_change).unwrap();
+        uploader.finish_changes(object, writer).unwrap();
+
+        let mut download = member.target.download(&[object], drop);
+        let mut reader = Reader::new(&member.target, &mut download, &object).unwrap();
+        let next_mark = || match reader.next_record().unwrap() {
+            Some(Record::Mark(mark)) => Some(mark),
+            _ => None,
+        };
+        std::iter::from_fn(next_mark).collect()
+    }
+
+    #[test]
+    fn changes_that_were_applied_late_keep_their_earlier_time() {
+        assert_eq!(marks_after_takeover(15, ClockState::Agreed), [Mark { second: 21, position: at(8) }]);
+        // If the previous object has changes from after its last second, only this member's own note is known.
+        assert_eq!(marks_after_takeover(21, ClockState::Agreed), [Mark { second: 21, position: at(6) }]);
+    }
+
+    #[test]
+    fn a_member_with_a_wrong_clock_says_that_the_time_of_its_changes_is_unknown() {
+        let last_mark = marks_after_takeover(15, ClockState::Wrong).pop();
+        assert_eq!(last_mark, Some(Mark { second: u64::MAX, position: at(9) }));
+    }
+}

@@ -4,6 +4,7 @@ pub mod export;
 pub mod restore;
 pub mod save;
 
+use actd_kit::disk::{RealDisk, Replacement};
 use std::{
     collections::HashSet,
     fs::{self, File, OpenOptions},
@@ -51,17 +52,17 @@ pub struct EtcdutlFlags {
 
 /// The command `snapshot` of `etcdutl`. The command with the same name in `etcdctl` is in the module `snapshots`.
 pub static ETCDUTL_SNAPSHOT: Command =
-    Command::new("snapshot", "Checks and restores backups").group(&[&restore::RESTORE, &STATUS]);
+    Command::new("snapshot", "Checks and restores snapshots").group(&[&restore::RESTORE, &STATUS]);
 
 pub static STATUS: Command = Command::new(
     "status <filename>",
-    "Checks a backup, and shows its hash, revision, number of keys, size and version",
+    "Checks a snapshot, and shows its hash, revision, number of keys, size and version",
 )
 .local(|| Task::with_flags(status));
 
 pub static HASHKV: Command = Command::new(
     "hashkv <filename>",
-    "Prints the hash of the keys in a backup. A member has the same hash at the same revision",
+    "Prints the hash of the keys in a snapshot. A member has the same hash at the same revision",
 )
 .local(|| Task::with_flags(hash_kv));
 
@@ -280,11 +281,10 @@ async fn defragment(_: Arguments, flags: DefragFlags) -> Result<(), Exit> {
 /// Replaces a database with a copy that has the given changes.
 fn replace_database(path: &Path, changes: &Changes) -> Result<(), Error> {
     let copy = path.with_extension("new");
-    let result = copy_database(&path.to_string_lossy(), &copy, changes).and_then(|()| Ok(fs::rename(&copy, path)?));
-    if result.is_err() {
-        let _ = fs::remove_file(&copy);
-    }
-    result
+    let mut replacement = Replacement::begin(&RealDisk, path, &copy)?;
+    let source = path.to_string_lossy();
+    rewrite(&|| open_database(&source), changes, &mut |chunk| Ok(replacement.write_all(&chunk)?))?;
+    Ok(replacement.finish()?)
 }
 
 /// The versions of etcd whose database formats are known, oldest first. The formats differ only in the row with the

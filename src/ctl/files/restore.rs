@@ -1,4 +1,4 @@
-//! The command `snapshot restore`: creates the data directory of a new cluster from a backup. Both etcd and actd can
+//! The command `snapshot restore`: creates the data directory of a new cluster from a snapshot. Both etcd and actd can
 //! start with this directory.
 
 use std::{
@@ -14,7 +14,7 @@ use actd_client::pb::{etcdserverpb::Metadata, raftpb, record::KeyValue, walpb};
 use actd_kit::go::Url;
 use actd_replica::{
     snapshot::{
-        Error, backup,
+        Error, download,
         export::{CONF_STATE, CONSISTENT_INDEX, TERM, conf_state_json},
         rewrite::{BucketChanges, Changes},
         v2_member_tree,
@@ -40,7 +40,7 @@ use crate::files::{self, copy_database, read_status, stat_error};
 
 pub static RESTORE: Command = Command::new(
     "restore <filename> --data-dir {output dir} [options]",
-    "Creates a data directory from a backup.\n\nRun it once for each member of the new cluster, with the same list \
+    "Creates a data directory from a snapshot.\n\nRun it once for each member of the new cluster, with the same list \
      of members and the same token.",
 )
 .local(|| Task::with_flags(restore));
@@ -76,15 +76,15 @@ struct RestoreFlags {
 
 /// The checked settings of a restore.
 struct RestorePlan {
-    /// Path of the backup file.
-    backup: String,
+    /// Path of the snapshot file.
+    snapshot: String,
     data_dir: PathBuf,
     /// Directory for the log. Empty if the log belongs in the data directory.
     wal_dir: PathBuf,
     name: String,
     cluster: InitialCluster,
     token: String,
-    /// Number that is added to the revision of the backup.
+    /// Number that is added to the revision of the snapshot.
     revision_bump: i64,
 }
 
@@ -122,8 +122,8 @@ fn plan(given: &Arguments, flags: &RestoreFlags) -> Result<RestorePlan, Exit> {
     if !wal_dir.is_empty() && Path::new(wal_dir).exists() {
         return Err(Exit::failed(format!("wal-dir {wal_dir:?} exists")));
     }
-    let (backup, token) = (given.arg(0), flags.initial_cluster_token.clone());
-    Ok(RestorePlan { backup, data_dir, wal_dir: PathBuf::from(wal_dir), name, cluster, token, revision_bump })
+    let (snapshot, token) = (given.arg(0), flags.initial_cluster_token.clone());
+    Ok(RestorePlan { snapshot, data_dir, wal_dir: PathBuf::from(wal_dir), name, cluster, token, revision_bump })
 }
 
 /// Checks that a data directory is empty or does not exist.
@@ -143,11 +143,11 @@ pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
 
 async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
     let plan = plan(&given, &flags)?;
-    let path = &plan.backup;
+    let path = &plan.snapshot;
     fs::metadata(path).map_err(|e| Exit::failed(stat_error(path, &e)))?;
     let file = files::open_database(path).map_err(|e| Exit::failed(format!("{path}: {e}")))?;
     if !flags.skip_hash_check {
-        match backup::verify_digest(&*file) {
+        match download::verify_digest(&*file) {
             Ok(true) => {}
             Ok(false) => return Err(Exit::failed("snapshot missing hash but --skip-hash-check=false")),
             Err(e @ Error::Digest { .. }) => return Err(Exit::failed(e.to_string())),
@@ -173,8 +173,8 @@ async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
 
 /// Returns a text that says what was restored, and what to do next.
 fn summary(plan: &RestorePlan) -> String {
-    let RestorePlan { backup, data_dir, wal_dir, name, cluster, .. } = plan;
-    let mut text = format!("Restored {backup} to the data directory {} of the member {name}.\n", data_dir.display());
+    let RestorePlan { snapshot, data_dir, wal_dir, name, cluster, .. } = plan;
+    let mut text = format!("Restored {snapshot} to the data directory {} of the member {name}.\n", data_dir.display());
     let others: Vec<&str> = cluster.names().filter(|other| other != name).collect();
     if !others.is_empty() {
         text += &format!(
@@ -205,7 +205,7 @@ fn print_log_lines(plan: &RestorePlan) {
             json!({ "cluster-id": cluster, "added-peer-id": id, "added-peer-peer-urls": member.peer_urls }),
         );
     }
-    line("restored snapshot", json!({ "path": plan.backup, "data-dir": plan.data_dir }));
+    line("restored snapshot", json!({ "path": plan.snapshot, "data-dir": plan.data_dir }));
 }
 
 fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
@@ -229,12 +229,12 @@ fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
     if plan.revision_bump > 0 {
         // Raise the current revision by adding an empty row with the higher revision. Mark all older revisions as
         // compacted, so that clients must discard their cached data.
-        let newest = Revision::new(read_status(&plan.backup)?.revision + plan.revision_bump, 0).to_row_key(false);
+        let newest = Revision::new(read_status(&plan.snapshot)?.revision + plan.revision_bump, 0).to_row_key(false);
         meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(Bytes::copy_from_slice(&newest)));
         let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
         changes.entry(Bucket::Key.name()).or_default().rows.insert(Bytes::copy_from_slice(&newest), Some(placeholder));
     }
-    copy_database(&plan.backup, &snap.join("db"), &changes)?;
+    copy_database(&plan.snapshot, &snap.join("db"), &changes)?;
 
     let wal_dir = if plan.wal_dir.as_os_str().is_empty() { temp_dir.join("member/wal") } else { plan.wal_dir.clone() };
     write_log(&new_cluster, &plan.name, &wal_dir, Some(snap))?;

@@ -1,12 +1,7 @@
-//! The command `snapshot save`: downloads a backup from a member.
+//! The command `snapshot save`: downloads a snapshot from a member.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
-    path::Path,
-    time::Duration,
-};
+use actd_kit::disk::{RealDisk, Replacement};
+use std::{io::Write, path::Path, time::Duration};
 
 use actd_cli::{
     Command, Exit, Task,
@@ -18,12 +13,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::restore;
 use crate::{connect::Call, files};
 
-pub static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a backup of a member").group(&[&SAVE]);
+pub static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a snapshot of a member").group(&[&SAVE]);
 
 /// The command group `snapshot` of actdctl. Unlike that of etcdctl, it also has the commands that check and restore
-/// backup files.
+/// snapshot files.
 pub static ACTDCTL_SNAPSHOT: Command =
-    Command::new("snapshot", "Saves, checks and restores backups").group(&[&restore::RESTORE, &SAVE, &files::STATUS]);
+    Command::new("snapshot", "Saves, checks and restores snapshots").group(&[&restore::RESTORE, &SAVE, &files::STATUS]);
 
 static SAVE: Command = Command::new(
     "save <filename>",
@@ -31,7 +26,7 @@ static SAVE: Command = Command::new(
 )
 .remote(|| Task::new(save));
 
-/// The size of a database file is a multiple of `SECTOR_BYTES`. In a backup, a SHA-256 digest follows the database. So
+/// The size of a database file is a multiple of `SECTOR_BYTES`. In a snapshot, a SHA-256 digest follows the database. So
 /// the size of a file shows whether the digest is missing.
 const SECTOR_BYTES: u64 = 512;
 const DIGEST_BYTES: u64 = 32;
@@ -48,23 +43,15 @@ async fn save(call: Call) -> Result<(), Exit> {
         return Err(Exit::new(INTERRUPTED, text));
     }
     let client = call.client_of(target).await?;
-    let temp_path = format!("{path}.part");
     // Without the flag `--command-timeout`, the download has no time limit.
-    let limit = call.timeout().filter(|_| call.is_timeout_set);
-    let download = download_backup(&client, &temp_path);
-    let downloaded = match limit {
+    let download = download_to(&client, &path);
+    let downloaded = match call.timeout().filter(|_| call.is_timeout_set) {
         Some(limit) => {
             tokio::time::timeout(limit, download).await.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
         }
         None => download.await,
     };
-    let version = match downloaded.and_then(|version| install_backup(&temp_path, &path).map(|()| version)) {
-        Ok(version) => version,
-        Err(text) => {
-            let _ = fs::remove_file(&temp_path);
-            return Err(Exit::new(INTERRUPTED, text));
-        }
-    };
+    let version = downloaded.map_err(|text| Exit::new(INTERRUPTED, text))?;
     let mut text = format!("Snapshot saved at {path}\n");
     if !version.is_empty() {
         text += &format!("Server version {version}\n");
@@ -72,11 +59,11 @@ async fn save(call: Call) -> Result<(), Exit> {
     write(text.as_bytes())
 }
 
-/// Downloads the backup to the file `temp_path`. Returns the version of the backup's storage format.
-async fn download_backup(client: &Client, temp_path: &str) -> Result<String, String> {
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(temp_path);
-    let mut file: File = file.map_err(|e| format!("could not open {temp_path} ({e})"))?;
+/// Replaces the file `path` only if the download is complete. Returns the version of the snapshot's storage format.
+async fn download_to(client: &Client, path: &str) -> Result<String, String> {
+    let temp_path = format!("{path}.part");
+    let file = Replacement::begin(&RealDisk, Path::new(path), Path::new(&temp_path));
+    let mut file = file.map_err(|e| format!("could not open {temp_path} ({e})"))?;
     let status_text = |status: tonic::Status| match status.message() {
         text if text.starts_with("etcdserver: ") || status.code() != tonic::Code::DeadlineExceeded => {
             format!("rpc error: code = {} desc = {text}", code_name(status.code()))
@@ -103,16 +90,6 @@ async fn download_backup(client: &Client, temp_path: &str) -> Result<String, Str
     if received % SECTOR_BYTES != DIGEST_BYTES {
         return Err(format!("sha256 checksum not found [bytes: {received}]"));
     }
-    file.sync_all().map_err(|e| format!("could not write snapshot: {e}"))?;
+    file.finish().map_err(|e| format!("could not rename {temp_path} to {path} ({e})"))?;
     Ok(version)
-}
-
-/// Renames the downloaded file from `temp_path` to `path`, and syncs the directory.
-fn install_backup(temp_path: &str, path: &str) -> Result<(), String> {
-    let rename = || -> io::Result<()> {
-        fs::rename(temp_path, path)?;
-        let dir = Path::new(path).parent().filter(|dir| !dir.as_os_str().is_empty());
-        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
-    };
-    rename().map_err(|e| format!("could not rename {temp_path} to {path} ({e})"))
 }

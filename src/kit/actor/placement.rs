@@ -124,7 +124,7 @@ pub const ACTORS: &[ActorInfo] = &[
     },
     ActorInfo {
         kind: "snapshotter",
-        task: "starts syncs and backups of the store, and sends it to members that are too far behind",
+        task: "starts syncs of the store, and sends it to clients and to members that are too far behind",
         ..DEFAULT_INFO
     },
     ActorInfo {

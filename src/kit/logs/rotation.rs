@@ -33,7 +33,7 @@ pub struct Settings {
     /// Old files are deleted when they reach this age. Zero keeps all.
     age_max: Duration,
     /// Number of old files to keep. Zero keeps all.
-    backups_max: usize,
+    old_files_max: usize,
     /// Whether the names of old files contain the local time instead of UTC.
     local_time: bool,
     compress: bool,
@@ -55,12 +55,12 @@ impl Settings {
             Value::Null => Map::new(),
             other => return Err(wrong_type(&other, "value of type embed.logRotationConfig")),
         };
-        let (mut size, mut days, mut backups, mut local_time, mut compress) = (0, 0, 0, false, false);
+        let (mut size, mut days, mut old_files, mut local_time, mut compress) = (0, 0, 0, false, false);
         for (key, value) in &fields {
             match key.to_lowercase().as_str() {
                 "maxsize" => read_field(&mut size, "maxsize", "int", value, Value::as_i64)?,
                 "maxage" => read_field(&mut days, "maxage", "int", value, Value::as_i64)?,
-                "maxbackups" => read_field(&mut backups, "maxbackups", "int", value, Value::as_i64)?,
+                "maxbackups" => read_field(&mut old_files, "maxbackups", "int", value, Value::as_i64)?,
                 "localtime" => read_field(&mut local_time, "localtime", "bool", value, Value::as_bool)?,
                 "compress" => read_field(&mut compress, "compress", "bool", value, Value::as_bool)?,
                 _ => {}
@@ -72,7 +72,7 @@ impl Settings {
         Ok(Settings {
             bytes_max: u64::from(megabytes) * MEGABYTE,
             age_max: DAY * number(days).min(365_000),
-            backups_max: number(backups) as usize,
+            old_files_max: number(old_files) as usize,
             local_time,
             compress,
         })
@@ -177,8 +177,8 @@ impl RotatingFile {
     /// Renames the full file and creates a new one. On failure, lines still go to `self.file`, which stays open even if
     /// it was renamed.
     fn rotate(&mut self, now: Duration) -> io::Result<()> {
-        let backup = self.unused_backup_path(now);
-        let is_renamed = match fs::rename(&self.path, &backup) {
+        let old_file = self.unused_old_path(now);
+        let is_renamed = match fs::rename(&self.path, &old_file) {
             Ok(()) => true,
             // Another program has moved or deleted the file.
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
@@ -191,7 +191,7 @@ impl RotatingFile {
             }
             Err(error) => {
                 if is_renamed {
-                    let _ = fs::rename(&backup, &self.path);
+                    let _ = fs::rename(&old_file, &self.path);
                 }
                 Err(error)
             }
@@ -200,8 +200,8 @@ impl RotatingFile {
 
     /// Returns an unused path for the full file. A rename would replace an existing file, so two rotations within a
     /// millisecond need different names.
-    fn unused_backup_path(&self, now: Duration) -> PathBuf {
-        let names = BackupNames::new(&self.path);
+    fn unused_old_path(&self, now: Duration) -> PathBuf {
+        let names = OldFileNames::new(&self.path);
         let mut time = self.settings.file_time(now);
         loop {
             let path = self.path.with_file_name(names.format(time));
@@ -231,19 +231,19 @@ fn compressed_path(path: &Path) -> PathBuf {
 }
 
 /// The names of old files: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`.
-struct BackupNames {
+struct OldFileNames {
     prefix: String,
     extension: String,
     time_format: Vec<BorrowedFormatItem<'static>>,
 }
 
-impl BackupNames {
-    fn new(path: &Path) -> BackupNames {
+impl OldFileNames {
+    fn new(path: &Path) -> OldFileNames {
         const TIME: &str = "[year]-[month]-[day]T[hour]-[minute]-[second].[subsecond digits:3]";
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let (stem, extension) = name.split_at(name.rfind('.').unwrap_or(name.len()));
         let time_format = parse_borrowed::<2>(TIME).expect("the format is valid");
-        BackupNames { prefix: format!("{stem}-"), extension: extension.to_owned(), time_format }
+        OldFileNames { prefix: format!("{stem}-"), extension: extension.to_owned(), time_format }
     }
 
     /// Returns the name of the old file that was rotated at `time`.
@@ -286,20 +286,20 @@ impl Cleaner {
 
     /// Compresses and deletes old files. Continues after an error, and returns the first error at the end.
     fn clean_up(&self, now: Duration) -> io::Result<()> {
-        let Settings { age_max, backups_max, compress, .. } = self.settings;
-        if age_max.is_zero() && backups_max == 0 && !compress {
+        let Settings { age_max, old_files_max, compress, .. } = self.settings;
+        if age_max.is_zero() && old_files_max == 0 && !compress {
             return Ok(());
         }
         let now = self.settings.file_time(now);
         let mut result = Ok(());
-        // A file and its compressed copy have the same time and count as one backup. Both exist if the compression was
+        // A file and its compressed copy have the same time and count as one file. Both exist if the compression was
         // interrupted.
-        let (mut backup_count, mut last_time) = (0, None);
-        for (time, path, is_compressed) in self.backups()? {
+        let (mut old_count, mut last_time) = (0, None);
+        for (time, path, is_compressed) in self.old_files()? {
             if last_time.replace(time) != Some(time) {
-                backup_count += 1;
+                old_count += 1;
             }
-            let is_surplus = backups_max > 0 && backup_count > backups_max;
+            let is_surplus = old_files_max > 0 && old_count > old_files_max;
             let is_old = !age_max.is_zero() && time < now - age_max;
             let outcome = match (is_surplus || is_old, compress && !is_compressed) {
                 (true, _) => fs::remove_file(&path),
@@ -312,9 +312,9 @@ impl Cleaner {
     }
 
     /// The old files with their times, newest first, and whether they are compressed.
-    fn backups(&self) -> io::Result<Vec<(PrimitiveDateTime, PathBuf, bool)>> {
+    fn old_files(&self) -> io::Result<Vec<(PrimitiveDateTime, PathBuf, bool)>> {
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let names = BackupNames::new(&self.path);
+        let names = OldFileNames::new(&self.path);
         let mut found = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(settings("null"), default);
         let all = settings(r#"{"MaxSize": 1, "maxage": 2, "maxbackups": 3, "localtime": true, "compress": true}"#);
         let expected =
-            Settings { bytes_max: 1 << 20, age_max: 2 * DAY, backups_max: 3, local_time: true, compress: true };
+            Settings { bytes_max: 1 << 20, age_max: 2 * DAY, old_files_max: 3, local_time: true, compress: true };
         assert_eq!(all, expected);
         let field = "into Go struct field logRotationConfig.Logger";
         for (json, error) in [
@@ -421,10 +421,10 @@ mod tests {
         for line in ["one\n", "two\n", "three\n", "a line above the limit\n", "end\n"] {
             log.write(line.as_bytes(), NOW).expect("the line is written");
         }
-        let backup_path = |millis| dir.path().join(format!("server-2026-01-02T15-04-05.{millis}.log"));
-        assert_eq!(text(&backup_path(678)), "one\ntwo\n");
-        assert_eq!(text(&backup_path(679)), "three\n");
-        assert_eq!(text(&backup_path(680)), "a line above the limit\n");
+        let old_path = |millis| dir.path().join(format!("server-2026-01-02T15-04-05.{millis}.log"));
+        assert_eq!(text(&old_path(678)), "one\ntwo\n");
+        assert_eq!(text(&old_path(679)), "three\n");
+        assert_eq!(text(&old_path(680)), "a line above the limit\n");
         assert_eq!(text(&dir.path().join("server.log")), "end\n");
         // The size of an existing file counts towards the limit.
         let mut log = open(dir.path(), "{}");

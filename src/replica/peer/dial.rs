@@ -15,6 +15,7 @@ use actd_client::{
     tls::{self, Connector},
 };
 use actd_kit::{actor::jobs, go::Url, sim, web::AnySocket};
+use futures_util::future::BoxFuture;
 use hyper::{
     body::Body,
     client::conn::http1::{SendRequest, handshake},
@@ -68,10 +69,19 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    start_http(open_boxed(url, options).await?).await
+}
+
+/// The compiler copies an `async fn` to each place that awaits it. With the box, it compiles this one only once.
+fn open_boxed(url: &Url, options: DialOptions) -> BoxFuture<'_, io::Result<AnySocket>> {
+    Box::pin(open_with_tls(url, options))
+}
+
+async fn open_with_tls(url: &Url, options: DialOptions) -> io::Result<AnySocket> {
     let socket = open_socket(url, options.local_address, options.connect_timeout, options.write_timeout).await?;
     let socket = TimeoutSocket::new(socket, options.read_timeout, options.write_timeout);
     if !url.is_secure() {
-        return start_http(Box::new(socket)).await;
+        return Ok(Box::new(socket));
     }
     let connector = match options.tls {
         Some(connector) => connector,
@@ -83,7 +93,7 @@ where
         Some(runtime) => run_on(&runtime, handshake).await??,
         None => handshake.await?,
     };
-    start_http(Box::new(stream)).await
+    Ok(Box::new(stream))
 }
 
 /// Connects to the host or the Unix socket in `url`, without TLS. `write_timeout` has the same meaning as in

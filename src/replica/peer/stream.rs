@@ -123,8 +123,8 @@ pub fn new_stream(
     (StreamQueue { control: control_sender, messages: sender, state }, body)
 }
 
-/// Polls for the next message. `try_recv` comes first, because `poll_recv` returns `Pending` if tokio's budget for this
-/// task is used up, even if messages are queued.
+/// Polls for the next message. `try_recv` comes first, because `poll_recv` returns `Pending` if tokio wants this task to
+/// yield, even if messages are queued.
 fn poll_message(messages: &mut mpsc::Receiver<Message>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
     messages.try_recv().map_or_else(|_| messages.poll_recv(cx), |message| Poll::Ready(Some(message)))
 }

@@ -1,4 +1,4 @@
-//! The snapshotter actor starts checkpoints, transfers of the store between members, backups, and the saving of the key
+//! The snapshotter actor starts checkpoints, transfers of the store between members, downloads, and the saving of the key
 //! index.
 //!
 //! The actor owns the schedules and the queues of jobs ([`super::jobs`]). It never waits, because all work is an [`Effect`].
@@ -14,7 +14,7 @@
 //! | checkpoint | a timer: twice a second while much is written, otherwise when writes stop, or after 5 s | syncs the store, and tells raft which log entries are no longer needed | 1, always on the same thread |
 //! | send | the connection to a follower | reads the store and sends it | 16 |
 //! | receive | the peer port | builds a store from the leader's file, and waits until the applier uses it | 1 |
-//! | backup | the API | reads the store and sends it to a client | 32 |
+//! | download | the API | reads the store and sends it to a client | 32 |
 //!
 //! - **Too much work.** Ticks are dropped while a checkpoint runs. Other jobs wait in order. If 1,000 of a kind wait,
 //!   further ones are refused.
@@ -191,7 +191,7 @@ impl Actor for SnapshotterActor {
 
     /// All jobs that may run at the same time, a checkpoint, and the saving of the index.
     const EFFECTS_MAX: usize =
-        JobKind::Send.running_max() + JobKind::Receive.running_max() + JobKind::Backup.running_max() + 2;
+        JobKind::Send.running_max() + JobKind::Receive.running_max() + JobKind::Download.running_max() + 2;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {
         self.on_tick(turn);
@@ -242,20 +242,20 @@ mod tests {
     use actd_store::storage::{CurrentStore, MemStorage};
 
     use super::*;
-    use crate::snapshot::{Error, backup};
+    use crate::snapshot::{Error, download};
 
     struct GoneClient;
 
-    impl backup::Receiver for GoneClient {
+    impl download::Receiver for GoneClient {
         fn is_connected(&self) -> bool {
             false
         }
-        fn send_part(&mut self, _: backup::Part) -> bool {
+        fn send_part(&mut self, _: download::Part) -> bool {
             false
         }
     }
 
-    impl backup::Client for GoneClient {
+    impl download::Client for GoneClient {
         fn end(&mut self, _: Result<(), Error>) {}
     }
 
@@ -283,11 +283,11 @@ mod tests {
         let dropped = actor.snapshotter.sender.stats.snapshot(Instant::now()).refusals;
         assert!(dropped.contains(&("dropped", 2)), "{dropped:?}");
 
-        let limit = JobKind::Backup.running_max();
-        let start = |_| count_effects(&mut actor, Message::Start(Job::Backup(Box::new(GoneClient))));
+        let limit = JobKind::Download.running_max();
+        let start = |_| count_effects(&mut actor, Message::Start(Job::Download(Box::new(GoneClient))));
         assert_eq!((0..=limit).map(start).sum::<usize>(), limit);
-        assert_eq!(actor.snapshotter.counts(JobKind::Backup), (limit, 1));
-        assert_eq!(count_effects(&mut actor, Message::JobEnded(JobKind::Backup)), 1);
+        assert_eq!(actor.snapshotter.counts(JobKind::Download), (limit, 1));
+        assert_eq!(count_effects(&mut actor, Message::JobEnded(JobKind::Download)), 1);
         assert_eq!([(); 2].map(|()| count_effects(&mut actor, Message::CheckpointEnded)), [1, 0]);
     }
 

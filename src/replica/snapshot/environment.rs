@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     Checkpoints, Error, Snapshotter, SnapshotterInbox,
     actor::{Effect, Message, SnapshotterActor, StoreForIndex},
-    backup, checkpoints,
+    checkpoints, download,
     jobs::Job,
     saved_index, transfer,
 };
@@ -75,9 +75,9 @@ impl Environment<SnapshotterActor> for Threads {
                 let run = move || match job {
                     Job::Send(job) => transfer::send_database(&*storage, *job),
                     Job::Receive(job) => job.run(),
-                    Job::Backup(mut client) => {
+                    Job::Download(mut client) => {
                         threads::lower_priority();
-                        send_backup(&*storage, &mut *client, &metrics);
+                        send_download(&*storage, &mut *client, &metrics);
                     }
                 };
                 if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
@@ -104,17 +104,17 @@ impl Threads {
     }
 }
 
-fn send_backup(storage: &dyn Storage, client: &mut dyn backup::Client, metrics: &Metrics) {
-    let _running = InProgress::start(&metrics.backups_running);
+fn send_download(storage: &dyn Storage, client: &mut dyn download::Client, metrics: &Metrics) {
+    let _running = InProgress::start(&metrics.downloads_running);
     let began = Instant::now();
-    let result = backup::send(storage, client);
+    let result = download::send(storage, client);
     match &result {
-        Ok(()) => metrics.backup_times.record(began.elapsed()),
+        Ok(()) => metrics.download_times.record(began.elapsed()),
         Err(Error::Disconnected) => {
-            tracing::info!("a backup ended early: its client disconnected");
+            tracing::info!("a download ended early: its client disconnected");
             return;
         }
-        Err(e) => tracing::warn!("a backup failed: {e}"),
+        Err(e) => tracing::warn!("a download failed: {e}"),
     }
     client.end(result);
 }

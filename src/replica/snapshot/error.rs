@@ -4,7 +4,7 @@ use actd_store::storage;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The SHA-256 digest of a backup is wrong. The error text is the same as in etcd, because tools search for it.
+    /// The SHA-256 digest of a snapshot is wrong. The error text is the same as in etcd, because tools search for it.
     #[error("expected sha256 {}, got {}", format_bytes(expected), format_bytes(found))]
     Digest { expected: Box<[u8]>, found: Box<[u8]> },
     #[error("the database file does not contain the index of its last log entry")]

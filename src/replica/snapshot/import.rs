@@ -1,4 +1,4 @@
-//! Installs a database file as the store of this member. The file comes from the leader or from a backup.
+//! Installs a database file as the store of this member. The file comes from the leader or from a snapshot.
 //!
 //! 1. [`prepare_store`] checks the file and builds a complete, synced store beside the current one.
 //! 2. The caller writes a snapshot record to the write-ahead log and syncs it. From then on the installation is
@@ -27,9 +27,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Error, backup,
+    Error,
     bbolt::{Reader, Source, Visitor},
     checksum::Checksum,
+    download,
     export::{CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM},
 };
 
@@ -152,7 +153,7 @@ fn fill(
     file: Box<dyn Source>,
     expected: Option<&ExpectedSnapshot>,
 ) -> Result<PreparedStore, Error> {
-    backup::verify_digest(&*file)?;
+    download::verify_digest(&*file)?;
     Reader::open(file)?.read(&mut importer)?;
     let Importer { store, index, term, conf_state, mut batch, checksum, .. } = importer;
     if let Some(sent) = expected.and_then(|expected| expected.checksum).filter(|sent| *sent != checksum) {
@@ -216,7 +217,7 @@ fn newer_version_error(what: &str, version: Version) -> Error {
 
 /// The voters in the row `confState`. In the member list of some versions of etcd, a promoted member is still a
 /// learner. This row shows that it is a voter. Do not use the row for anything else, because it may be older than the
-/// member list, for example in a restored backup.
+/// member list, for example in a restored snapshot.
 #[derive(Default, serde::Deserialize)]
 struct StoredConfState {
     #[serde(default)]

@@ -1,9 +1,9 @@
-//! Decides which transfers and backups run now. Each of them is a job, and runs on a thread of its own.
+//! Decides which transfers and downloads run now. Each of them is a job, and runs on a thread of its own.
 
 use std::collections::VecDeque;
 
 use super::{
-    backup,
+    download,
     transfer::{ReceiveJob, SendJob},
 };
 
@@ -14,7 +14,7 @@ const WAITING_MAX: usize = 1_000;
 pub enum Job {
     Send(Box<SendJob>),
     Receive(Box<ReceiveJob>),
-    Backup(Box<dyn backup::Client>),
+    Download(Box<dyn download::Client>),
 }
 
 impl Job {
@@ -22,7 +22,7 @@ impl Job {
         match self {
             Self::Send(_) => JobKind::Send,
             Self::Receive(_) => JobKind::Receive,
-            Self::Backup(_) => JobKind::Backup,
+            Self::Download(_) => JobKind::Download,
         }
     }
 }
@@ -34,17 +34,17 @@ pub enum JobKind {
     /// Builds a new store from the leader's data, and waits until this member uses it.
     Receive,
     /// Sends this member's store to a client.
-    Backup,
+    Download,
 }
 
 impl JobKind {
-    pub const ALL: [Self; 3] = [Self::Send, Self::Receive, Self::Backup];
+    pub const ALL: [Self; 3] = [Self::Send, Self::Receive, Self::Download];
 
     pub const fn name(self) -> &'static str {
         match self {
             Self::Send => "send",
             Self::Receive => "receive",
-            Self::Backup => "backup",
+            Self::Download => "download",
         }
     }
 
@@ -53,7 +53,7 @@ impl JobKind {
         match self {
             // Each job that sends a store needs a thread, and keeps deleted rows on disk.
             Self::Send => 16,
-            Self::Backup => 32,
+            Self::Download => 32,
             // `import::prepare_store` must not run twice at the same time.
             Self::Receive => 1,
         }

@@ -1,19 +1,20 @@
 //! Checkpoints of the store, and the store as a database file in etcd's format.
 //!
-//! A database file contains the whole state of a member. It is used as a backup and to bring other members up to date.
+//! A database file contains the whole state of a member. Clients download it as a snapshot, and it brings other
+//! members up to date.
 //!
 //! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
 //! * [`checkpoints`] syncs the store in the background, so that old log entries can be deleted.
 //! * [`saved_index`] saves the key index, so that the next start is fast.
 //! * [`transfer`] sends, receives and installs a store, if a follower is too far behind.
-//! * [`backup`] sends the store to a client.
+//! * [`download`] sends the store to a client.
 //! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one.
 
 pub mod actor;
-pub mod backup;
 pub mod bbolt;
 pub mod checkpoints;
 pub mod checksum;
+pub mod download;
 mod environment;
 mod error;
 pub mod export;

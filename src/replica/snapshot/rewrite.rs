@@ -1,4 +1,4 @@
-//! Copies a database file with some rows changed, for example to restore a backup as a new cluster.
+//! Copies a database file with some rows changed, for example to restore a snapshot as a new cluster.
 
 use std::collections::BTreeMap;
 

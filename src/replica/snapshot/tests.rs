@@ -20,16 +20,16 @@ use prost::Message;
 
 use super::{
     Error,
-    backup::{self, Part},
     bbolt::{Reader, Source, Visitor, Writer},
     checksum::Checksum,
+    download::{self, Part},
     export::Export,
     import::{self, ExpectedSnapshot},
 };
 
 struct PartCollector(Vec<Part>);
 
-impl backup::Receiver for PartCollector {
+impl download::Receiver for PartCollector {
     fn is_connected(&self) -> bool {
         true
     }
@@ -40,14 +40,14 @@ impl backup::Receiver for PartCollector {
     }
 }
 
-fn backup_parts(storage: &dyn Storage) -> Vec<Part> {
+fn download_parts(storage: &dyn Storage) -> Vec<Part> {
     let mut receiver = PartCollector(Vec::new());
-    backup::send(storage, &mut receiver).unwrap();
+    download::send(storage, &mut receiver).unwrap();
     receiver.0
 }
 
-fn create_backup(storage: &dyn Storage) -> Vec<u8> {
-    backup_parts(storage).iter().flat_map(|part| part.blob.to_vec()).collect()
+fn download_file(storage: &dyn Storage) -> Vec<u8> {
+    download_parts(storage).iter().flat_map(|part| part.blob.to_vec()).collect()
 }
 
 fn temp_file(bytes: &[u8]) -> Box<dyn Source> {
@@ -141,7 +141,7 @@ fn open(storage: &MemStorage) -> Store {
     Store::open(Arc::new(storage.clone()), &mut leases).unwrap()
 }
 
-fn import_backup(bytes: &[u8]) -> MemStorage {
+fn import_file(bytes: &[u8]) -> MemStorage {
     let storage = MemStorage::new();
     import::fill_store(temp_file(bytes), &storage, None).unwrap();
     storage
@@ -153,9 +153,9 @@ fn state_survives_export_and_import_during_a_compaction() {
     for deletion_steps in [0, 1, 10, 1000] {
         let (storage, store) = store_with_history(deletion_steps);
         assert_eq!(store.is_cleaning(), deletion_steps < 1000);
-        let copy = import_backup(&create_backup(&storage));
+        let copy = import_file(&download_file(&storage));
         assert_eq!(rows(&copy), rows(&storage));
-        assert_eq!(create_backup(&copy), create_backup(&storage));
+        assert_eq!(download_file(&copy), download_file(&storage));
         let mut imported = open(&copy);
         assert_eq!(imported.revision(), store.revision());
         assert_eq!(imported.compact_revision(), 300);
@@ -191,7 +191,7 @@ fn export_is_a_consistent_snapshot() {
         Ok(())
     };
     export.send(&layout, &mut sink).unwrap();
-    assert_eq!(rows(&import_backup(&bytes)), before);
+    assert_eq!(rows(&import_file(&bytes)), before);
 }
 
 /// Collects the rows of the bucket `meta`. The first field is true while the reader is in this bucket.
@@ -213,7 +213,7 @@ impl Visitor for MetaCollector {
 
 fn exported_meta(storage: &dyn Storage, key: &str) -> Option<Bytes> {
     let mut meta = MetaCollector(false, Vec::new());
-    Reader::open(temp_file(&create_backup(storage))).unwrap().read(&mut meta).unwrap();
+    Reader::open(temp_file(&download_file(storage))).unwrap().read(&mut meta).unwrap();
     meta.1.into_iter().find(|(k, _)| k == key.as_bytes()).map(|(_, value)| value)
 }
 
@@ -237,32 +237,32 @@ fn conf_state_and_storage_version_are_written_as_etcd_does() {
     storage.commit(batch).unwrap();
     assert_eq!(exported_meta(&storage, "confState").unwrap(), r#"{"voters":[10],"auto_leave":false}"#);
     assert_eq!(exported_meta(&storage, "storageVersion"), None, "the row does not exist below 3.6");
-    assert!(backup_parts(&storage).iter().all(|part| part.version.is_empty()));
+    assert!(download_parts(&storage).iter().all(|part| part.version.is_empty()));
 }
 
 #[test]
-fn backup_reports_remaining_bytes_and_ends_with_its_digest() {
+fn snapshot_reports_remaining_bytes_and_ends_with_its_digest() {
     let (storage, _) = store_with_history(0);
-    let backup_parts = backup_parts(&storage);
-    let total: u64 = backup_parts[..backup_parts.len() - 1].iter().map(|part| part.blob.len() as u64).sum();
+    let download_parts = download_parts(&storage);
+    let total: u64 = download_parts[..download_parts.len() - 1].iter().map(|part| part.blob.len() as u64).sum();
     assert_eq!(total % 4096, 0);
     let mut left = total;
-    for part in &backup_parts[..backup_parts.len() - 1] {
+    for part in &download_parts[..download_parts.len() - 1] {
         assert!(part.blob.len() <= 32 << 10);
         left -= part.blob.len() as u64;
         assert_eq!(part.remaining_bytes, left);
         assert_eq!(part.version, "3.7.0");
     }
-    let last = backup_parts.last().unwrap();
+    let last = download_parts.last().unwrap();
     assert_eq!((last.blob.len(), last.remaining_bytes), (32, 0));
-    let bytes = create_backup(&storage);
-    assert!(backup::verify_digest(&*temp_file(&bytes)).unwrap());
-    assert!(!backup::verify_digest(&*temp_file(&bytes[..total as usize])).unwrap(), "no digest");
+    let bytes = download_file(&storage);
+    assert!(download::verify_digest(&*temp_file(&bytes)).unwrap());
+    assert!(!download::verify_digest(&*temp_file(&bytes[..total as usize])).unwrap(), "no digest");
 }
 
 #[test]
-fn damaged_or_truncated_backup_is_refused() {
-    let bytes = create_backup(&member_state());
+fn damaged_or_truncated_snapshot_is_refused() {
+    let bytes = download_file(&member_state());
     for at in 0..bytes.len() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 1 << (at % 8);
@@ -273,7 +273,7 @@ fn damaged_or_truncated_backup_is_refused() {
         import::fill_store(temp_file(&bytes[..len]), &MemStorage::new(), None).unwrap_err();
     }
     // If the digest at the end is missing completely, the rest is a valid database file.
-    import_backup(&bytes[..bytes.len() - 32]);
+    import_file(&bytes[..bytes.len() - 32]);
 }
 
 /// A file without a digest may be accepted although it is damaged. Opening the store that was built from it must not
@@ -281,7 +281,7 @@ fn damaged_or_truncated_backup_is_refused() {
 #[test]
 fn damaged_database_never_causes_a_panic() {
     let (storage, _) = store_with_history(3);
-    let mut bytes = create_backup(&storage);
+    let mut bytes = download_file(&storage);
     bytes.truncate(bytes.len() - 32);
     let mut accepted = 0;
     for at in (0..bytes.len()).step_by(151) {
@@ -364,7 +364,7 @@ fn incompatible_and_invalid_files_are_rejected() {
     let without_index = refusal(&[("meta", b"consistent_index", &[0; 8])]);
     assert!(without_index.contains("index of its last log entry"), "{without_index}");
     // An unknown bucket is accepted if it has no rows. An older storage version is accepted, too.
-    import_backup(&file_with(&[("future", b"", b""), ("meta", b"storageVersion", b"3.6.0")]));
+    import_file(&file_with(&[("future", b"", b""), ("meta", b"storageVersion", b"3.6.0")]));
 }
 
 fn expected_snapshot() -> ExpectedSnapshot {
@@ -444,7 +444,7 @@ fn installation_is_atomic() {
     let stores = StoreDir::open(dir.path()).unwrap();
     let options = Options::default();
     drop(stores.open_current(&options).unwrap());
-    let bytes = create_backup(&member_state());
+    let bytes = download_file(&member_state());
 
     // When a file is rejected, its incomplete store is deleted.
     let mut damaged = bytes.clone();

@@ -314,7 +314,7 @@ fn install(
     let old_store = current_store.replace(new_store);
     core.use_storage(current_store.clone());
     if let Some(path) = old_name.map(|name| dir.path(&name)) {
-        // Delete the old store when the last read or backup that uses it has ended. If the process ends earlier, the
+        // Delete the old store when the last read or download that uses it has ended. If the process ends earlier, the
         // next start deletes it.
         jobs::start_thread("old-store", move || {
             let mut old_store = old_store;
@@ -327,7 +327,7 @@ fn install(
     Ok(core)
 }
 
-/// Deletes a replaced store. If reads or backups still use it, returns it instead.
+/// Deletes a replaced store. If reads or downloads still use it, returns it instead.
 fn delete_if_unused(store: Arc<FjallStorage>, path: &Path) -> Result<(), Arc<FjallStorage>> {
     drop(Arc::try_unwrap(store)?);
     if let Err(e) = std::fs::remove_dir_all(path) {
@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replaced_store_is_kept_while_a_backup_reads_it() {
+    fn a_replaced_store_is_kept_while_a_download_reads_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("old");
         // The store has more tables than may stay open, so the engine has to open them again to read them.
@@ -358,7 +358,7 @@ mod tests {
         }
         let current_store = CurrentStore::new(old);
 
-        let backup = current_store.snapshot();
+        let download = current_store.snapshot();
         let old = current_store.replace(Arc::new(create(&dir.path().join("new"))));
         let first_attempt = delete_if_unused(old, &path);
         let mut rows = 0;
@@ -366,9 +366,9 @@ mod tests {
             rows += 1;
             true
         };
-        backup.scan(Bucket::Key, b"", b"", &mut count).expect("the tables are still there");
+        download.scan(Bucket::Key, b"", b"", &mut count).expect("the tables are still there");
         assert_eq!(rows, 10);
-        drop(backup);
+        drop(download);
         assert!(delete_if_unused(first_attempt.unwrap_err(), &path).is_ok() && !path.exists());
     }
 }

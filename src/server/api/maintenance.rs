@@ -7,7 +7,7 @@ use actd_client::pb::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{backup, service};
+use super::{download, service};
 
 service!(Maintenance, maintenance {
         alarm(AlarmRequest) -> AlarmResponse;
@@ -19,12 +19,12 @@ service!(Maintenance, maintenance {
         downgrade(DowngradeRequest) -> DowngradeResponse;
     }
 
-    type SnapshotStream = backup::BackupStream;
+    type SnapshotStream = download::DownloadStream;
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.caller(&request);
         self.node.replica.require_root(&caller).await?;
         self.node.replica.audit_administration(&caller, "Snapshot");
-        Ok(backup::start(&self.node))
+        Ok(download::start(&self.node))
     }
 );

@@ -2,8 +2,8 @@
 //! statuses. They keep no state.
 
 pub mod auth;
-pub mod backup;
 pub mod cluster;
+pub mod download;
 pub mod election;
 pub mod headers;
 pub mod health;

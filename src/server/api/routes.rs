@@ -159,7 +159,8 @@ impl Routes {
                     ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(request, Kv::put),
                     ("etcdserverpb.KV", "Range") if !is_compressed => self.call_unary(request, Kv::range),
                     ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(request, Kv::txn),
-                    $(($name, _) => self.$field.clone().call(request),)*
+                    // With one type of body, each service is compiled only once.
+                    $(($name, _) => self.$field.clone().call(request.map(Body::new)),)*
                     _ => Box::pin(async { Ok(Status::unimplemented(format!("unknown service {service}")).into_http()) }),
                 }
             };
@@ -216,7 +217,7 @@ impl Routes {
                     drop(body);
                     unary::to_http_response(handle(&self.handler, unary::request(parts, message)).await)
                 }
-                None => self.kv.clone().call(Request::from_parts(parts, body)).await,
+                None => self.kv.clone().call(Request::from_parts(parts, Body::new(body))).await,
             }
         })
     }

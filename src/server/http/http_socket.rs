@@ -37,7 +37,7 @@ const PARTIAL_HEADERS_BYTES: usize = 3 << 20;
 /// The memory of the HTTP library is counted in steps of this size, so that short requests cost nothing.
 const MEMORY_STEP: usize = 64 << 10;
 
-fn spend_coop_budget(cx: &mut Context<'_>, bytes: usize) {
+fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
     for _ in 0..bytes / BYTES_PER_OPERATION {
         match coop::poll_proceed(cx) {
             Poll::Ready(operation) => operation.made_progress(),
@@ -156,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
             self.close(cx);
         }
         self.count_memory(received);
-        spend_coop_budget(cx, received);
+        count_towards_yield(cx, received);
         Poll::Ready(Ok(()))
     }
 }
@@ -169,7 +169,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HttpSocket<S> {
         let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
         self.pings.inspect_sent(&buf[..written]);
         self.count_memory(0);
-        spend_coop_budget(cx, written);
+        count_towards_yield(cx, written);
         Poll::Ready(Ok(written))
     }
 

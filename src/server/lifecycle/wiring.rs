@@ -393,7 +393,7 @@ pub fn hubs(
         // Names of actors must be `'static`. Leaking them is acceptable, because there is only one hub per runtime.
         let name = Box::leak(format!("watch_hub-{index}").into_boxed_str());
         let (sender, client, hub) =
-            watch::create_hub_queues(name, hub_config.stream_budget_bytes, watch::QUEUED_VIEWS_MAX);
+            watch::create_hub_queues(name, hub_config.stream_queue_bytes_max, watch::QUEUED_VIEWS_MAX);
         senders.push(sender);
         clients.push(client);
         parts.push(runtime::RuntimeParts { answer_receiver, hub, hub_config: hub_config.clone() });

@@ -1,4 +1,4 @@
-//! Status, alarms, hashes, defragmentation, transfer of leadership, and downgrades. Backups are in `api::backup`,
+//! Status, alarms, hashes, defragmentation, transfer of leadership, and downgrades. Downloads are in `api::download`,
 //! because their response is a stream.
 
 use std::{

@@ -226,7 +226,7 @@ impl Members {
         self.0.cluster_version
     }
 
-    /// Returns the storage version, which is reported to clients and written to backups. It equals the cluster version,
+    /// Returns the storage version, which is reported to clients and written to snapshots. It equals the cluster version,
     /// so that every member can read the data. Returns `None` if the cluster version is not set or is below 3.6,
     /// because older releases have no storage version.
     pub fn storage_version(&self) -> Option<Version> {

@@ -64,7 +64,7 @@ pub enum Bucket {
 }
 
 impl Bucket {
-    /// All buckets, sorted by name as in a backup file.
+    /// All buckets, sorted by name as in a snapshot file.
     pub const ALL: [Bucket; 11] = [
         Bucket::Alarm,
         Bucket::Auth,

@@ -46,7 +46,7 @@ pub struct HubConfig {
     /// streams report at the same time.
     pub progress_interval_ms: u64,
     /// Maximum size of the queued responses of a stream. While its queue is full, watchers with new events fall behind.
-    pub stream_budget_bytes: usize,
+    pub stream_queue_bytes_max: usize,
     /// Maximum size of the events that one catch-up step reads. A step may exceed this limit to complete a revision.
     pub catch_up_bytes: usize,
 }
@@ -59,7 +59,7 @@ impl Default for HubConfig {
             fragment_bytes: 1_572_864 + 524_288,
             progress_interval_ms: 600_000,
             // Allows a client with a round trip of 8 ms to receive 1 Gbit/s without falling behind.
-            stream_budget_bytes: 1 << 20,
+            stream_queue_bytes_max: 1 << 20,
             // A step of this size takes about 0.5 ms if its rows are not cached.
             catch_up_bytes: 64 << 10,
         }
@@ -224,7 +224,7 @@ impl Hub {
 
     /// Whether the shell may read the next request of the stream. False while the client does not read its responses.
     pub fn accepts_requests(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|stream| stream.queued_bytes < self.config.stream_budget_bytes)
+        self.streams.get(&id).is_some_and(|stream| stream.queued_bytes < self.config.stream_queue_bytes_max)
     }
 
     /// Number of watchers of a stream, and their memory.
@@ -384,7 +384,7 @@ impl Hub {
             let queued = stream.queued_bytes;
             let mut bytes = 0;
             let mut events = Vec::with_capacity(watcher_matches.len());
-            if queued < self.config.stream_budget_bytes {
+            if queued < self.config.stream_queue_bytes_max {
                 for (_, index) in watcher_matches {
                     let Ok(event) = responses::event(&changes[*index], prev_kv, history) else {
                         // The event cannot be read. The watcher gets no events now, so it falls behind and reads this
@@ -397,7 +397,7 @@ impl Hub {
                 }
             }
             // An empty queue accepts a response of any size. Otherwise large responses could never be sent.
-            if events.is_empty() || (queued > 0 && queued + bytes > self.config.stream_budget_bytes) {
+            if events.is_empty() || (queued > 0 && queued + bytes > self.config.stream_queue_bytes_max) {
                 sim::count_branch("slow watcher falls behind");
                 if !sim::has(Bug::SlowWatcherLosesEvents) {
                     self.watchers[slot].next_revision = revision;
@@ -492,7 +492,7 @@ impl Hub {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Some(request_revision) = stream.progress_request_revision else { return };
         let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
-        let has_space = stream.queued_bytes < self.config.stream_budget_bytes;
+        let has_space = stream.queued_bytes < self.config.stream_queue_bytes_max;
         let has_watchers = stream.active_count > 0;
         if has_watchers && !(is_current && request_revision <= self.revision && has_space) {
             return;
@@ -638,7 +638,7 @@ impl Hub {
     /// client would cause many steps with few events each.
     fn update_catch_up_streams(&mut self, id: StreamId) {
         let stream = &self.streams[&id];
-        if !stream.watchers_behind.is_empty() && stream.queued_bytes <= self.config.stream_budget_bytes / 2 {
+        if !stream.watchers_behind.is_empty() && stream.queued_bytes <= self.config.stream_queue_bytes_max / 2 {
             self.catch_up_streams.insert(id);
         } else {
             self.catch_up_streams.remove(&id);

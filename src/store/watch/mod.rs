@@ -46,7 +46,7 @@
 //!
 //! # Memory
 //!
-//! The queue of a stream is limited by [`HubConfig::stream_budget_bytes`]. The queue can exceed this limit by one
+//! The queue of a stream is limited by [`HubConfig::stream_queue_bytes_max`]. The queue can exceed this limit by one
 //! response with events, which may be large because revisions are not split. It can also exceed the limit by small
 //! responses: one per request, and one progress report per watcher and tick.
 

@@ -203,11 +203,11 @@ impl HubInbox {
     }
 }
 
-/// Creates the queues of the hub `name`. `stream_budget_bytes` must have the same value as in its
+/// Creates the queues of the hub `name`. `stream_queue_bytes_max` must have the same value as in its
 /// [`HubConfig`](super::HubConfig). `queued_views_max` is the maximum number of queued messages from the applier.
 pub fn create_hub_queues(
     name: &'static str,
-    stream_budget_bytes: usize,
+    stream_queue_bytes_max: usize,
     queued_views_max: usize,
 ) -> (PublishedViewSender, HubClient, HubInbox) {
     let active = Arc::new(AtomicBool::new(false));
@@ -222,10 +222,10 @@ pub fn create_hub_queues(
             published: sender.clone(),
             dropped_messages: dropped_messages.clone(),
         },
-        // A stream reports to the hub each time its connection has taken a quarter of the budget, because a report for
+        // A stream reports to the hub each time its connection has taken a quarter of the limit, because a report for
         // each response would cost too many messages. Until the hub receives the report, it counts these responses as
         // queued.
-        HubClient { sender, report_threshold_bytes: stream_budget_bytes / 4, lag: lag.clone() },
+        HubClient { sender, report_threshold_bytes: stream_queue_bytes_max / 4, lag: lag.clone() },
         HubInbox { stats: lanes.stats.clone(), lag, active, watched_keys, dropped_messages, lanes },
     )
 }

@@ -64,7 +64,7 @@ struct Counts {
     missing_prev_kvs: usize,
 }
 
-const STREAM_BUDGET_BYTES: usize = 1500;
+const STREAM_QUEUE_BYTES_MAX: usize = 1500;
 const FRAGMENT_BYTES: usize = 200;
 const CATCH_UP_BYTES: usize = 400;
 
@@ -75,7 +75,7 @@ impl HubSimulation {
             member_id: 2,
             fragment_bytes: FRAGMENT_BYTES,
             progress_interval_ms: 100,
-            stream_budget_bytes: STREAM_BUDGET_BYTES,
+            stream_queue_bytes_max: STREAM_QUEUE_BYTES_MAX,
             catch_up_bytes: CATCH_UP_BYTES,
         };
         Self {
@@ -414,11 +414,11 @@ fn run_simulation(seed: u64, steps: usize) -> Counts {
     for _ in 0..steps {
         simulation.random_step();
         for (id, client) in &simulation.clients {
-            // The queue may exceed the budget by small responses, and by one response with events, which may be split
+            // The queue may exceed the limit by small responses, and by one response with events, which may be split
             // into several fragments. This limit is a generous estimate of both.
             let queued: usize = client.queued_response_bytes.iter().sum();
             assert!(
-                queued <= STREAM_BUDGET_BYTES + simulation.largest_response_bytes * 3 + 2000,
+                queued <= STREAM_QUEUE_BYTES_MAX + simulation.largest_response_bytes * 3 + 2000,
                 "{queued} bytes are queued for stream {id:?}"
             );
         }

@@ -342,7 +342,7 @@ fn watch_can_start_at_the_compact_revision() {
 fn slow_client_receives_all_events_or_a_cancellation() {
     let big = "v".repeat(1000);
     let run = |compact| {
-        let mut test = HubTest::with_config(HubConfig { stream_budget_bytes: 5000, ..config() });
+        let mut test = HubTest::with_config(HubConfig { stream_queue_bytes_max: 5000, ..config() });
         let id = test.watch("a");
         let other = test.watch("idle");
         test.reads_responses = false;
@@ -383,7 +383,7 @@ fn slow_client_receives_all_events_or_a_cancellation() {
 // Reference: semantics.md W-34
 #[test]
 fn other_clients_receive_events_while_one_client_is_stalled() {
-    let mut test = HubTest::with_config(HubConfig { stream_budget_bytes: 200, ..config() });
+    let mut test = HubTest::with_config(HubConfig { stream_queue_bytes_max: 200, ..config() });
     test.reads_responses = false;
     test.watch("a");
     let stalled = test.stream;
@@ -609,7 +609,7 @@ fn only_existing_watch_ids_can_be_cancelled() {
 // Reference: semantics.md W-38
 #[test]
 fn reused_watch_id_receives_no_events_of_the_old_watcher() {
-    let mut test = HubTest::with_config(HubConfig { stream_budget_bytes: 300, ..config() });
+    let mut test = HubTest::with_config(HubConfig { stream_queue_bytes_max: 300, ..config() });
     let with_id = |start| WatchCreateRequest { watch_id: 5, ..starting_at(start) };
     test.create("a", with_id(0));
     test.reads_responses = false;
@@ -845,7 +845,7 @@ fn previous_values_count_towards_the_size_of_a_catch_up_step() {
 
 #[test]
 fn no_requests_are_accepted_while_the_client_does_not_read() {
-    let mut test = HubTest::with_config(HubConfig { stream_budget_bytes: 200, ..config() });
+    let mut test = HubTest::with_config(HubConfig { stream_queue_bytes_max: 200, ..config() });
     test.reads_responses = false;
     let mut accepted = 0;
     while test.hub.accepts_requests(test.stream) {

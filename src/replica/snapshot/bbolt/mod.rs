@@ -1,4 +1,4 @@
-//! The file format of bbolt, the storage engine of etcd. Backups have this format, and so have the snapshots that
+//! The file format of bbolt, the storage engine of etcd. Downloaded snapshots have this format, and so have the snapshots that
 //! members send to each other.
 //!
 //! `format.rs` defines the layout of pages, `writer.rs` writes a file as a stream, and `reader.rs` checks and reads a

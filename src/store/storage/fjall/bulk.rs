@@ -1,4 +1,4 @@
-//! Reads and writes all rows of a store at once, for backups and for stores from other members.
+//! Reads and writes all rows of a store at once, for snapshots and for stores from other members.
 
 use std::{
     collections::BTreeMap,

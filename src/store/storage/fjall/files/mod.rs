@@ -159,3 +159,65 @@ fn decode_list(content: &[u8]) -> Option<Vec<(u64, u128)>> {
     }
     Some(tables)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::{
+        FjallStorage, Storage,
+        fjall::{
+            FLUSH_TIMEOUT,
+            tests::{commit, test_options},
+        },
+    };
+
+    const ADVICE: &str = "the format of fjall's files has changed; adapt this folder, and keep old stores readable";
+
+    fn file_names(dir: &Path, prefix: &str) -> Vec<String> {
+        let names = fs::read_dir(dir).unwrap().flat_map(|entry| {
+            let path = entry.unwrap().path();
+            let name = prefix.to_owned() + path.file_name().unwrap().to_str().unwrap();
+            if path.is_dir() { file_names(&path, &(name + "/")) } else { vec![name] }
+        });
+        names.collect()
+    }
+
+    /// Lets fjall write a store, and compares its files with what this folder assumes.
+    #[test]
+    fn the_format_of_the_files_is_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
+        commit(&store, 7..=7);
+        store.flush(&store.key, FLUSH_TIMEOUT).unwrap();
+        store.sync().unwrap();
+        let (seqno, version) =
+            (store.key.tree.get_highest_persisted_seqno().unwrap(), store.key.tree.current_version());
+        let table = version.iter_tables().map(|table| (table.path.to_path_buf(), table.checksum().into_u128())).next();
+        drop((version, store));
+        let rows = dir.path().join("s/rows");
+
+        // The numbers of lists and tables depend on when the engine has merged.
+        let without_number = |name: &str| name.trim_end_matches(|c: char| c.is_ascii_digit()).to_owned();
+        let kinds: std::collections::BTreeSet<_> =
+            file_names(&rows, "").iter().map(|name| without_number(name)).collect();
+        let expected = "0.jnl keyspaces/0/current keyspaces/0/tables/ keyspaces/0/v keyspaces/1/current keyspaces/1/tables/ \
+                        keyspaces/1/v keyspaces/2/current keyspaces/2/v lock version";
+        assert_eq!(Vec::from_iter(kinds).join(" "), expected, "{ADVICE}");
+        assert_eq!(fs::read(rows.join("version")).unwrap(), b"FJL\x03", "{ADVICE}");
+
+        let listed = list_tables(&rows).expect(ADVICE).pop().map(|table| (table.path, table.checksum));
+        assert!(table.is_some() && listed == table && find_damaged_table(&rows).is_none(), "{ADVICE}");
+        assert_eq!([0, 1].map(|keyspace| newest_row(&rows, keyspace).unwrap()), [Some(seqno), None], "{ADVICE}");
+
+        let mut item = [&[2, 0, 0][..], &1_u64.to_le_bytes(), &1_u16.to_le_bytes()].concat();
+        item.extend([700_u32.to_le_bytes(); 2].concat());
+        item.extend([7; 1 + 700]);
+        let batch_start = [&[1][..], &2_u32.to_le_bytes(), &seqno.to_le_bytes(), &item].concat();
+        let path = journal::path(&rows, 0);
+        let found = journal::scan(&File::open(&path).unwrap(), 0, None).unwrap();
+        assert_eq!((found.last_seqno, found.newest_rows), (Some(seqno), [Some(seqno); 2]), "{ADVICE}");
+        let mut content = Vec::new();
+        File::open(&path).unwrap().take(found.end).read_to_end(&mut content).unwrap();
+        assert!(content.windows(batch_start.len()).any(|bytes| bytes == batch_start), "{ADVICE}");
+    }
+}

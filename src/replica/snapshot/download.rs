@@ -1,4 +1,4 @@
-//! Streams a backup: the database file in chunks, followed by its SHA-256 digest.
+//! Streams a snapshot: the database file in chunks, followed by its SHA-256 digest.
 
 use actd_store::storage::Storage;
 use aws_lc_rs::digest;
@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::{Error, bbolt::Source, export::Export};
 
-/// Length of the digest at the end of a backup. A database file without a digest is a multiple of 512 bytes long, so
+/// Length of the digest at the end of a snapshot. A database file without a digest is a multiple of 512 bytes long, so
 /// the length shows whether there is a digest.
 const DIGEST_BYTES: u64 = 32;
 const SECTOR_BYTES: u64 = 512;
 
-/// The content of one message in the stream of a backup.
+/// The content of one message in the stream of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
     /// A chunk of the database file. In the last part, the digest.
@@ -22,7 +22,7 @@ pub struct Part {
     pub version: String,
 }
 
-/// The connection to the client that receives a backup.
+/// The connection to the client that receives a snapshot.
 pub trait Receiver {
     fn is_connected(&self) -> bool;
 
@@ -30,13 +30,13 @@ pub trait Receiver {
     fn send_part(&mut self, part: Part) -> bool;
 }
 
-/// A receiver that is told how its backup has ended.
+/// A receiver that is told how its snapshot has ended.
 pub trait Client: Receiver + Send {
     /// Not called if the client has disconnected.
     fn end(&mut self, result: Result<(), Error>);
 }
 
-/// Sends the current state as a backup. Blocks until the client has received everything, so it must run on a separate
+/// Sends the current state as a snapshot. Blocks until the client has received everything, so it must run on a separate
 /// thread. Meanwhile the storage engine cannot free the disk space of deleted rows.
 pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Error> {
     let export = Export::take(storage)?;
@@ -62,7 +62,7 @@ pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Er
     send(Bytes::copy_from_slice(digest.finish().as_ref()), 0)
 }
 
-/// Verifies the digest of a backup. Returns an error if the digest is wrong, and false if the file has no digest.
+/// Verifies the digest of a snapshot. Returns an error if the digest is wrong, and false if the file has no digest.
 pub fn verify_digest(file: &dyn Source) -> Result<bool, Error> {
     let len = file.size()?;
     if len % SECTOR_BYTES != DIGEST_BYTES {

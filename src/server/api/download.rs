@@ -1,12 +1,12 @@
-//! Streams backups to clients. For each backup, a job of the snapshotter reads the store and sends it in parts. A
-//! client that stops reading is disconnected if other backups wait.
+//! Streams snapshots to clients. For each download, a job of the snapshotter reads the store and sends it in parts. A
+//! client that stops reading is disconnected if other downloads wait.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::SnapshotResponse;
 use actd_replica::snapshot::{
     self,
-    backup::{self, Part},
+    download::{self, Part},
     jobs::{Job, JobKind},
 };
 use tokio::sync::mpsc;
@@ -15,33 +15,33 @@ use tonic::{Response, Status};
 
 use crate::node::Node;
 
-/// A backup without progress for this time is canceled if other backups wait.
+/// A download without progress for this time is canceled if other downloads wait.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of parts, of 32 KiB each, that are buffered for the client.
 const PARTS_BUFFERED: usize = 4;
 
 type Item = Result<SnapshotResponse, Status>;
 
-pub type BackupStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
+pub type DownloadStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
 
-/// Starts a backup of the current state.
-pub fn start(node: &Arc<Node>) -> Response<BackupStream> {
+/// Starts a download of the current state.
+pub fn start(node: &Arc<Node>) -> Response<DownloadStream> {
     let snapshotter = node.snapshotter.clone();
-    let others_wait = move || snapshotter.counts(JobKind::Backup).1 > 0;
+    let others_wait = move || snapshotter.counts(JobKind::Download).1 > 0;
     let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));
     // A client that disconnects closes the channel. The job then ends at the next part and releases the old rows.
-    node.snapshotter.run(Job::Backup(Box::new(client)));
+    node.snapshotter.run(Job::Download(Box::new(client)));
     Response::new(Box::pin(ReceiverStream::new(parts)))
 }
 
-/// The connection from a backup to its client.
+/// The connection from a download to its client.
 struct Client {
     parts: mpsc::Sender<Item>,
-    /// Reserved room in the channel for an error. Without the error, a failed backup would look complete. `None` after
-    /// the end of the backup.
+    /// Reserved room in the channel for an error. Without the error, a failed download would look complete. `None` after
+    /// the end of the download.
     error_slot: Option<mpsc::OwnedPermit<Item>>,
     stall_timeout: Duration,
-    /// Returns whether other backups wait until this one ends.
+    /// Returns whether other downloads wait until this one ends.
     others_wait: Box<dyn Fn() -> bool + Send>,
     runtime: tokio::runtime::Handle,
 }
@@ -66,7 +66,7 @@ impl Client {
     }
 
     /// Sends a part, waiting for room in the channel. Returns false if the client has disconnected, or has stopped
-    /// reading while other backups wait.
+    /// reading while other downloads wait.
     async fn send(&mut self, response: SnapshotResponse) -> bool {
         loop {
             match tokio::time::timeout(self.stall_timeout, self.parts.reserve()).await {
@@ -75,13 +75,13 @@ impl Client {
                 Err(_) => {}
             }
         }
-        tracing::warn!(stalled = ?self.stall_timeout, "canceled a stalled backup, because other backups wait");
-        self.send_error(Status::aborted("the backup made no progress while others waited"));
+        tracing::warn!(stalled = ?self.stall_timeout, "canceled a stalled download, because other downloads wait");
+        self.send_error(Status::aborted("the download made no progress while others waited"));
         false
     }
 }
 
-impl backup::Receiver for Client {
+impl download::Receiver for Client {
     fn is_connected(&self) -> bool {
         !self.parts.is_closed()
     }
@@ -93,7 +93,7 @@ impl backup::Receiver for Client {
     }
 }
 
-impl backup::Client for Client {
+impl download::Client for Client {
     fn end(&mut self, result: Result<(), snapshot::Error>) {
         match result {
             Ok(()) => self.finish(),
@@ -103,15 +103,15 @@ impl backup::Client for Client {
 }
 
 impl Drop for Client {
-    /// Reports a backup that did not run to its end: its job has panicked, or the snapshotter has refused it.
+    /// Reports a download that did not run to its end: its job has panicked, or the snapshotter has refused it.
     fn drop(&mut self) {
-        self.send_error(Status::unavailable("the backup failed, or too many backups are waiting; try again later"));
+        self.send_error(Status::unavailable("the download failed, or too many downloads are waiting; try again later"));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{backup::Receiver, *};
+    use super::{download::Receiver, *};
 
     const TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_backup_is_canceled_with_an_error_while_others_wait() {
+    async fn a_stalled_download_is_canceled_with_an_error_while_others_wait() {
         let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
         let sending = std::thread::spawn(move || (0..100).take_while(|&n| client.send_part(part(n))).count());
         while !sending.is_finished() {
@@ -130,20 +130,20 @@ mod tests {
         for n in 0..PARTS_BUFFERED {
             assert_eq!(parts.recv().await.expect("a part").expect("no error").remaining_bytes, n as u64);
         }
-        let error = parts.recv().await.expect("an error").expect_err("the backup is not complete");
+        let error = parts.recv().await.expect("an error").expect_err("the download is not complete");
         assert_eq!(error.code(), tonic::Code::Aborted);
         assert!(parts.recv().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_backup_that_does_not_run_to_its_end_is_no_success() {
+    async fn a_download_that_does_not_run_to_its_end_is_no_success() {
         let (client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
         drop(client);
         assert!(parts.recv().await.expect("an error").is_err());
     }
 
     #[tokio::test]
-    async fn a_slow_backup_continues_if_no_other_backup_waits() {
+    async fn a_slow_download_continues_if_no_other_download_waits() {
         let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| false));
         let sending = std::thread::spawn(move || {
             let sent = (0..10).take_while(|&n| client.send_part(part(n))).count();
@@ -151,7 +151,7 @@ mod tests {
             sent
         });
         tokio::time::sleep(4 * TIMEOUT).await;
-        assert!(!sending.is_finished(), "the backup waits for its client");
+        assert!(!sending.is_finished(), "the download waits for its client");
         for _ in 0..10 {
             parts.recv().await.expect("a part").expect("no error");
         }
