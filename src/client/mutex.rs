@@ -126,7 +126,7 @@ pub(super) struct QueuePosition {
 }
 
 impl QueuePosition {
-    pub fn is_first(&self) -> bool {
+    pub(crate) fn is_first(&self) -> bool {
         self.oldest_key.as_ref().is_none_or(|oldest| oldest.create_revision >= self.revision)
     }
 }

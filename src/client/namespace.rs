@@ -18,7 +18,7 @@ use crate::pb::{
 };
 
 /// Requests and responses that contain keys.
-pub trait HasKeys {
+pub(crate) trait HasKeys {
     /// Adds the prefix to all keys of a request.
     fn add_prefix(&mut self, _prefix: &[u8]) {}
 

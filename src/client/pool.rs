@@ -22,7 +22,7 @@ const FIRST_AVOIDANCE_MS: u64 = 500;
 const AVOIDANCE_DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug)]
-pub struct Pool {
+pub(crate) struct Pool {
     members: Vec<Member>,
     next_index: AtomicUsize,
     created_at: Instant,
@@ -38,14 +38,14 @@ struct Member {
 }
 
 impl Pool {
-    pub fn new(channels: impl IntoIterator<Item = Channel>) -> Self {
+    pub(crate) fn new(channels: impl IntoIterator<Item = Channel>) -> Self {
         let member = |channel| Member { channel, failures: AtomicU32::new(0), avoided_until_ms: AtomicU64::new(0) };
         // Begin with a random member, so that many new clients do not all use the same one.
         let next_index = AtomicUsize::new(RandomState::new().hash_one(0) as usize);
         Self { members: channels.into_iter().map(member).collect(), next_index, created_at: Instant::now() }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.members.len()
     }
 
@@ -55,7 +55,7 @@ impl Pool {
 
     /// Returns the next member that is not avoided. If all are avoided, returns the one whose avoidance ends first.
     /// Returns `None` if the pool is empty.
-    pub fn next(self: &Arc<Self>) -> Option<(Channel, PickedMember)> {
+    pub(crate) fn next(self: &Arc<Self>) -> Option<(Channel, PickedMember)> {
         let (count, now_ms) = (self.members.len(), self.age_ms());
         let next_index = self.next_index.fetch_add(1, Relaxed);
         let indexes = (0..count).map(|offset| (next_index % count + offset) % count);
@@ -64,7 +64,10 @@ impl Pool {
     }
 
     /// Sends an encoded call to the next member without changes. Returns `None` if the pool is empty.
-    pub async fn send(self: &Arc<Self>, request: http::Request<Body>) -> Option<Result<http::Response<Body>, Error>> {
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        request: http::Request<Body>,
+    ) -> Option<Result<http::Response<Body>, Error>> {
         let (mut channel, member) = self.next()?;
         let result = async {
             poll_fn(|context| channel.poll_ready(context)).await?;
@@ -82,20 +85,20 @@ impl Pool {
 /// The member that was selected for a call. The caller must report whether the call succeeded, so that the pool can
 /// avoid members that fail.
 #[derive(Clone, Debug)]
-pub struct PickedMember {
+pub(crate) struct PickedMember {
     pool: Arc<Pool>,
     /// Position of the member in the pool.
     pub index: usize,
 }
 
 impl PickedMember {
-    pub fn report_failure(&self) {
+    pub(crate) fn report_failure(&self) {
         let member = &self.pool.members[self.index];
         let failures = member.failures.fetch_add(1, Relaxed).min(AVOIDANCE_DOUBLINGS_MAX);
         member.avoided_until_ms.store(self.pool.age_ms() + (FIRST_AVOIDANCE_MS << failures), Relaxed);
     }
 
-    pub fn report_success(&self) {
+    pub(crate) fn report_success(&self) {
         let member = &self.pool.members[self.index];
         if member.failures.load(Relaxed) > 0 {
             member.failures.store(0, Relaxed);

@@ -13,12 +13,12 @@ use crate::pb::{
 };
 
 /// Returns the key `<prefix><lease ID>` of a session. The format is the same as in etcd's Go client.
-pub fn session_key(session: &Session, prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn session_key(session: &Session, prefix: &[u8]) -> Vec<u8> {
     [prefix, format!("{:x}", session.lease()).as_bytes()].concat()
 }
 
 /// Requests the oldest key that begins with `prefix` (ascending order), or the newest (descending order).
-pub fn first_by_creation(prefix: &[u8], order: SortOrder) -> RangeRequest {
+pub(crate) fn first_by_creation(prefix: &[u8], order: SortOrder) -> RangeRequest {
     RangeRequest {
         sort_order: order.into(),
         sort_target: SortTarget::Create.into(),
@@ -29,7 +29,7 @@ pub fn first_by_creation(prefix: &[u8], order: SortOrder) -> RangeRequest {
 
 /// Returns the first key that an operation of a transaction has read. `index` is the position of this operation, which
 /// must be a range request.
-pub fn first_key_of_op(response: &TxnResponse, index: usize) -> Result<Option<KeyValue>, Error> {
+pub(crate) fn first_key_of_op(response: &TxnResponse, index: usize) -> Result<Option<KeyValue>, Error> {
     match response.responses.get(index).and_then(|op| op.response.as_ref()) {
         Some(Response::ResponseRange(range)) => first_key(range),
         _ => Ok(None),
@@ -37,15 +37,15 @@ pub fn first_key_of_op(response: &TxnResponse, index: usize) -> Result<Option<Ke
 }
 
 /// Returns the first key in a response.
-pub fn first_key(response: &RangeResponse) -> Result<Option<KeyValue>, Error> {
+pub(crate) fn first_key(response: &RangeResponse) -> Result<Option<KeyValue>, Error> {
     response.kvs.first().map(decoded).transpose()
 }
 
-pub fn decoded(kv: &RawKeyValue) -> Result<KeyValue, Error> {
+pub(crate) fn decoded(kv: &RawKeyValue) -> Result<KeyValue, Error> {
     kv.decode_record().map_err(|e| Status::internal(format!("invalid response: {e}")).into())
 }
 
-pub fn events_of(response: &WatchResponse) -> Result<Vec<Event>, Error> {
+pub(crate) fn events_of(response: &WatchResponse) -> Result<Vec<Event>, Error> {
     let events =
         response.events.iter().map(|event| record::Event::of(event).map(Event::from)).collect::<Result<_, _>>();
     events.map_err(|e| Status::internal(format!("invalid event: {e}")).into())
@@ -53,7 +53,7 @@ pub fn events_of(response: &WatchResponse) -> Result<Vec<Event>, Error> {
 
 /// Starts a watch, and waits for its first event. Also returns if the start revision was compacted, because the caller
 /// must then read the keys again.
-pub async fn wait_for_event(client: &Client, create_request: WatchCreateRequest) -> Result<(), Error> {
+pub(crate) async fn wait_for_event(client: &Client, create_request: WatchCreateRequest) -> Result<(), Error> {
     let mut watch = client.watch_responses(create_request);
     loop {
         let response = watch.next().await?;

@@ -8,16 +8,16 @@ use actd_store::cluster::version::ETCD_VERSION;
 
 use crate::{Tool, connect::GlobalFlags};
 
-pub static COMPLETION: Command = Command::new(
+pub(crate) static COMPLETION: Command = Command::new(
     "completion bash|zsh|fish|powershell",
     "Prints a script that completes commands in a shell.\n\nFor example: source <(actdctl completion bash)",
 )
 .local(|| Task::new(completion));
 
-pub static OPTIONS: Command =
+pub(crate) static OPTIONS: Command =
     Command::new("options", "Lists the options that all commands have").local(|| Task::new(options));
 
-pub static VERSION: Command = Command::new("version", "Prints the version").local(|| Task::new(version));
+pub(crate) static VERSION: Command = Command::new("version", "Prints the version").local(|| Task::new(version));
 
 async fn completion(given: Arguments) -> Result<(), Exit> {
     use clap_complete::Shell;

@@ -21,7 +21,7 @@ use crate::{
 const GIVE_UP_AFTER: Duration = Duration::from_millis(1500);
 
 #[derive(Args, Clone, Debug)]
-pub struct GlobalFlags {
+pub(crate) struct GlobalFlags {
     /// token to send with each request, instead of a user and password
     auth_jwt_token: String,
     /// file with the CA certificates that verify servers
@@ -76,7 +76,7 @@ pub struct GlobalFlags {
 
 /// The arguments and global flags of a command that connects to a cluster.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub(crate) struct Call {
     pub given: Arguments,
     pub flags: GlobalFlags,
     /// Whether the user has set `--command-timeout`, even to its default.
@@ -98,7 +98,7 @@ impl FromCommandLine for Call {
 }
 
 /// Returns name and password from the values of `--user` and `--password`. Prompts for the password if it is missing.
-pub fn name_and_password(user: &str, password: &str, prompt: &str) -> Result<Option<(String, String)>, Exit> {
+pub(crate) fn name_and_password(user: &str, password: &str, prompt: &str) -> Result<Option<(String, String)>, Exit> {
     if user.is_empty() {
         return Ok(None);
     }
@@ -115,17 +115,17 @@ pub fn name_and_password(user: &str, password: &str, prompt: &str) -> Result<Opt
 
 impl Call {
     /// Returns the timeout for short requests.
-    pub fn timeout(&self) -> Option<Duration> {
+    pub(crate) fn timeout(&self) -> Option<Duration> {
         // Zero or a negative value does not disable the timeout. As in etcdctl, requests then fail at once.
         Some(self.flags.command_timeout.to_std())
     }
 
     /// Returns the value of `--endpoints`.
-    pub fn listed_endpoints(&self) -> Vec<String> {
+    pub(crate) fn listed_endpoints(&self) -> Vec<String> {
         split_list(&self.flags.endpoints.join(","))
     }
 
-    pub async fn target(&self) -> Result<Target, Exit> {
+    pub(crate) async fn target(&self) -> Result<Target, Exit> {
         let flags = &self.flags;
         for (flag, file) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)] {
             if file.as_deref() == Some("") {
@@ -157,17 +157,17 @@ impl Call {
     }
 
     /// Returns a client without a timeout for its calls.
-    pub async fn client(&self) -> Result<Client, Exit> {
+    pub(crate) async fn client(&self) -> Result<Client, Exit> {
         self.client_of(self.target().await?).await
     }
 
     /// Returns a client with the timeout `--command-timeout` for its calls.
-    pub async fn client_with_timeout(&self) -> Result<Client, Exit> {
+    pub(crate) async fn client_with_timeout(&self) -> Result<Client, Exit> {
         Ok(self.client().await?.with_timeout(self.timeout()))
     }
 
     /// Returns a client for `target`, after logging in if a user is set.
-    pub async fn client_of(&self, target: Target) -> Result<Client, Exit> {
+    pub(crate) async fn client_of(&self, target: Target) -> Result<Client, Exit> {
         let client = self.lazy_client(target)?;
         let login_error = |error| Exit::new(NO_CONNECTION, error_text(&error));
         client.with_timeout(self.flags.dial_timeout.if_positive()).log_in().await.map_err(login_error)?;
@@ -175,7 +175,7 @@ impl Call {
     }
 
     /// Returns a client that connects and logs in when the first call is made.
-    pub fn lazy_client(&self, target: Target) -> Result<Client, Exit> {
+    pub(crate) fn lazy_client(&self, target: Target) -> Result<Client, Exit> {
         // Report an invalid `--write-out` before a request is sent.
         Format::of(self)?;
         let flags = &self.flags;
@@ -203,7 +203,7 @@ impl Call {
 
     /// Returns one client for each endpoint in `--endpoints`. If `all_members` is set, uses the endpoints in the
     /// cluster's member list instead.
-    pub async fn clients(&self, all_members: bool) -> Result<Vec<(String, Client)>, Exit> {
+    pub(crate) async fn clients(&self, all_members: bool) -> Result<Vec<(String, Client)>, Exit> {
         let mut target = self.target().await?;
         let endpoints = match all_members {
             true => {
@@ -227,7 +227,7 @@ impl Call {
 
     /// Parses the argument with this index as a hexadecimal lease ID. `describe` turns the reason of an error into the
     /// error text.
-    pub fn hex_lease_id(&self, index: usize, describe: impl Fn(String) -> String) -> Result<i64, Exit> {
+    pub(crate) fn hex_lease_id(&self, index: usize, describe: impl Fn(String) -> String) -> Result<i64, Exit> {
         go::parse_int(&self.given.arg(index), 16).map_err(|e| Exit::new(BAD_ARGS, describe(e)))
     }
 }

@@ -9,13 +9,13 @@
 
 mod backup;
 mod bench;
-pub mod cluster;
+mod cluster;
 mod completion;
-pub mod connect;
+mod connect;
 mod files;
-pub mod inspect;
-pub mod keys;
-pub mod output;
+mod inspect;
+mod keys;
+mod output;
 mod table;
 mod terminal;
 #[cfg(test)]

@@ -19,14 +19,14 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage, Value};
 use crate::connect::Call;
 
 #[derive(Args, Clone, Debug)]
-pub struct FormatFlag {
+pub(crate) struct FormatFlag {
     /// format of the output: fields, json, protobuf, simple, table
     #[arg(short = 'w', default_value = "simple")]
     write_out: String,
 }
 
 impl FormatFlag {
-    pub fn parse(&self) -> Result<Format, Exit> {
+    pub(crate) fn parse(&self) -> Result<Format, Exit> {
         Ok(match self.write_out.as_str() {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
@@ -39,7 +39,7 @@ impl FormatFlag {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     Simple,
     Fields,
     Json,
@@ -48,7 +48,7 @@ pub enum Format {
 }
 
 impl Format {
-    pub fn of(call: &Call) -> Result<Self, Exit> {
+    pub(crate) fn of(call: &Call) -> Result<Self, Exit> {
         call.flags.format.parse()
     }
 
@@ -63,27 +63,27 @@ impl Format {
     }
 
     /// Returns the error for commands that do not support this format.
-    pub fn unsupported(self) -> Exit {
+    pub(crate) fn unsupported(self) -> Exit {
         Exit::new(UNSUPPORTED_VALUE, format!("{} not supported as output format", self.name()))
     }
 }
 
 /// The output settings of a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Output {
+pub(crate) struct Output {
     pub format: Format,
     pub hex: bool,
 }
 
 impl Output {
-    pub fn of(call: &Call) -> Result<Self, Exit> {
+    pub(crate) fn of(call: &Call) -> Result<Self, Exit> {
         Ok(Self { format: Format::of(call)?, hex: call.flags.hex })
     }
 
     /// Prints a response in the requested format. `name` is the message type. `write_simple` writes the response in
     /// the format `simple`, and `write_fields` in the format `fields`. If `write_fields` is `None`, the command does
     /// not support that format.
-    pub fn show<M: Message>(
+    pub(crate) fn show<M: Message>(
         &self,
         name: &str,
         message: &M,
@@ -106,7 +106,7 @@ impl Output {
     }
 
     /// Appends a key or a value to `out`, followed by a line break.
-    pub fn append_line(&self, out: &mut Vec<u8>, bytes: &[u8]) {
+    pub(crate) fn append_line(&self, out: &mut Vec<u8>, bytes: &[u8]) {
         if self.hex {
             bytes.iter().for_each(|byte| _ = write!(out, "\\x{byte:02x}"));
         } else {
@@ -115,7 +115,7 @@ impl Output {
         out.push(b'\n');
     }
 
-    pub fn append_kv(&self, out: &mut Vec<u8>, kv: &KeyValue) {
+    pub(crate) fn append_kv(&self, out: &mut Vec<u8>, kv: &KeyValue) {
         self.append_line(out, &kv.key);
         self.append_line(out, &kv.value);
     }
@@ -123,34 +123,34 @@ impl Output {
 
 /// Output in the format `fields`: lines such as `"Revision" : 5`.
 #[derive(Debug)]
-pub struct Fields {
+pub(crate) struct Fields {
     pub text: String,
     hex: bool,
 }
 
 impl Fields {
-    pub fn new(hex: bool) -> Self {
+    pub(crate) fn new(hex: bool) -> Self {
         Self { text: String::new(), hex }
     }
 
-    pub fn field(&mut self, name: &str, value: impl std::fmt::Display) {
+    pub(crate) fn field(&mut self, name: &str, value: impl std::fmt::Display) {
         _ = writeln!(self.text, "\"{name}\" : {value}");
     }
 
-    pub fn quoted_text(&mut self, name: &str, value: &[u8]) {
+    pub(crate) fn quoted_text(&mut self, name: &str, value: &[u8]) {
         self.field(name, quote(value));
     }
 
     /// Adds the ID of a member or cluster.
-    pub fn id(&mut self, name: &str, id: u64) {
+    pub(crate) fn id(&mut self, name: &str, id: u64) {
         if self.hex { self.field(name, format_args!("{id:x}")) } else { self.field(name, id) }
     }
 
-    pub fn lease(&mut self, name: &str, id: i64) {
+    pub(crate) fn lease(&mut self, name: &str, id: i64) {
         if self.hex { self.field(name, format_args!("{id:016x}")) } else { self.field(name, id) }
     }
 
-    pub fn header(&mut self, header: Option<&ResponseHeader>) {
+    pub(crate) fn header(&mut self, header: Option<&ResponseHeader>) {
         let header = header.cloned().unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
@@ -161,7 +161,7 @@ impl Fields {
     }
 
     /// Adds a key-value record. `prefix` is empty, or `Prev` for the previous version of a record.
-    pub fn kv(&mut self, prefix: &str, kv: &KeyValue) {
+    pub(crate) fn kv(&mut self, prefix: &str, kv: &KeyValue) {
         self.quoted_text(&format!("{prefix}Key"), &kv.key);
         self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
         self.field(&format!("{prefix}ModRevision"), kv.mod_revision);
@@ -172,18 +172,18 @@ impl Fields {
 }
 
 /// Decodes a record from a response. If the record is damaged, returns an empty one.
-pub fn decoded(kv: &RawKeyValue) -> KeyValue {
+pub(crate) fn decoded(kv: &RawKeyValue) -> KeyValue {
     kv.decode_record().unwrap_or_default()
 }
 
-pub fn decoded_event(event: &RawEvent) -> Event {
+pub(crate) fn decoded_event(event: &RawEvent) -> Event {
     Event::of(event).unwrap_or_default()
 }
 
 /// Converts a message to JSON in the format of Go's library `encoding/json`: fields with default values are omitted,
 /// and 64-bit integers are numbers, not strings. If `hex_ids` is set, IDs of members and clusters are hexadecimal
 /// strings.
-pub fn json<M: Message>(name: &str, message: &M, hex_ids: bool) -> String {
+pub(crate) fn json<M: Message>(name: &str, message: &M, hex_ids: bool) -> String {
     let message = message.encode_to_vec();
     let descriptor = actd_store::text::descriptor(&format!("etcdserverpb.{name}"));
     let message = DynamicMessage::decode(descriptor, &message[..]).expect("it was encoded from the same type");
@@ -243,7 +243,7 @@ fn write_value(json: &mut String, field: &FieldDescriptor, value: &Value, hex_id
 }
 
 /// Converts a string to JSON with the same escapes as Go's library.
-pub fn json_string(text: &str) -> String {
+pub(crate) fn json_string(text: &str) -> String {
     let quoted = serde_json::to_string(text).expect("text always encodes");
     let mut escaped = String::with_capacity(quoted.len());
     for c in quoted.chars() {
@@ -257,7 +257,7 @@ pub fn json_string(text: &str) -> String {
 
 /// Returns the JSON fields of a header, each followed by a comma. Some outputs of etcdctl have these fields at the top
 /// level instead of in an object `header`.
-pub fn header_json_fields(header: Option<&ResponseHeader>) -> String {
+pub(crate) fn header_json_fields(header: Option<&ResponseHeader>) -> String {
     let json = json("ResponseHeader", &header.cloned().unwrap_or_default(), false);
     match json.trim_start_matches('{').trim_end_matches('}') {
         "" => String::new(),

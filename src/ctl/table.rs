@@ -1,7 +1,7 @@
 //! Tables with box-drawing characters.
 
 /// Formats a table. Headings are centred, cells are aligned to the right.
-pub fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
     let headings: Vec<String> = headings.iter().map(|heading| heading.to_uppercase()).collect();
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());

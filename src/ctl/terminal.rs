@@ -14,7 +14,7 @@ const END_OF_INPUT: u8 = 4;
 const DELETE: [u8; 2] = [8, 127];
 
 /// Prompts for a password without showing the input. Returns an empty password if the input ends.
-pub fn read_password(prompt: &str) -> Result<String, Exit> {
+pub(crate) fn read_password(prompt: &str) -> Result<String, Exit> {
     print!("{prompt}");
     let failed = |e: io::Error| Exit::bad_args(format!("failed to ask password: {e}"));
     io::stdout().flush().map_err(failed)?;

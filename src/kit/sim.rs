@@ -205,7 +205,7 @@ pub fn has(bug: Bug) -> bool {
 }
 
 /// Panics once if the environment variable `SIM_PANIC_IN_ACTOR` names the kind of `actor`.
-pub fn panic_if_asked(actor: &str) {
+pub(crate) fn panic_if_asked(actor: &str) {
     static KIND: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("SIM_PANIC_IN_ACTOR").ok());
     static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
     if cfg!(debug_assertions) && KIND.is_some() && KIND.as_deref() == actor.split('-').next() {

@@ -8,16 +8,16 @@
 //! - [`peer_api`] answers the calls of other members, except for raft's messages.
 //! - [`proxy`] has the TCP gateway and the gRPC proxy, which run without a member.
 
-pub mod admin;
-pub mod api;
+mod admin;
+mod api;
 pub mod config;
 pub mod gateway;
-pub mod http;
+mod http;
 pub mod lifecycle;
 pub mod node;
-pub mod peer_api;
+mod peer_api;
 pub mod proxy;
 pub mod telemetry;
-pub mod v2_api;
+mod v2_api;
 
 actd_kit::use_small_limits_in_tests!();

@@ -37,7 +37,7 @@ use crate::{
 
 /// Handles the requests of other members.
 #[derive(Clone)]
-pub struct MemberEndpoints {
+pub(crate) struct MemberEndpoints {
     pub node: Arc<Node>,
 }
 
@@ -55,7 +55,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 const PROMOTE_PATH: &str = "/members/promote/";
 
 impl MemberEndpoints {
-    pub async fn handle<B>(&self, request: Request<B>) -> Response
+    pub(crate) async fn handle<B>(&self, request: Request<B>) -> Response
     where
         B: http_body::Body<Data: Buf>,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,

@@ -24,11 +24,11 @@ const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 const BODY_BYTES_MAX: usize = 10 << 20;
 
 /// Returns whether [`respond`] handles `path`.
-pub fn handles_path(path: &str) -> bool {
+pub(crate) fn handles_path(path: &str) -> bool {
     path.starts_with("/v2/")
 }
 
-pub async fn respond<B>(handler: &Handler, request: &Request<()>, body: B) -> http::Response<Body>
+pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, body: B) -> http::Response<Body>
 where
     B: http_body::Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,

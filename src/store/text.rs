@@ -79,7 +79,7 @@ fn repair_message(message: &MessageDescriptor, data: &Bytes, depth: usize) -> Re
 }
 
 /// Reads the value of a length-delimited field. The field's number and wire type must have been read before.
-pub fn read_length_delimited(data: &mut Bytes) -> Result<Bytes, DecodeError> {
+pub(crate) fn read_length_delimited(data: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut value = Bytes::new();
     encoding::bytes::merge(WireType::LengthDelimited, &mut value, data, DecodeContext::default())?;
     Ok(value)

@@ -245,7 +245,7 @@ fn for_releases_package_works_in_new_debian_systems() {
     let (clean, replaced) = (dir.path().join("clean"), dir.path().join("replaced"));
     run(Command::new("debootstrap").args(["--variant=minbase", "bookworm"]).arg(&clean));
     run(Command::new("cp").arg("-a").args([&clean, &replaced]));
-    installs_upgrades_and_purges(&clean, &package, &build(&common::programs(), &format!("{VERSION}.1"), dir.path()));
+    installs_upgrades_and_purges(&clean, &package, &build(common::programs(), &format!("{VERSION}.1"), dir.path()));
     replaces_etcd(&replaced, &package);
 }
 

@@ -157,7 +157,7 @@ async fn etcd_can_restore_a_snapshot_of_actd() {
     let newest_revision = write_history(&mut client).await;
     let content = read_content(&mut client, newest_revision).await;
 
-    let backup = server.dir().join("backup.db");
+    let snapshot = server.dir().join("snapshot.db");
     let snapshot = snapshot.to_str().expect("the text is UTF-8");
     run_tool(&etcdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot]);
     let status = run_tool(&etcdctl, &["snapshot", "status", snapshot, "-w", "json"]);
@@ -198,7 +198,7 @@ async fn actd_can_import_a_snapshot_and_a_database_of_etcd() {
         .expect("list the members");
     let member_id = members.into_inner().members.remove(0).id;
 
-    let backup = server.dir().join("backup.db");
+    let snapshot = server.dir().join("snapshot.db");
     run_tool(
         &etcdctl,
         &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot.to_str().expect("the text is UTF-8")],
@@ -254,7 +254,7 @@ async fn etcd_and_actd_start_on_a_directory_that_actdctl_restored() {
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
     let content = read_content(&mut client, newest_revision).await;
-    let (actdctl, backup) = (common::actdctl(), server.dir().join("backup.db"));
+    let (actdctl, snapshot) = (common::actdctl(), server.dir().join("snapshot.db"));
     let snapshot = snapshot.to_str().expect("the text is UTF-8");
     run_tool(actdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot]);
     for (program, revision_bump) in [(&etcd, 0), (&actd_program(), 0), (&actd_program(), 1_000_000)] {

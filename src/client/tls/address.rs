@@ -8,7 +8,7 @@ use crate::names;
 
 /// Succeeds if the certificate contains the address or a host name that resolves to the address. Also succeeds if the
 /// certificate contains neither addresses nor host names.
-pub async fn check(identity: &Identity, address: IpAddr) -> Result<(), String> {
+pub(crate) async fn check(identity: &Identity, address: IpAddr) -> Result<(), String> {
     let Identity { dns_names, ip_addresses, .. } = identity;
     let address = address.to_canonical();
     if (dns_names.is_empty() && ip_addresses.is_empty()) || ip_addresses.iter().any(|ip| ip.to_canonical() == address) {

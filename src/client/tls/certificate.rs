@@ -18,7 +18,7 @@ use x509_parser::{
 
 /// The side of a connection that presents a certificate.
 #[derive(Clone, Copy)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     Server,
     Client,
 }
@@ -33,7 +33,7 @@ pub struct Identity {
 }
 
 /// The public fields are in DER, in the form in which `rustls` compares them.
-pub struct Certificate<'a> {
+pub(crate) struct Certificate<'a> {
     /// The part that the issuer has signed.
     pub signed_part: &'a [u8],
     pub signature_algorithm: &'a [u8],
@@ -49,7 +49,7 @@ fn content(der: &[u8]) -> Option<&[u8]> {
 }
 
 impl<'a> Certificate<'a> {
-    pub fn parse(der: &'a [u8]) -> Option<Self> {
+    pub(crate) fn parse(der: &'a [u8]) -> Option<Self> {
         let (rest, parsed) = X509Certificate::from_der(der).ok()?;
         let has_one_algorithm = parsed.signature_algorithm == parsed.tbs_certificate.signature;
         if !rest.is_empty() || !has_one_algorithm || parsed.signature_value.unused_bits != 0 {
@@ -66,22 +66,22 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    pub fn signature(&self) -> &[u8] {
+    pub(crate) fn signature(&self) -> &[u8] {
         &self.parsed.signature_value.data
     }
 
     /// The end of the validity period, in seconds since 1970.
-    pub fn not_after(&self) -> i64 {
+    pub(crate) fn not_after(&self) -> i64 {
         self.parsed.validity.not_after.timestamp()
     }
 
-    pub fn is_valid_at(&self, seconds: u64) -> bool {
+    pub(crate) fn is_valid_at(&self, seconds: u64) -> bool {
         let not_before = self.parsed.validity.not_before.timestamp();
         i64::try_from(seconds).is_ok_and(|now| (not_before..=self.not_after()).contains(&now))
     }
 
     /// A certificate without a list of purposes may be used for all purposes.
-    pub fn allows_purpose(&self, purpose: Purpose) -> bool {
+    pub(crate) fn allows_purpose(&self, purpose: Purpose) -> bool {
         match (self.parsed.extended_key_usage(), purpose) {
             (Ok(None), _) => true,
             (Ok(Some(allowed)), Purpose::Server) => allowed.value.any || allowed.value.server_auth,
@@ -91,14 +91,14 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns whether this is a CA certificate that may sign other certificates.
-    pub fn may_sign(&self) -> bool {
+    pub(crate) fn may_sign(&self) -> bool {
         let is_ca = self.parsed.version == X509Version::V1 || self.parsed.is_ca();
         is_ca && self.parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
     }
 
     /// Returns whether the certificate has a critical extension that this module does not check. Such a certificate must
     /// be rejected.
-    pub fn has_unknown_critical_extension(&self) -> bool {
+    pub(crate) fn has_unknown_critical_extension(&self) -> bool {
         let known = [
             OID_X509_EXT_KEY_USAGE,
             OID_X509_EXT_SUBJECT_ALT_NAME,
@@ -109,7 +109,7 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns the names in the certificate, or `None` if one of them is invalid.
-    pub fn identity(&self) -> Option<Identity> {
+    pub(crate) fn identity(&self) -> Option<Identity> {
         let mut identity = Identity::default();
         // As in etcd, the last common name counts.
         for name in self.parsed.subject.iter_common_name() {
@@ -146,16 +146,16 @@ fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
 
 /// A revocation list: the serial numbers of revoked certificates.
 #[derive(Debug, PartialEq, Eq)]
-pub struct RevocationList(BTreeSet<BigUint>);
+pub(crate) struct RevocationList(BTreeSet<BigUint>);
 
 impl RevocationList {
     /// Parses a revocation list. Like etcd, does not check the list's signature and dates.
-    pub fn parse(der: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let (_, list) = CertificateRevocationList::from_der(der).ok()?;
         Some(Self(list.iter_revoked_certificates().map(|revoked| revoked.serial().clone()).collect()))
     }
 
-    pub fn contains(&self, certificate: &Certificate<'_>) -> bool {
+    pub(crate) fn contains(&self, certificate: &Certificate<'_>) -> bool {
         self.0.contains(&certificate.parsed.serial)
     }
 }

@@ -29,7 +29,7 @@ const RELOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// A value that is parsed from files, and parsed again when the files change. Each use reads the files, which is cheap
 /// compared with a handshake. While the files are invalid, the last valid value stays in use.
-pub struct FileBacked<T> {
+pub(crate) struct FileBacked<T> {
     files: Vec<DescribedPath>,
     parse_contents: Box<ParseContents<T>>,
     current: Mutex<CurrentValue<T>>,
@@ -48,13 +48,13 @@ struct CurrentValue<T> {
 
 /// The path of a file, and a description of its content for error messages.
 #[derive(Clone, Debug)]
-pub struct DescribedPath {
+pub(crate) struct DescribedPath {
     description: &'static str,
     path: String,
 }
 
 impl DescribedPath {
-    pub fn new(description: &'static str, path: &str) -> Self {
+    pub(crate) fn new(description: &'static str, path: &str) -> Self {
         Self { description, path: path.to_owned() }
     }
 
@@ -67,7 +67,7 @@ impl DescribedPath {
     }
 
     /// Returns all certificates in the file. Fails if there is none.
-    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         self.certificates_in(&self.read()?)
     }
 
@@ -92,7 +92,7 @@ impl<T> FileBacked<T> {
         Ok(Self { files, parse_contents: Box::new(parse_contents), current: Mutex::new(current) })
     }
 
-    pub fn get(&self) -> Arc<T> {
+    pub(crate) fn get(&self) -> Arc<T> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.retry_at.is_some_and(|at| Instant::now() < at) {
             return current.value.clone();
@@ -156,10 +156,10 @@ fn private_key(file: &DescribedPath, pem: &[u8], provider: &CryptoProvider) -> R
 
 /// A certificate with its private key, for a client or a server.
 #[derive(Debug)]
-pub struct CertificateAndKey(FileBacked<CertifiedKey>);
+pub(crate) struct CertificateAndKey(FileBacked<CertifiedKey>);
 
 impl CertificateAndKey {
-    pub fn new(cert_file: &str, key_file: &str, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
+    pub(crate) fn new(cert_file: &str, key_file: &str, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
         let (cert_file, key_file) = (DescribedPath::new("certificate", cert_file), DescribedPath::new("key", key_file));
         FileBacked::new(vec![cert_file.clone(), key_file.clone()], move |contents| {
             let chain = cert_file.certificates_in(&contents[0])?;
@@ -175,7 +175,7 @@ impl CertificateAndKey {
         .map(Self)
     }
 
-    pub fn get(&self) -> Arc<CertifiedKey> {
+    pub(crate) fn get(&self) -> Arc<CertifiedKey> {
         self.0.get()
     }
 }
@@ -197,7 +197,7 @@ impl ResolvesClientCert for CertificateAndKey {
 }
 
 /// Loads a revocation list in DER or PEM format.
-pub fn load_revocation_list(path: &str) -> Result<FileBacked<RevocationList>, Error> {
+pub(crate) fn load_revocation_list(path: &str) -> Result<FileBacked<RevocationList>, Error> {
     let file = DescribedPath::new("revocation list", path);
     FileBacked::new(vec![file.clone()], move |contents| {
         let der = match CertificateRevocationListDer::from_pem_slice(&contents[0]) {
@@ -210,7 +210,7 @@ pub fn load_revocation_list(path: &str) -> Result<FileBacked<RevocationList>, Er
 }
 
 /// Loads the CA certificates of the system.
-pub fn system_cas() -> Result<Vec<CertificateDer<'static>>, Error> {
+pub(crate) fn system_cas() -> Result<Vec<CertificateDer<'static>>, Error> {
     let found = rustls_native_certs::load_native_certs();
     if found.certs.is_empty() {
         let reason = found.errors.first().map_or_else(|| io::ErrorKind::NotFound.to_string(), ToString::to_string);

@@ -46,7 +46,7 @@ impl<S> Stream<S> {
 
 /// A socket whose first byte may have been read already. If so, the next read returns this byte again.
 #[derive(Debug)]
-pub struct PeekedSocket<S> {
+pub(crate) struct PeekedSocket<S> {
     pub first_byte: Option<u8>,
     pub socket: S,
 }
@@ -147,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
 }
 
 /// Replaces the messages of common TLS errors with etcd's messages, which monitoring tools may search for.
-pub fn with_etcd_text(error: io::Error) -> io::Error {
+pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) else { return error };
     let text = match tls {
         TlsError::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),

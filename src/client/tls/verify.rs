@@ -176,7 +176,7 @@ enum AllowedNames {
 }
 
 /// Parses a host name or an IP address. IPv6 addresses may be in brackets.
-pub fn parse_host_name(host: &str) -> Result<ServerName<'static>, Error> {
+pub(crate) fn parse_host_name(host: &str) -> Result<ServerName<'static>, Error> {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     ServerName::try_from(bare.to_owned())
         .map_err(|_| Error(format!("{host:?} is neither a host name nor an IP address")))
@@ -209,10 +209,10 @@ impl AllowedNames {
 /// The error for certificates that are rejected by [`AllowedNames`]. As with etcd, the other side receives the alert
 /// "bad certificate". `rustls` itself never returns this error, so it can be distinguished from the error for a wrong
 /// host name.
-pub const NAME_NOT_ALLOWED: TlsError = TlsError::InvalidCertificate(CertificateError::NotValidForName);
+pub(crate) const NAME_NOT_ALLOWED: TlsError = TlsError::InvalidCertificate(CertificateError::NotValidForName);
 
 /// Verifies certificates of clients.
-pub struct ClientVerifier {
+pub(crate) struct ClientVerifier {
     trust: TrustedCertificates,
     /// Verifies certificate chains with all trusted CAs. `None` if there is no trusted CA.
     chain_verifier: Option<Arc<dyn ClientCertVerifier>>,
@@ -224,7 +224,7 @@ pub struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    pub fn new(settings: &Settings, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
+    pub(crate) fn new(settings: &Settings, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
         let trust = TrustedCertificates::new(settings, provider, Purpose::Client)?;
         let chain_verifier = chain_verifier(&trust.roots, provider);
         let mut ca_names = Vec::new();
@@ -314,7 +314,7 @@ impl ClientCertVerifier for ClientVerifier {
 
 /// Verifies certificates of servers.
 #[derive(Debug)]
-pub struct ServerVerifier {
+pub(crate) struct ServerVerifier {
     /// `None` if only the allowed names are checked.
     trust: Option<TrustedCertificates>,
     allowed_names: AllowedNames,
@@ -322,7 +322,7 @@ pub struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    pub fn new(settings: &Settings, provider: &CryptoProvider) -> Result<Self, Error> {
+    pub(crate) fn new(settings: &Settings, provider: &CryptoProvider) -> Result<Self, Error> {
         let trust = if settings.insecure_skip_verify {
             None
         } else {

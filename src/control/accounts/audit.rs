@@ -132,13 +132,13 @@ fn truncated(text: &[u8]) -> Cow<'_, str> {
 
 impl AuditLog {
     /// `dropped` counts the events that are lost because the disk is too slow.
-    pub fn new(filter: Filter, dropped: Counter) -> (Self, RecordReceiver<QueuedLine>) {
+    pub(crate) fn new(filter: Filter, dropped: Counter) -> (Self, RecordReceiver<QueuedLine>) {
         let (lines, queue) = records::queue(QUEUED_BYTES_MAX, |(_, line): &QueuedLine| line.len());
         (Self { filter, lines, dropped }, queue)
     }
 
     /// Adds an event. Returns `None` if the filter does not select it.
-    pub fn record(&self, event: &Event, error: Option<String>) -> Option<Added> {
+    pub(crate) fn record(&self, event: &Event, error: Option<String>) -> Option<Added> {
         let keys = self.filter.logged_keys(event)?;
         let added = self.lines.add(|| {
             let now = unix_time();

@@ -173,7 +173,7 @@ impl Saved {
     }
 
     /// Takes over the later changes in the budgets of another member.
-    pub fn merged(&self, other: Budgets) -> Result<Option<Self>, String> {
+    pub(crate) fn merged(&self, other: Budgets) -> Result<Option<Self>, String> {
         self.updated(|saved| saved.budgets.merge(other))
     }
 

@@ -25,7 +25,7 @@ pub mod authors;
 pub mod budgets;
 pub mod core;
 pub mod owners;
-pub mod records;
+pub(crate) mod records;
 #[cfg(test)]
 mod tests;
 

@@ -9,7 +9,7 @@ use std::sync::{
     mpsc,
 };
 
-pub struct RecordSender<T> {
+pub(crate) struct RecordSender<T> {
     queue: mpsc::Sender<T>,
     /// The size of all records in the queue and in batches.
     used: Arc<AtomicUsize>,
@@ -17,7 +17,7 @@ pub struct RecordSender<T> {
     size_of: fn(&T) -> usize,
 }
 
-pub struct RecordReceiver<T> {
+pub(crate) struct RecordReceiver<T> {
     queue: mpsc::Receiver<T>,
     used: Arc<AtomicUsize>,
     size_of: fn(&T) -> usize,
@@ -31,7 +31,7 @@ pub struct Batch<T> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Added {
+pub(crate) enum Added {
     /// No other record is in the queue or in a batch.
     First,
     Further,
@@ -40,7 +40,7 @@ pub enum Added {
 }
 
 /// Creates a queue that drops further records when the sum of `size_of` has reached `used_max`.
-pub fn queue<T>(used_max: usize, size_of: fn(&T) -> usize) -> (RecordSender<T>, RecordReceiver<T>) {
+pub(crate) fn queue<T>(used_max: usize, size_of: fn(&T) -> usize) -> (RecordSender<T>, RecordReceiver<T>) {
     let ((queue_tx, queue_rx), used) = (mpsc::channel(), Arc::<AtomicUsize>::default());
     let sender = RecordSender { queue: queue_tx, used: used.clone(), used_max, size_of };
     (sender, RecordReceiver { queue: queue_rx, used, size_of })
@@ -48,7 +48,7 @@ pub fn queue<T>(used_max: usize, size_of: fn(&T) -> usize) -> (RecordSender<T>, 
 
 impl<T> RecordSender<T> {
     /// Calls `make` only if the queue has room.
-    pub fn add(&self, make: impl FnOnce() -> T) -> Added {
+    pub(crate) fn add(&self, make: impl FnOnce() -> T) -> Added {
         if self.used.load(Relaxed) >= self.used_max {
             return Added::Dropped;
         }
@@ -63,7 +63,7 @@ impl<T> RecordSender<T> {
 }
 
 impl<T> RecordReceiver<T> {
-    pub fn take(&self) -> Batch<T> {
+    pub(crate) fn take(&self) -> Batch<T> {
         let records: Vec<T> = self.queue.try_iter().collect();
         Batch { size: records.iter().map(self.size_of).sum(), records, used: self.used.clone() }
     }

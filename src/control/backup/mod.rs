@@ -21,14 +21,14 @@
 
 pub mod core;
 pub mod messages;
-pub mod queue;
+pub(crate) mod queue;
 pub mod recorder;
 pub mod rounds;
 pub mod shipper;
 pub mod spill;
 #[cfg(test)]
 mod tests;
-pub mod thinning;
+pub(crate) mod thinning;
 pub mod timeline;
 pub mod uploader;
 

@@ -23,7 +23,7 @@ pub enum Block {
 }
 
 /// The blocks of several changes, by their last log index.
-pub type BlocksByIndex = BTreeMap<u64, Vec<Block>>;
+pub(crate) type BlocksByIndex = BTreeMap<u64, Vec<Block>>;
 
 /// The changes between two log indexes.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +39,7 @@ pub struct Changes {
 
 impl Changes {
     /// Keeps only the end. The uploader then sees the gap, and fills it from the store.
-    pub fn drop_blocks(&mut self) {
+    pub(crate) fn drop_blocks(&mut self) {
         (self.from_index, self.blocks) = (self.to.index, Vec::new());
     }
 
@@ -77,12 +77,12 @@ impl Queue {
     }
 
     /// Returns the blocks that must be moved to the file. They stay in the queue until [`Self::on_spilled`].
-    pub fn blocks_to_spill(&self) -> Option<BlocksByIndex> {
+    pub(crate) fn blocks_to_spill(&self) -> Option<BlocksByIndex> {
         let in_memory = self.entries.iter().filter(|changes| changes.memory_bytes() > 0);
         (self.memory_bytes >= SPILL_BYTES).then(|| in_memory.map(|c| (c.to.index, c.blocks.clone())).collect())
     }
 
-    pub fn on_spilled(&mut self, mut spilled: BlocksByIndex) {
+    pub(crate) fn on_spilled(&mut self, mut spilled: BlocksByIndex) {
         for changes in self.entries.iter_mut().filter(|changes| changes.memory_bytes() > 0) {
             if let Some(blocks) = spilled.remove(&changes.to.index) {
                 self.memory_bytes -= changes.memory_bytes();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use actd_replica::backup::settings::ShipperState;
 
 /// The backup is late if a change is not in it after this time.
-pub const DELAY_MAX: Duration = Duration::from_secs(5);
+pub(crate) const DELAY_MAX: Duration = Duration::from_secs(5);
 /// After a change, members ask each other for this time. By then, the regular reports are newer than the change.
 const BUSY_TIME: Duration = Duration::from_secs(6);
 
@@ -63,7 +63,7 @@ pub struct Shipper {
 
 impl Shipper {
     /// Returns whether the members with a better rank must be asked for their state.
-    pub fn needs_fresh_reports(&self, uptime: Duration) -> bool {
+    pub(crate) fn needs_fresh_reports(&self, uptime: Duration) -> bool {
         uptime < self.applied.1 + BUSY_TIME
     }
 

@@ -14,7 +14,7 @@ use actd_replica::backup::{
 };
 
 /// What must be known about a series. Its changes are too many to list them each time.
-pub struct SeriesSummary {
+pub(crate) struct SeriesSummary {
     /// From old to new.
     pub bases: Vec<Object>,
     pub last_second: u64,
@@ -23,7 +23,7 @@ pub struct SeriesSummary {
 
 /// The objects of a series that are deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Obsolete {
+pub(crate) struct Obsolete {
     pub bases: Vec<Object>,
     /// Changes are deleted if they end before this second, and not after this index.
     pub changes_before: u64,
@@ -34,7 +34,7 @@ pub struct Obsolete {
 
 /// Returns the obsolete objects of each series. `all` must belong to one history. The end of a series is never obsolete,
 /// however old it is, unless a later series has reached its revision.
-pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
+pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
     let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
     bases.sort_by_key(|base| base.order());
     let mut kept = BTreeSet::new();
@@ -74,7 +74,7 @@ pub fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Ob
 
 /// Returns a function that tells whether an object belongs to no other history than `own`. The other histories are those
 /// in `objects`. After a disk was copied, the objects from before the copy belong to both.
-pub fn only_own<'a>(
+pub(crate) fn only_own<'a>(
     objects: impl Iterator<Item = &'a Object>,
     own: &Lineage,
     ancestry: &Ancestry,

@@ -54,7 +54,7 @@ impl Timeline {
     }
 
     /// Begins a period. Must be called when the member has applied everything that its cluster has committed.
-    pub fn start_period(&self, now: Mark) {
+    pub(crate) fn start_period(&self, now: Mark) {
         self.change(|state| {
             // The clock may have been ahead.
             state.periods.retain(|period| period.start.second < now.second);
@@ -69,7 +69,7 @@ impl Timeline {
     }
 
     /// Confirms that the member is still up to date.
-    pub fn extend_period(&self, second: u64) {
+    pub(crate) fn extend_period(&self, second: u64) {
         self.change(|state| {
             state.periods.back_mut().into_iter().for_each(|period| period.last = period.last.max(second))
         });
@@ -111,7 +111,7 @@ impl Timeline {
     }
 
     /// Returns the period that reaches up to `second`, unless nobody has confirmed it.
-    pub fn confirmed_period(&self, second: u64) -> Option<Period> {
+    pub(crate) fn confirmed_period(&self, second: u64) -> Option<Period> {
         self.period_before(second).filter(|period| second <= period.last && self.0.load().is_confirmed)
     }
 
@@ -141,13 +141,13 @@ impl Timeline {
     }
 
     /// Returns the mark of the last second with changes.
-    pub fn last_mark(&self) -> Option<Mark> {
+    pub(crate) fn last_mark(&self) -> Option<Mark> {
         self.0.load().marks.back().copied()
     }
 
     /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the first mark
     /// that is not earlier. If there is no such mark, nothing has changed since.
-    pub fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {
+    pub(crate) fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {
         let marks = &self.0.load().marks;
         let [first, last] = [from + 1, to].map(|second| {
             let (Ok(position) | Err(position)) = marks.binary_search_by_key(&second, |mark| mark.second);
@@ -231,7 +231,7 @@ impl TimelineCheck {
 
     /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped and
     /// was not compared with the others since. A single member has only its own clock.
-    pub fn has_clock_jumped(&mut self, now: Reading) -> bool {
+    pub(crate) fn has_clock_jumped(&mut self, now: Reading) -> bool {
         if now.has_jumped_since(std::mem::replace(&mut self.last_reading, now)) && !now.is_alone {
             (self.jumped_at, self.was_clock_wrong) = (Some(now.uptime), true);
         }
@@ -239,19 +239,19 @@ impl TimelineCheck {
     }
 
     /// Returns false if a read round would tell nothing new.
-    pub fn needs_round(&self, now: Reading) -> bool {
+    pub(crate) fn needs_round(&self, now: Reading) -> bool {
         !self.has_had_round
             || self.was_clock_wrong
             || (now.second, now.position) != (self.confirmed.second, self.confirmed.position)
     }
 
     /// Returns the uptime up to which the member is known to have all writes.
-    pub fn confirmed_at(&self) -> Duration {
+    pub(crate) fn confirmed_at(&self) -> Duration {
         self.confirmed.uptime
     }
 
     /// Takes the readings before and after a successful read round.
-    pub fn on_round(&mut self, began: Reading, ended: Reading, timeline: &Timeline) {
+    pub(crate) fn on_round(&mut self, began: Reading, ended: Reading, timeline: &Timeline) {
         // Only the clock at the beginning was compared with the others. The next tick notices the step.
         if ended.has_jumped_since(began) && !ended.is_alone {
             return;
@@ -274,7 +274,7 @@ impl TimelineCheck {
     }
 
     /// Must be called instead of a read round while the clock is [`ClockState::Wrong`].
-    pub fn on_wrong_clock(&mut self, timeline: &Timeline) {
+    pub(crate) fn on_wrong_clock(&mut self, timeline: &Timeline) {
         if !std::mem::replace(&mut self.was_clock_wrong, true) {
             timeline.shorten_period(WRONG_CLOCK_SECONDS);
         }

@@ -559,7 +559,7 @@ impl StoreState {
 #[cfg(test)]
 mod tests {
     use actd_replica::backup::settings::BackupUrl;
-    use actd_store::storage::MemStorage;
+    use actd_store::storage::{FjallStorage, Options};
 
     use super::*;
     use crate::backup::timeline::{Reading, TimelineCheck};
@@ -583,12 +583,14 @@ mod tests {
         timeline.add(Mark { second: 21, position: at(6) });
         check.on_round(reading(22, 9), reading(22, 9), &timeline);
         let member = Arc::new(Wiring {
-            target: Target::new(&BackupUrl::Directory(dir.path().to_owned()), None).unwrap(),
+            target: Target::new(&BackupUrl::Directory(dir.path().join("backup")), None).unwrap(),
             rule: KeepRule::DEFAULT.parse().unwrap(),
             cluster_id: 1,
             member_id: 1,
             identity: Box::new(|| 0),
-            storage: Arc::new(CurrentStore::new(MemStorage::new())),
+            storage: Arc::new(CurrentStore::new(
+                FjallStorage::create(&dir.path().join("store"), &Options::default()).unwrap(),
+            )),
             view: ViewCell::new(View::empty()),
             timeline,
             wait_until_current: Box::new(|| Ok(())),
@@ -596,6 +598,7 @@ mod tests {
             clock_state: Box::new(move || clock),
             metrics: Metrics::default(),
         });
+        member.target.create_directory().unwrap();
         let previous = Object { to: at(8), to_second: 20, ..Object::default() };
         let object = Object { from_index: 8, to: at(9), to_second: 22, ..previous };
         let mut uploader = Uploader::new(member.clone());

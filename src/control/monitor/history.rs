@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut};
 
 /// Length of a period of [`History::hour`] in seconds.
-pub const HOUR_INTERVAL: i64 = 10;
+pub(crate) const HOUR_INTERVAL: i64 = 10;
 const HOUR_LEN: usize = 360;
 /// Length of a period of [`History::day`] in seconds.
 const DAY_INTERVAL: i64 = 120;
@@ -17,12 +17,12 @@ const DAY_LEN: usize = 720;
 /// Begins the file. It contains the version of the format.
 pub const HEADER: &[u8; 16] = b"actd history 01\n";
 /// Size of the record of one period: 96 bytes.
-pub const RECORD_LEN: usize = 8 + 7 * 8 + 4 + BOTTLENECK_LEN + CHECKSUM_LEN;
+pub(crate) const RECORD_LEN: usize = 8 + 7 * 8 + 4 + BOTTLENECK_LEN + CHECKSUM_LEN;
 /// Longer names of actors are cut off in the file.
 const BOTTLENECK_LEN: usize = 24;
 const CHECKSUM_LEN: usize = 4;
 /// Size of the file: 104 kB.
-pub const FILE_LEN: usize = HEADER.len() + (HOUR_LEN + DAY_LEN) * RECORD_LEN;
+pub(crate) const FILE_LEN: usize = HEADER.len() + (HOUR_LEN + DAY_LEN) * RECORD_LEN;
 
 /// The number of a record in the file, and its content.
 pub type Record = (usize, Vec<u8>);
@@ -202,12 +202,12 @@ impl History {
     }
 
     /// Returns the records that must be written to the file.
-    pub fn unsaved(&self) -> Vec<Record> {
+    pub(crate) fn unsaved(&self) -> Vec<Record> {
         self.unsaved.iter().filter_map(|number| self.record(*number)).collect()
     }
 
     /// Notes that `records` are in the file. Those that have changed in the meantime stay unsaved.
-    pub fn mark_saved(&mut self, records: &[Record]) {
+    pub(crate) fn mark_saved(&mut self, records: &[Record]) {
         for saved in records {
             if self.record(saved.0).as_ref() == Some(saved) {
                 self.unsaved.remove(&saved.0);
@@ -222,7 +222,7 @@ impl History {
 }
 
 /// Returns the position of a record in the file.
-pub fn record_offset(number: usize) -> u64 {
+pub(crate) fn record_offset(number: usize) -> u64 {
     (HEADER.len() + number * RECORD_LEN) as u64
 }
 

@@ -18,8 +18,8 @@ use actd_store::{apply::View, cluster::ids::hex};
 use super::counters::EarlierCounters;
 
 /// Interval between two measurements of the waiting work while the member is busy.
-pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-pub const SAMPLES_PER_SECOND: usize = 10;
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const SAMPLES_PER_SECOND: usize = 10;
 /// A member is busy if work waits, or if it has this many calls or log entries per second. It then counts as busy for
 /// [`BUSY_TIME`].
 const BUSY_RATE_MIN: f64 = 100.0;
@@ -29,7 +29,7 @@ const BUSY_TIME: Duration = Duration::from_secs(1);
 const SAMPLE_WEIGHT: f64 = 0.03;
 /// An actor counts as the bottleneck only if at least this many requests, entries or messages wait for it on average.
 /// Smaller numbers are normal on every member.
-pub const BOTTLENECK_WAITING_MIN: f64 = 0.5;
+pub(crate) const BOTTLENECK_WAITING_MIN: f64 = 0.5;
 
 /// The name of the clients in lists of actors. Responses and events that the clients have not read yet count as work
 /// that waits for them.

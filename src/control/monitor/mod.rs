@@ -25,7 +25,7 @@ pub mod files;
 pub mod history;
 pub mod load;
 mod messages;
-pub mod periods;
+pub(crate) mod periods;
 pub mod problems;
 #[cfg(test)]
 mod tests;

@@ -36,12 +36,12 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(now: Instant, leader_changes: u64) -> Self {
+    pub(crate) fn new(now: Instant, leader_changes: u64) -> Self {
         Self { last_period: Period::default(), last_end: (now, leader_changes), last_save: None }
     }
 
     /// Returns the load since the end of the last period.
-    pub fn end_period(
+    pub(crate) fn end_period(
         &mut self,
         period: Period,
         longest_wait: Option<(&str, f64)>,
@@ -69,7 +69,7 @@ impl Recorder {
     }
 
     /// Returns whether the history must be saved now. The first point is saved at once.
-    pub fn begin_save(&mut self, now: Instant) -> bool {
+    pub(crate) fn begin_save(&mut self, now: Instant) -> bool {
         let is_due = self.last_save.is_none_or(|last_save| now - last_save >= SAVE_INTERVAL);
         if is_due {
             self.last_save = Some(now);

@@ -16,7 +16,7 @@
 //!   sync that has failed ends the process.
 
 mod detector;
-pub mod memory;
+pub(crate) mod memory;
 #[cfg(test)]
 mod tests;
 

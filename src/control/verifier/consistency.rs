@@ -16,7 +16,7 @@ pub struct MemberHash {
 ///
 /// The leader hashes its own data twice. It computes `hash_before`, requests the hashes in `others` from the other
 /// members, executes a linearizable read, and then computes `hash_after`. `own_id` is the id of the leader.
-pub fn find_corrupt_member(
+pub(crate) fn find_corrupt_member(
     own_id: u64,
     hash_before: MemberHash,
     hash_after: MemberHash,
@@ -51,7 +51,7 @@ pub enum HashComparison {
 
 /// Compares the hashes that all members have computed for one compaction. `own` is the id and the hash of this member.
 /// `others` contains the id and the hash of each other member, or `None` if the member has no hash.
-pub fn compare_compaction_hashes(own: (u64, u32), others: &[(u64, Option<u32>)]) -> HashComparison {
+pub(crate) fn compare_compaction_hashes(own: (u64, u32), others: &[(u64, Option<u32>)]) -> HashComparison {
     let mut by_hash = BTreeMap::from([(own.1, vec![own.0])]);
     for (id, hash) in others.iter().filter_map(|(id, hash)| Some((*id, (*hash)?))) {
         by_hash.entry(hash).or_default().push(id);
@@ -100,7 +100,7 @@ impl OwnDataCheck {
     /// Must be called if members have different revisions after the same log entry. They have then begun with different
     /// data, for example after a restore on some of them. Those without the data agree with each other, so a quorum
     /// proves nothing.
-    pub fn on_different_revisions(&mut self) {
+    pub(crate) fn on_different_revisions(&mut self) {
         self.have_revisions_differed = true;
     }
 

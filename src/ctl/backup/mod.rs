@@ -1,8 +1,8 @@
 //! The commands `backup list`, `verify` and `delete`, and what all commands need to read a continuous backup.
 
-pub mod past;
-pub mod restore;
-pub mod times;
+pub(crate) mod past;
+pub(crate) mod restore;
+pub(crate) mod times;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,7 +39,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names a backup, and says how to read it.
 #[derive(Args)]
-pub struct FromFlags {
+pub(crate) struct FromFlags {
     /// URL of the backup (default: --backup-url of the running cluster)
     from: String,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub struct FromFlags {
 
 /// Says how to read a backup.
 #[derive(Args)]
-pub struct ReadFlags {
+pub(crate) struct ReadFlags {
     /// file with the key of an encrypted backup
     backup_key_file: String,
     /// use only this series of the backup; `backup list` shows them
@@ -56,12 +56,12 @@ pub struct ReadFlags {
 }
 
 impl FromFlags {
-    pub async fn open(&self, call: &Call) -> Result<Backup, Exit> {
+    pub(crate) async fn open(&self, call: &Call) -> Result<Backup, Exit> {
         Backup::open(call, "from", &self.from, &self.read).await
     }
 }
 
-pub static BACKUP: Command =
+pub(crate) static BACKUP: Command =
     Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY, &DELETE]);
 
 static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
@@ -87,7 +87,7 @@ struct DeleteFlags {
 }
 
 /// A backup, and the list of its objects.
-pub struct Backup {
+pub(crate) struct Backup {
     pub url: String,
     pub target: Target,
     catalog: Vec<Series>,
@@ -125,7 +125,7 @@ impl Backup {
 
     /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are those of the
     /// members to `/revision`.
-    pub fn retain_own(&mut self, answers: &[&RevisionAt]) -> Result<(), Exit> {
+    pub(crate) fn retain_own(&mut self, answers: &[&RevisionAt]) -> Result<(), Exit> {
         if self.is_chosen {
             return Ok(());
         }
@@ -169,7 +169,7 @@ impl Backup {
 
     /// Calls `read` with the plan for `goal`, and with a function that shows the progress. If an object is damaged, tries
     /// again without it: an older base or the changes of another member can replace it.
-    pub fn read<T>(
+    pub(crate) fn read<T>(
         &mut self,
         goal: Goal,
         mut read: impl FnMut(&Target, &Plan, Box<dyn Fn(u64)>) -> Result<T, backup::Error>,
@@ -229,12 +229,12 @@ fn remove_objects(series: &mut Series, is_removed: impl Fn(&Object) -> bool) {
 }
 
 /// Runs a function that blocks, from an async function.
-pub fn blocking<T>(run: impl FnOnce() -> T) -> T {
+pub(crate) fn blocking<T>(run: impl FnOnce() -> T) -> T {
     tokio::task::block_in_place(run)
 }
 
 /// Asks a member for the revision at `second`, and for the URL of its backup.
-pub async fn ask_member(
+pub(crate) async fn ask_member(
     call: &Call,
     mut target: connect::Target,
     endpoint: String,
@@ -263,7 +263,12 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
 
 /// Returns a line that says whether the backup has newer data than the member at `endpoint`, which has `revision`. The line
 /// is empty if it has not, or if there is no backup.
-pub async fn describe_newer_data(call: &Call, target: connect::Target, endpoint: String, revision: i64) -> String {
+pub(crate) async fn describe_newer_data(
+    call: &Call,
+    target: connect::Target,
+    endpoint: String,
+    revision: i64,
+) -> String {
     let Ok(answer) = ask_member(call, target, endpoint, 0).await else { return String::new() };
     let url = answer.backup_url.clone();
     if url.is_empty() {

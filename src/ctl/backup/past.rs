@@ -42,14 +42,14 @@ use crate::{
 
 /// Names the backup of the running cluster, and says how to read it.
 #[derive(Args)]
-pub struct PastFlags {
+pub(crate) struct PastFlags {
     /// backup for times that the store no longer has (default: that of the cluster)
     backup_url: String,
     #[command(flatten)]
     read: ReadFlags,
 }
 
-pub static DIFF: Command = Command::new(
+pub(crate) static DIFF: Command = Command::new(
     "diff --from TIME [--to TIME] [--prefix PREFIX]",
     "Shows which keys were created (+), changed (~) and deleted (-) between two times.\n\n\
      For example: diff --from '10m ago' --prefix /config/",
@@ -68,7 +68,7 @@ struct DiffFlags {
     backup: PastFlags,
 }
 
-pub static UNDO: Command = Command::new(
+pub(crate) static UNDO: Command = Command::new(
     "undo --prefix PREFIX (--since TIME | --revision REVISION)",
     "Reverts the keys with a prefix to their values at a time or revision, and deletes newer keys.\n\nShows what it \
      would write, and asks first. Keys that somebody changes after that stay as they are. Keys whose lease has ended are \
@@ -346,7 +346,12 @@ fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result
 }
 
 /// Executes `get --at`.
-pub async fn get(call: &Call, at: &str, flags: &PastFlags, request: RangeRequest) -> Result<RangeResponse, Exit> {
+pub(crate) async fn get(
+    call: &Call,
+    at: &str,
+    flags: &PastFlags,
+    request: RangeRequest,
+) -> Result<RangeResponse, Exit> {
     if request.revision != 0 {
         return Err(Exit::bad_args("choose either --at or --rev"));
     }
@@ -484,7 +489,7 @@ async fn split_by_lease(client: &Client, all: Vec<Difference>) -> Result<(Vec<Di
     Ok(all.into_iter().partition(|difference| !ended.contains(&lease(difference))))
 }
 
-pub fn is_confirmed() -> Result<bool, Exit> {
+pub(crate) fn is_confirmed() -> Result<bool, Exit> {
     write(if std::io::stdin().is_terminal() { b"Continue? [y/N] " } else { b"Continue? [y/N]\n" })?;
     let answer = std::io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default();
     Ok(["y", "yes"].contains(&&*answer.trim().to_lowercase()))

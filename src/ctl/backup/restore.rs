@@ -38,7 +38,7 @@ use crate::{
     files::{export::write_database, restore},
 };
 
-pub static RESTORE: Command = Command::new(
+pub(crate) static RESTORE: Command = Command::new(
     "restore --from URL [--at TIME]",
     "Creates the data directories of a new cluster from the continuous backup.\n\nExamples:\n  \
      actdctl restore --from s3://bucket/etcd --at '2026-12-23 12:03:07'\n  \

@@ -10,7 +10,7 @@ use time::{
 };
 
 /// Converts `text`, the value of `flag`, to seconds since 1970. Fails if the time is in the future.
-pub fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
+pub(crate) fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
     /// The clocks of the user and of the members may differ by this number of seconds.
     const CLOCK_DIFFERENCE_MAX: u64 = 2;
     let now = current_second();
@@ -37,7 +37,7 @@ pub fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
 }
 
 /// Returns whether a time means the same on all machines and at all times.
-pub fn is_same_everywhere(text: &str) -> bool {
+pub(crate) fn is_same_everywhere(text: &str) -> bool {
     let [first, second] = [(1 << 30, 0), (1 << 31, 1)]
         .map(|(now, hours)| parse(text, now, |_| UtcOffset::from_hms(hours, 0, 0).unwrap_or(UtcOffset::UTC)));
     first.is_some() && first == second

@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 
 use crate::connect::Call;
 
-pub static CHECK: Command =
+pub(crate) static CHECK: Command =
     Command::new("check", "Checks the speed of a cluster, and the memory that data takes").group(&[&DATASCALE, &PERF]);
 
 #[derive(Args)]

@@ -1,8 +1,8 @@
 //! The command `bench`: runs the workloads of etcd's benchmark tool.
 
-pub mod check;
-pub mod report;
-pub mod store;
+pub(crate) mod check;
+pub(crate) mod report;
+pub(crate) mod store;
 
 use std::{
     collections::HashMap,
@@ -46,7 +46,7 @@ use crate::{
     keys::{kv::is_serializable, watch::end_reason},
 };
 
-pub static BENCH: Command = Command::new(
+pub(crate) static BENCH: Command = Command::new(
     "bench",
     "Measures throughput and latency.\n\nFor example: bench put --clients=100 --total=100000 --key-space-size=10000\n\n\
      Ctrl-C ends a benchmark early and prints its report. The written keys begin with \"bench\" and stay in the store.",
@@ -55,7 +55,7 @@ pub static BENCH: Command = Command::new(
 .group(&[&LEASE_KEEPALIVE, &MVCC, &PUT, &RANGE, &STM, &TXN_MIXED, &TXN_PUT, &WATCH, &WATCH_GET, &WATCH_LATENCY]);
 
 #[derive(Args, Clone)]
-pub struct BenchFlags {
+pub(crate) struct BenchFlags {
     /// number of connections
     #[arg(default_value = "1")]
     conns: u64,
@@ -328,7 +328,7 @@ fn random() -> u64 {
     RandomState::new().hash_one(0)
 }
 
-pub fn random_bytes(count: u64) -> Bytes {
+pub(crate) fn random_bytes(count: u64) -> Bytes {
     (0..count).map(|_| random() as u8).collect()
 }
 
@@ -398,7 +398,7 @@ where
     Ok(report.finish())
 }
 
-pub fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
+pub(crate) fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
     let style = Style { precise: flags.precise, samples: flags.sample };
     write(report.text(style).as_bytes())?;
     let save = |path: &Path, text: String| {

@@ -14,7 +14,7 @@ const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
 
 /// Formatting options of a report.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Style {
+pub(crate) struct Style {
     /// Print numbers with full precision instead of four decimals.
     pub precise: bool,
     /// Also print the latencies of each second.
@@ -29,7 +29,7 @@ impl Style {
 
 /// Results of one benchmark.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub(crate) struct Report {
     /// Latencies of the successful requests, in seconds. [`Self::finish`] sorts them.
     latencies: Vec<f64>,
     errors: BTreeMap<String, u64>,
@@ -42,12 +42,12 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (latencies, errors, by_second) = Default::default();
         Self { latencies, errors, by_second, start: Instant::now(), total_seconds: 0.0, operations_per_request: 1 }
     }
 
-    pub fn add(&mut self, result: Result<Duration, String>) {
+    pub(crate) fn add(&mut self, result: Result<Duration, String>) {
         match result {
             Ok(latency) => {
                 let latency = latency.as_secs_f64();
@@ -60,18 +60,18 @@ impl Report {
         }
     }
 
-    pub fn add_errors_of(&mut self, other: &Self) {
+    pub(crate) fn add_errors_of(&mut self, other: &Self) {
         other.errors.iter().for_each(|(error, count)| *self.errors.entry(error.clone()).or_default() += count);
     }
 
-    pub fn finish(mut self) -> Self {
+    pub(crate) fn finish(mut self) -> Self {
         self.total_seconds = self.start.elapsed().as_secs_f64();
         self.latencies.sort_unstable_by(f64::total_cmp);
         self
     }
 
     /// Sets the number of operations in each request. The report then shows operations instead of requests per second.
-    pub fn with_operations_per_request(mut self, operations_per_request: u64) -> Self {
+    pub(crate) fn with_operations_per_request(mut self, operations_per_request: u64) -> Self {
         self.operations_per_request = operations_per_request;
         self
     }
@@ -84,7 +84,7 @@ impl Report {
         index.map(|index| self.latencies[index])
     }
 
-    pub fn text(&self, style: Style) -> String {
+    pub(crate) fn text(&self, style: Style) -> String {
         let (format_number, mut text) = (|value| style.format_number(value), String::new());
         if let (Some(fastest), Some(slowest)) = (self.latencies.first(), self.latencies.last()) {
             let count = self.latencies.len() as f64;
@@ -153,7 +153,7 @@ impl Report {
     }
 
     /// Returns an SVG plot of the latencies at the percentiles 50 to 99.99.
-    pub fn plot(&self, title: &str) -> String {
+    pub(crate) fn plot(&self, title: &str) -> String {
         const WIDTH: f64 = 640.0;
         const HEIGHT: f64 = 320.0;
         const LEFT: f64 = 70.0;
@@ -189,7 +189,7 @@ impl Report {
     }
 
     /// Returns the report in the JSON format of `perfdash`, which etcd uses for its performance dashboard.
-    pub fn perfdash(&self, operation: &str) -> String {
+    pub(crate) fn perfdash(&self, operation: &str) -> String {
         let millis = |percent| (self.percentile(percent).unwrap_or(0.0) * 1e7).round() / 1e4;
         let report = serde_json::json!({
             "version": "v1",

@@ -24,7 +24,7 @@ use clap::Args;
 use super::report::Report;
 use crate::bench::{BenchFlags, print_report, random_bytes};
 
-pub static MVCC: Command =
+pub(crate) static MVCC: Command =
     Command::new("mvcc", "Measures the store alone, without a server").shared_flags::<BatchFlags>().group(&[&PUT]);
 
 #[derive(Args)]

@@ -7,7 +7,7 @@ use actd_client::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, alarm_
 
 use crate::{connect::Call, output::Output};
 
-pub static ALARM: Command = Command::new("alarm", "Shows and clears alarms").group(&[&DISARM, &LIST]);
+pub(crate) static ALARM: Command = Command::new("alarm", "Shows and clears alarms").group(&[&DISARM, &LIST]);
 
 static DISARM: Command = Command::new("disarm", "Clears all alarms").remote(|| Task::new(|call| alarm(call, "disarm")));
 
@@ -18,7 +18,7 @@ fn kind(alarm: &AlarmMember) -> &'static str {
 }
 
 /// Formats an alarm in the same way as etcdctl.
-pub fn text(alarm: &AlarmMember) -> String {
+pub(crate) fn text(alarm: &AlarmMember) -> String {
     format!("memberID:{} alarm:{}", alarm.member_id, kind(alarm))
 }
 

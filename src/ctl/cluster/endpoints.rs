@@ -30,7 +30,7 @@ struct ClusterFlag {
     cluster: bool,
 }
 
-pub static ENDPOINT: Command = Command::new("endpoint", "Shows the state of members")
+pub(crate) static ENDPOINT: Command = Command::new("endpoint", "Shows the state of members")
     .shared_flags::<ClusterFlag>()
     .group(&[&HASHKV, &HEALTH, &STATUS]);
 
@@ -57,7 +57,7 @@ struct HashKvFlags {
     members: ClusterFlag,
 }
 
-pub static DEFRAG: Command = Command::new("defrag", "Returns unused disk space of members to the system")
+pub(crate) static DEFRAG: Command = Command::new("defrag", "Returns unused disk space of members to the system")
     .remote(|| Task::with_flags(defragment));
 
 fn elapsed_since(began: Instant) -> GoDuration {

@@ -35,11 +35,11 @@ struct PeerUrlsFlag {
     peer_urls: String,
 }
 
-pub static MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
+pub(crate) static MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
     .group(&[&ADD, &LIST, &PROMOTE, &REMOVE, &UPDATE]);
 
 /// Like [`MEMBER`], with the commands that only members that run actd support.
-pub static ACTDCTL_MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
+pub(crate) static ACTDCTL_MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
     .group(&[&ADD, &LEAVE, &LIST, &PROMOTE, &REMOVE, &UPDATE]);
 
 static LEAVE: Command = Command::new(
@@ -89,11 +89,13 @@ static REMOVE: Command = Command::new("remove <memberID>", "Removes a member").r
 static UPDATE: Command = Command::new("update <memberID> [options]", "Changes the addresses of a member")
     .remote(|| Task::with_flags(update));
 
-pub static MOVE_LEADER: Command = Command::new("move-leader <transferee-member-id>", "Makes another member the leader")
-    .remote(|| Task::new(move_leader));
+pub(crate) static MOVE_LEADER: Command =
+    Command::new("move-leader <transferee-member-id>", "Makes another member the leader")
+        .remote(|| Task::new(move_leader));
 
-pub static DOWNGRADE: Command = Command::new("downgrade", "Prepares the cluster for members of an older version")
-    .group(&[&CANCEL, &ENABLE, &VALIDATE]);
+pub(crate) static DOWNGRADE: Command =
+    Command::new("downgrade", "Prepares the cluster for members of an older version")
+        .group(&[&CANCEL, &ENABLE, &VALIDATE]);
 
 static VALIDATE: Command = Command::new("validate <TARGET_VERSION>", "Checks whether a downgrade is possible")
     .remote(|| Task::new(|call| downgrade(call, DowngradeAction::Validate)));

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use super::restart_plan::RESTART_PLAN;
 use crate::{connect::Call, keys::concurrency::run_program};
 
-pub static CLUSTER: Command =
+pub(crate) static CLUSTER: Command =
     Command::new("cluster", "Restarts or replaces the members of a running cluster, for example etcd by actd")
         .group(&[&MIGRATE, &FINISH, &RESTART_PLAN]);
 

@@ -1,9 +1,9 @@
 //! Commands that manage a cluster: its members, users and alarms.
 
-pub mod alarms;
-pub mod endpoints;
-pub mod members;
-pub mod migrate;
-pub mod recover;
-pub mod restart_plan;
-pub mod users;
+pub(crate) mod alarms;
+pub(crate) mod endpoints;
+pub(crate) mod members;
+pub(crate) mod migrate;
+pub(crate) mod recover;
+pub(crate) mod restart_plan;
+pub(crate) mod users;

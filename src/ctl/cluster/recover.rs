@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{backup::describe_newer_data, connect::Call};
 
-pub static RECOVER: Command = Command::new(
+pub(crate) static RECOVER: Command = Command::new(
     "recover",
     "Continues a cluster that has lost more than half of its members forever\n\nShows which members are left and what \
      would be lost. Refuses while a quorum answers. With --data-dir, it asks for the names of the members to give up, and \

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{connect::Call, keys::concurrency::run_program};
 
-pub static RESTART_PLAN: Command = Command::new(
+pub(crate) static RESTART_PLAN: Command = Command::new(
     "restart-plan [-- program [args]]",
     "Prints the order in which to restart all members, and waits for a healthy cluster before each restart.\n\nThe \
      program must restart one member and exit. It gets the member's name in the variable MEMBER. Without a program, \

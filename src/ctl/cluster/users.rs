@@ -26,7 +26,7 @@ use crate::{
     terminal,
 };
 
-pub static AUTH: Command =
+pub(crate) static AUTH: Command =
     Command::new("auth", "Enables and disables authentication").group(&[&AUTH_DISABLE, &AUTH_ENABLE, &AUTH_STATUS]);
 
 static AUTH_ENABLE: Command =
@@ -44,7 +44,7 @@ struct InteractiveFlag {
     interactive: bool,
 }
 
-pub static USER: Command = Command::new("user", "Shows and changes users").group(&[
+pub(crate) static USER: Command = Command::new("user", "Shows and changes users").group(&[
     &USER_ADD,
     &USER_DELETE,
     &USER_GET,
@@ -89,7 +89,7 @@ static USER_GRANT: Command =
 static USER_REVOKE: Command =
     Command::new("revoke-role <user name> <role name>", "Revokes a role from a user").remote(|| Task::new(user_revoke));
 
-pub static ROLE: Command = Command::new("role", "Shows and changes roles").group(&[
+pub(crate) static ROLE: Command = Command::new("role", "Shows and changes roles").group(&[
     &ROLE_ADD,
     &ROLE_DELETE,
     &ROLE_GET,

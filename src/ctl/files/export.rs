@@ -17,7 +17,7 @@ use actd_store::storage::{Options, StoreDir};
 use clap::Args;
 use prost::Message;
 
-pub static EXPORT: Command = Command::new(
+pub(crate) static EXPORT: Command = Command::new(
     "export <directory> --data-dir {data dir}",
     "Creates a data directory for etcd from that of a member of actd.\n\nStop the member first. Then start etcd on \
      the new directory, with the same flags.",
@@ -91,7 +91,7 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
 }
 
 /// Writes and syncs a database file for etcd.
-pub fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
+pub(crate) fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(
         !export.has_v2_keys()?,
         "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API with `actdctl \
@@ -106,7 +106,7 @@ pub fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
 }
 
 /// Writes and syncs a `.snap` file.
-pub fn write_snap(dir: &Path, snapshot: &raftpb::Snapshot) -> anyhow::Result<()> {
+pub(crate) fn write_snap(dir: &Path, snapshot: &raftpb::Snapshot) -> anyhow::Result<()> {
     let metadata = snapshot.metadata.clone().unwrap_or_default();
     let data = snapshot.encode_to_vec();
     let framed = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };

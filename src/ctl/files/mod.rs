@@ -1,8 +1,8 @@
 //! Commands for the files of stopped members: `snapshot status`, `hashkv`, `defrag --data-dir` and `migrate`.
 
-pub mod export;
-pub mod restore;
-pub mod save;
+pub(crate) mod export;
+pub(crate) mod restore;
+pub(crate) mod save;
 
 use actd_kit::disk::{RealDisk, Replacement};
 use std::{
@@ -42,7 +42,7 @@ use crate::{
 
 /// The global flags of `etcdutl`.
 #[derive(Args)]
-pub struct EtcdutlFlags {
+pub(crate) struct EtcdutlFlags {
     /// how long to wait while another process uses the database (0: without limit)
     #[arg(default_value = "10s")]
     timeout: GoDuration,
@@ -51,16 +51,16 @@ pub struct EtcdutlFlags {
 }
 
 /// The command `snapshot` of `etcdutl`. The command with the same name in `etcdctl` is in the module `snapshots`.
-pub static ETCDUTL_SNAPSHOT: Command =
+pub(crate) static ETCDUTL_SNAPSHOT: Command =
     Command::new("snapshot", "Checks and restores snapshots").group(&[&restore::RESTORE, &STATUS]);
 
-pub static STATUS: Command = Command::new(
+pub(crate) static STATUS: Command = Command::new(
     "status <filename>",
     "Checks a snapshot, and shows its hash, revision, number of keys, size and version",
 )
 .local(|| Task::with_flags(status));
 
-pub static HASHKV: Command = Command::new(
+pub(crate) static HASHKV: Command = Command::new(
     "hashkv <filename>",
     "Prints the hash of the keys in a snapshot. A member has the same hash at the same revision",
 )
@@ -74,7 +74,7 @@ struct HashKvFlags {
     format: FormatFlag,
 }
 
-pub static DEFRAG: Command =
+pub(crate) static DEFRAG: Command =
     Command::new("defrag --data-dir {data dir}", "Rewrites the database of an etcd member without its unused pages")
         .local(|| Task::with_flags(defragment));
 
@@ -86,7 +86,7 @@ struct DefragFlags {
     global: EtcdutlFlags,
 }
 
-pub static MIGRATE: Command = Command::new(
+pub(crate) static MIGRATE: Command = Command::new(
     "migrate --data-dir {data dir} --target-version {X.Y}",
     "Changes the format of a database for another version of etcd",
 )
@@ -105,20 +105,20 @@ struct MigrateFlags {
 }
 
 /// Formats a file error like Go's `os.Stat`.
-pub fn stat_error(path: &str, error: &io::Error) -> String {
+pub(crate) fn stat_error(path: &str, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => format!("stat {path}: no such file or directory"),
         _ => format!("stat {path}: {error}"),
     }
 }
 
-pub fn open_database(path: &str) -> Result<Box<dyn Source>, Error> {
+pub(crate) fn open_database(path: &str) -> Result<Box<dyn Source>, Error> {
     Ok(Box::new(File::open(path)?))
 }
 
 /// The status of a database file, as the command `snapshot status` prints it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
+pub(crate) struct Status {
     pub hash: u32,
     pub revision: i64,
     /// Number of keys.
@@ -174,7 +174,7 @@ impl Visitor for StatusBuilder {
 }
 
 /// Reads a whole database, checks its format, and returns its status.
-pub fn read_status(path: &str) -> Result<Status, Error> {
+pub(crate) fn read_status(path: &str) -> Result<Status, Error> {
     let reader = Reader::open(open_database(path)?)?;
     let (bytes, mut builder) = (reader.file_len(), StatusBuilder::default());
     reader.read(&mut builder)?;
@@ -259,7 +259,7 @@ async fn lock_database(path: &Path, timeout: Duration) -> Result<File, String> {
 }
 
 /// Copies a database with the given changes, and syncs the copy. Only the owner can read the copy.
-pub fn copy_database(source: &str, target: &Path, changes: &Changes) -> Result<(), Error> {
+pub(crate) fn copy_database(source: &str, target: &Path, changes: &Changes) -> Result<(), Error> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(target)?;
     rewrite(&|| open_database(source), changes, &mut |chunk| Ok(file.write_all(&chunk)?))?;
     Ok(file.sync_all()?)

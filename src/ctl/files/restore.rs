@@ -38,7 +38,7 @@ use serde_json::json;
 use super::export::write_snap;
 use crate::files::{self, copy_database, read_status, stat_error};
 
-pub static RESTORE: Command = Command::new(
+pub(crate) static RESTORE: Command = Command::new(
     "restore <filename> --data-dir {output dir} [options]",
     "Creates a data directory from a snapshot.\n\nRun it once for each member of the new cluster, with the same list \
      of members and the same token.",
@@ -127,7 +127,7 @@ fn plan(given: &Arguments, flags: &RestoreFlags) -> Result<RestorePlan, Exit> {
 }
 
 /// Checks that a data directory is empty or does not exist.
-pub fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
+pub(crate) fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
     let is_free = match fs::read_dir(data_dir) {
         // Files of an interrupted restore are ignored and overwritten.
         Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == RESTORE_DIR)),
@@ -246,7 +246,7 @@ fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
 
 /// Writes the log of a member whose data contains the first entries of `new_cluster`. With `snap_dir`, also writes a
 /// `.snap` file, from which etcd up to version 3.6 reads the member list.
-pub fn write_log(
+pub(crate) fn write_log(
     new_cluster: &NewCluster,
     name: &str,
     wal_dir: &Path,
@@ -265,7 +265,7 @@ pub fn write_log(
 }
 
 /// Returns the members of the new cluster, and their rows for the database.
-pub fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
+pub(crate) fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
     let (mut members, mut batch) = (Members::default(), WriteBatch::default());
     for member in &new_cluster.members {
         members

@@ -13,11 +13,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::restore;
 use crate::{connect::Call, files};
 
-pub static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a snapshot of a member").group(&[&SAVE]);
+pub(crate) static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a snapshot of a member").group(&[&SAVE]);
 
 /// The command group `snapshot` of actdctl. Unlike that of etcdctl, it also has the commands that check and restore
 /// snapshot files.
-pub static ACTDCTL_SNAPSHOT: Command =
+pub(crate) static ACTDCTL_SNAPSHOT: Command =
     Command::new("snapshot", "Saves, checks and restores snapshots").group(&[&restore::RESTORE, &SAVE, &files::STATUS]);
 
 static SAVE: Command = Command::new(

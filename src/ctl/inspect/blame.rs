@@ -12,7 +12,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::{connect::Call, output::Format};
 
-pub static BLAME: Command = Command::new(
+pub(crate) static BLAME: Command = Command::new(
     "blame KEY",
     "Shows who has created, changed or deleted a key, and when.\n\nChanges are shown until they are compacted. Each member \
      remembers who has written through it; members that run etcd do not.",

@@ -31,7 +31,7 @@ use serde::Serialize;
 
 use crate::{connect::Call, output::Format};
 
-pub static DOCTOR: Command = Command::new(
+pub(crate) static DOCTOR: Command = Command::new(
     "doctor",
     "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work. \
      While authentication is enabled, only root sees the prefixes behind problems.\n\n\

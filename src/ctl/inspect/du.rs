@@ -13,7 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::{connect::Call, output::Format};
 
-pub static DU: Command = Command::new(
+pub(crate) static DU: Command = Command::new(
     "du [PREFIX]",
     "Shows which keys fill the store, and how fast they grow.\n\nFor example: du /registry/\n\
             Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are compacted.",

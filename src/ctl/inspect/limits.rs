@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 use super::top::format_seconds;
 use crate::{connect::Call, output::Format, table};
 
-pub static ACTORS: Command = Command::new(
+pub(crate) static ACTORS: Command = Command::new(
     "actors [set NAME KEY=VALUE...]",
     "Shows the load of a member's actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
             Settings are capacity, bytes, batch, and state (running, paused or draining).",
@@ -33,14 +33,14 @@ struct ActorsFlags {
     watch: GoDuration,
 }
 
-pub static GATES: Command = Command::new(
+pub(crate) static GATES: Command = Command::new(
     "gates [set NAME KEY=VALUE...]",
     "Shows the limits for requests in progress, or changes them.\n\nFor example: gates set proposals slots=2000\n\
             Settings are slots and bytes.",
 )
 .remote(|| Task::new(gates));
 
-pub static LIMIT: Command = Command::new(
+pub(crate) static LIMIT: Command = Command::new(
     "limit [owner|prefix NAME KEY=VALUE...]",
     "Shows or changes how much single users may send, and how much data prefixes may have.\n\nFor example:\n  \
      limit owner alice requests_per_second=100 weight=50\n  limit prefix /events/ bytes=1000000000 keys=50000\n  \

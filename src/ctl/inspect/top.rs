@@ -29,7 +29,7 @@ use ratatui::{
 
 use crate::connect::Call;
 
-pub static TOP: Command = Command::new(
+pub(crate) static TOP: Command = Command::new(
     "top",
     "Shows the load of a member, who causes it, and the bottleneck, as a live view.\n\nPress q to quit.",
 )
@@ -139,7 +139,7 @@ fn rate(rate: f64) -> String {
     format!("{rate:.0}")
 }
 
-pub fn format_seconds(seconds: Option<f64>) -> String {
+pub(crate) fn format_seconds(seconds: Option<f64>) -> String {
     match seconds {
         None => String::new(),
         Some(seconds) if seconds < 0.001 => format!("{:.0} µs", seconds * 1e6),

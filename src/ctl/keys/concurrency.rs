@@ -26,7 +26,7 @@ use tokio::{
 use super::kv;
 use crate::{connect::Call, output::Output};
 
-pub static LOCK: Command = Command::new(
+pub(crate) static LOCK: Command = Command::new(
     "lock <lockname> [exec-command arg1 arg2 ...]",
     "Holds a lock while a program runs, or until this command is interrupted",
 )
@@ -39,7 +39,7 @@ struct LockFlags {
     ttl: i64,
 }
 
-pub static ELECT: Command =
+pub(crate) static ELECT: Command =
     Command::new("elect <election-name> [proposal]", "Takes part in a leader election, or observes it")
         .remote(|| Task::with_flags(elect));
 
@@ -126,7 +126,7 @@ async fn lock(call: Call, flags: LockFlags) -> Result<(), Exit> {
 
 /// Runs a program with additional environment variables. If the program fails, `actdctl` ends with the same exit
 /// status.
-pub async fn run_program(program: &[OsString], variables: &[(&str, &OsStr)]) -> Result<(), Exit> {
+pub(crate) async fn run_program(program: &[OsString], variables: &[(&str, &OsStr)]) -> Result<(), Exit> {
     let mut command = Program::new(&program[0]);
     command.args(&program[1..]).envs(variables.iter().copied());
     let status = command.status().await.map_err(|e| Exit::failed(e.to_string()))?;

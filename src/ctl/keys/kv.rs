@@ -26,7 +26,7 @@ use crate::{
     output::{Fields, Format, Output, decoded},
 };
 
-pub static PUT: Command = Command::new(
+pub(crate) static PUT: Command = Command::new(
     "put [options] <key> <value> (<value> can also be given from stdin)",
     "Writes a key.\n\nA value that begins with '-' needs '--' before it: put <key> -- <value>\n\
             Without a value, all of standard input is the value: cat file | put <key>",
@@ -34,7 +34,7 @@ pub static PUT: Command = Command::new(
 .remote(|| Task::with_flags(put));
 
 #[derive(Args)]
-pub struct PutFlags {
+pub(crate) struct PutFlags {
     /// lease to attach to the key, in hexadecimal
     #[arg(default_value = "0")]
     lease: String,
@@ -46,11 +46,11 @@ pub struct PutFlags {
     ignore_lease: bool,
 }
 
-pub static GET: Command = Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
+pub(crate) static GET: Command = Command::new("get [options] <key> [range_end]", "Reads a key or a range of keys")
     .remote(|| Task::with_flags(|call, flags| get(call, flags, None)));
 
 #[derive(Args)]
-pub struct GetFlags {
+pub(crate) struct GetFlags {
     /// l: linearizable, always the newest data; s: serializable, may be outdated
     #[arg(default_value = "l")]
     consistency: String,
@@ -84,7 +84,7 @@ pub struct GetFlags {
     stream: bool,
 }
 
-pub static ACTDCTL_GET: Command = GET.remote(|| {
+pub(crate) static ACTDCTL_GET: Command = GET.remote(|| {
     Task::with_flags(|call, flags: ActdctlGetFlags| get(call, flags.get, flags.at.map(|at| (at, flags.backup))))
 });
 
@@ -98,11 +98,11 @@ struct ActdctlGetFlags {
     backup: PastFlags,
 }
 
-pub static DEL: Command = Command::new("del [options] <key> [range_end]", "Deletes a key or a range of keys")
+pub(crate) static DEL: Command = Command::new("del [options] <key> [range_end]", "Deletes a key or a range of keys")
     .remote(|| Task::with_flags(del));
 
 #[derive(Args)]
-pub struct DelFlags {
+pub(crate) struct DelFlags {
     /// all keys with this prefix
     prefix: bool,
     #[arg(help = "all keys from <key> on")]
@@ -113,7 +113,7 @@ pub struct DelFlags {
     range: bool,
 }
 
-pub static COMPACTION: Command = Command::new(
+pub(crate) static COMPACTION: Command = Command::new(
     "compaction [options] <revision>",
     "Deletes the history before a revision\n\nactdctl also takes the word now, for all old revisions.",
 )
@@ -129,7 +129,7 @@ struct CompactionFlags {
 const PAUSE_BEFORE_DELETION: Duration = Duration::from_secs(2);
 
 /// Creates the request of `put`. If the value is not an argument, it is read from `value_input`.
-pub fn put_request(given: &Arguments, flags: &PutFlags, value_input: &mut dyn Read) -> Result<PutRequest, Exit> {
+pub(crate) fn put_request(given: &Arguments, flags: &PutFlags, value_input: &mut dyn Read) -> Result<PutRequest, Exit> {
     let lease = go::parse_int(&flags.lease, 16)
         .map_err(|e| Exit::bad_args(format!("bad lease ID ({e}), expecting ID in Hex")))?;
     let ignore_value = flags.ignore_value;
@@ -189,7 +189,7 @@ fn key_range(given: &Arguments, command: &str, is_prefix: bool, is_from_key: boo
     Ok((key, given.args.get(1).cloned().unwrap_or_default()))
 }
 
-pub fn range_request(given: &Arguments, flags: &GetFlags) -> Result<RangeRequest, Exit> {
+pub(crate) fn range_request(given: &Arguments, flags: &GetFlags) -> Result<RangeRequest, Exit> {
     let unsupported_value = |text: String| Exit::new(UNSUPPORTED_VALUE, text);
     if flags.keys_only && flags.count_only {
         return Err(Exit::bad_args("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
@@ -236,7 +236,7 @@ pub fn range_request(given: &Arguments, flags: &GetFlags) -> Result<RangeRequest
 }
 
 /// Returns whether the flag `--consistency` requests a serializable read.
-pub fn is_serializable(consistency: &str) -> Result<bool, Exit> {
+pub(crate) fn is_serializable(consistency: &str) -> Result<bool, Exit> {
     match consistency {
         "l" => Ok(false),
         "s" => Ok(true),
@@ -246,7 +246,7 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Exit> {
 
 /// Creates the request of `del`. If the arguments contain the end of a range, prints a warning and waits, so that the
 /// user can interrupt the command. The flag `--range` skips the warning and the pause.
-pub async fn delete_request(given: &Arguments, flags: &DelFlags) -> Result<DeleteRangeRequest, Exit> {
+pub(crate) async fn delete_request(given: &Arguments, flags: &DelFlags) -> Result<DeleteRangeRequest, Exit> {
     let (key, range_end) = key_range(given, "del", flags.prefix, flags.from_key)?;
     if given.args.len() > 1 && !flags.range {
         let (from, to) = (go::quote(&key), go::quote(&range_end));
@@ -258,14 +258,14 @@ pub async fn delete_request(given: &Arguments, flags: &DelFlags) -> Result<Delet
     Ok(DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: flags.prev_kv })
 }
 
-pub fn append_put(output: &Output, out: &mut Vec<u8>, response: &PutResponse) {
+pub(crate) fn append_put(output: &Output, out: &mut Vec<u8>, response: &PutResponse) {
     out.extend_from_slice(b"OK\n");
     if let Some(previous) = &response.prev_kv {
         output.append_kv(out, &decoded(previous));
     }
 }
 
-pub fn append_range(output: &Output, out: &mut Vec<u8>, response: &RangeResponse, only_values: bool) {
+pub(crate) fn append_range(output: &Output, out: &mut Vec<u8>, response: &RangeResponse, only_values: bool) {
     for kv in response.kvs.iter().map(decoded) {
         match only_values {
             true => output.append_line(out, &kv.value),
@@ -274,26 +274,26 @@ pub fn append_range(output: &Output, out: &mut Vec<u8>, response: &RangeResponse
     }
 }
 
-pub fn append_delete(output: &Output, out: &mut Vec<u8>, response: &DeleteRangeResponse) {
+pub(crate) fn append_delete(output: &Output, out: &mut Vec<u8>, response: &DeleteRangeResponse) {
     _ = writeln!(out, "{}", response.deleted);
     response.prev_kvs.iter().for_each(|kv| output.append_kv(out, &decoded(kv)));
 }
 
-pub fn put_fields(fields: &mut Fields, response: &PutResponse) {
+pub(crate) fn put_fields(fields: &mut Fields, response: &PutResponse) {
     fields.header(response.header.as_ref());
     if let Some(previous) = &response.prev_kv {
         fields.kv("Prev", &decoded(previous));
     }
 }
 
-pub fn range_fields(fields: &mut Fields, response: &RangeResponse) {
+pub(crate) fn range_fields(fields: &mut Fields, response: &RangeResponse) {
     fields.header(response.header.as_ref());
     response.kvs.iter().for_each(|kv| fields.kv("", &decoded(kv)));
     fields.field("More", response.more);
     fields.field("Count", response.count);
 }
 
-pub fn delete_fields(fields: &mut Fields, response: &DeleteRangeResponse) {
+pub(crate) fn delete_fields(fields: &mut Fields, response: &DeleteRangeResponse) {
     fields.header(response.header.as_ref());
     fields.field("Deleted", response.deleted);
     response.prev_kvs.iter().for_each(|kv| fields.kv("Prev", &decoded(kv)));

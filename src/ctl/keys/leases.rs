@@ -17,7 +17,7 @@ use crate::{
     output::{Format, Output, header_json_fields},
 };
 
-pub static LEASE: Command = Command::new("lease", "Grants, renews and revokes leases").group(&[
+pub(crate) static LEASE: Command = Command::new("lease", "Grants, renews and revokes leases").group(&[
     &GRANT,
     &KEEP_ALIVE,
     &LIST,

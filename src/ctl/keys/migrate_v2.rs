@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use crate::{connect::Call, output::decoded};
 
-pub static MIGRATE_V2: Command = Command::new(
+pub(crate) static MIGRATE_V2: Command = Command::new(
     "migrate-v2",
     "Copies keys of the v2 API to the v3 API. The copies have the same names, and a lease instead of a \
      TTL.\n\nKeys that exist in the v3 API with another value are listed and stay as they are. The v2 keys stay, \

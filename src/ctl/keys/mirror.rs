@@ -22,7 +22,7 @@ use crate::{
     output::{decoded, decoded_event},
 };
 
-pub static MAKE_MIRROR: Command = Command::new(
+pub(crate) static MAKE_MIRROR: Command = Command::new(
     "make-mirror [options] <destination>",
     "Copies keys to another cluster, and keeps the copies up to date until it is stopped",
 )

@@ -1,9 +1,9 @@
 //! Commands for keys, leases, locks and elections.
 
-pub mod concurrency;
-pub mod kv;
-pub mod leases;
-pub mod migrate_v2;
-pub mod mirror;
-pub mod txn;
-pub mod watch;
+pub(crate) mod concurrency;
+pub(crate) mod kv;
+pub(crate) mod leases;
+pub(crate) mod migrate_v2;
+pub(crate) mod mirror;
+pub(crate) mod txn;
+pub(crate) mod watch;

@@ -18,7 +18,7 @@ use crate::{
     output::{Fields, Output},
 };
 
-pub static TXN: Command = Command::new(
+pub(crate) static TXN: Command = Command::new(
     "txn [options]",
     "Executes several requests as one transaction.\n\nReads comparisons, requests to execute if all of them are \
             true, and requests to execute otherwise.\nEach part ends with an empty line:\n\n  \
@@ -66,7 +66,7 @@ fn read_part_line(input: &mut dyn BufRead) -> Result<Option<Vec<u8>>, Exit> {
 
 /// Splits a line into words. Words can be in double quotes, with Go's escapes, or in single quotes, without escapes.
 /// Returns `None` if a quoted word is invalid.
-pub fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut words, mut rest) = (Vec::new(), trim_blanks(line));
     while let Some(first) = rest.first() {
         let (word, remaining) = match first {

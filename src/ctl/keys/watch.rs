@@ -25,7 +25,7 @@ use crate::{
     output::{Fields, Format, Output, decoded_event, json, json_string},
 };
 
-pub static WATCH: Command = Command::new(
+pub(crate) static WATCH: Command = Command::new(
     "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
     "Prints changes of keys while they happen.\n\nA program after '--' runs for each change. It gets the change in the \
             variables\nETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.",
@@ -145,7 +145,7 @@ fn response_json(response: &WatchResponse) -> String {
 }
 
 /// Returns why the server has ended the watch. Returns `None` if the watch continues.
-pub fn end_reason(response: &WatchResponse) -> Option<String> {
+pub(crate) fn end_reason(response: &WatchResponse) -> Option<String> {
     response.canceled.then(|| match response.compact_revision {
         0 => response.cancel_reason.clone(),
         _ => "etcdserver: mvcc: required revision has been compacted".to_owned(),

@@ -42,7 +42,7 @@ pub(super) fn channel<T>(is_lock_free: bool) -> (ChannelSender<T>, ChannelReceiv
 
 impl<T> ChannelSender<T> {
     /// Returns the message if the receiver was dropped.
-    pub fn send(&self, message: T) -> Result<(), T> {
+    pub(crate) fn send(&self, message: T) -> Result<(), T> {
         match self {
             Self::Flume(shared) if shared.is_closed.load(SeqCst) => Err(message),
             Self::Flume(shared) => {
@@ -58,7 +58,7 @@ impl<T> ChannelSender<T> {
     }
 
     /// Number of queued messages. The channel without a lock does not know it.
-    pub fn queued_count(&self) -> Option<usize> {
+    pub(crate) fn queued_count(&self) -> Option<usize> {
         match self {
             Self::Flume(shared) => Some(shared.tx.len()),
             Self::LockFree(_) => None,
@@ -67,7 +67,7 @@ impl<T> ChannelSender<T> {
 }
 
 impl<T> ChannelReceiver<T> {
-    pub fn try_recv(&self) -> Option<T> {
+    pub(crate) fn try_recv(&self) -> Option<T> {
         match self {
             Self::Flume(shared) => shared.rx.try_recv().ok(),
             Self::LockFree(rx) => rx.try_recv().ok(),
@@ -75,7 +75,7 @@ impl<T> ChannelReceiver<T> {
     }
 
     /// See [`ChannelSender::queued_count`].
-    pub fn queued_count(&self) -> Option<usize> {
+    pub(crate) fn queued_count(&self) -> Option<usize> {
         match self {
             Self::Flume(shared) => Some(shared.rx.len()),
             Self::LockFree(_) => None,

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The weight of an owner without a configured one.
-pub const DEFAULT_WEIGHT: u32 = 100;
+pub(crate) const DEFAULT_WEIGHT: u32 = 100;
 
 /// From whom a request comes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Source {
 }
 
 #[derive(Debug)]
-pub struct FairQueue<T> {
+pub(crate) struct FairQueue<T> {
     /// Requests of the member itself.
     own: VecDeque<T>,
     /// Whether a request of the member itself comes before those of clients. True after a client was admitted.
@@ -91,14 +91,14 @@ impl<T> FairQueue<T> {
 
     /// Returns whether this owner must not add another request to a queue that has room for `max`. A full queue still
     /// accepts requests of owners that use less than an equal share of it.
-    pub fn is_full_for(&self, source: Source, max: usize) -> bool {
+    pub(crate) fn is_full_for(&self, source: Source, max: usize) -> bool {
         let waiting = self.owners.get(&source.owner).map_or(0, |owner| owner.len);
         let owners = self.order.len() + usize::from(waiting == 0);
         source.owner != 0 && self.len >= max && waiting >= max / owners
     }
 
     /// Adds a request. `cost` is any measure of its work, the same for all requests.
-    pub fn push(&mut self, source: Source, cost: u64, request: T) {
+    pub(crate) fn push(&mut self, source: Source, cost: u64, request: T) {
         self.len += 1;
         if source.owner == 0 {
             return self.own.push_back(request);
@@ -125,7 +125,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns the request that is admitted next.
-    pub fn next(&self) -> Option<&T> {
+    pub(crate) fn next(&self) -> Option<&T> {
         if self.is_own_turn() {
             return self.own.front();
         }
@@ -135,7 +135,7 @@ impl<T> FairQueue<T> {
 
     /// Removes the request that [`Self::next`] returns. If it is not admitted, for example because its caller has given
     /// up, its owner keeps its turn.
-    pub fn pop(&mut self, is_admitted: bool) -> Option<T> {
+    pub(crate) fn pop(&mut self, is_admitted: bool) -> Option<T> {
         if self.is_own_turn() {
             self.is_own_next &= !is_admitted;
             self.len -= 1;
@@ -166,7 +166,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes all requests for which `is_cancelled` returns true. Returns their number.
-    pub fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) -> usize {
+    pub(crate) fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) -> usize {
         let before = self.len;
         self.own.retain(|request| !is_cancelled(request));
         self.len = self.own.len();

@@ -53,7 +53,7 @@ pub(super) struct Waker {
 }
 
 impl Waker {
-    pub fn schedule(&self) {
+    pub(crate) fn schedule(&self) {
         if self.scheduled.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -17,13 +17,13 @@
 
 mod channel;
 pub mod control;
-pub mod fair_queue;
+pub(crate) mod fair_queue;
 pub mod gate;
 pub mod inbox;
 pub mod jobs;
-pub mod owner;
+pub(crate) mod owner;
 pub mod placement;
-pub mod registry;
+pub(crate) mod registry;
 pub mod shell;
 pub mod stats;
 pub mod stepped;

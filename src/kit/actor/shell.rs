@@ -246,7 +246,7 @@ pub(super) enum AfterTurn {
 }
 
 impl<A: Actor> Shell<A> {
-    pub fn new(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
+    pub(crate) fn new(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
         let shared = Rc::new((environment, Semaphore::new(A::EFFECTS_MAX)));
         let run_effect = Box::new(move |effect| {
             let shared = shared.clone();
@@ -260,11 +260,16 @@ impl<A: Actor> Shell<A> {
         Self { inbox, core, has_started: false, results: VecDeque::new(), run_effect }
     }
 
-    pub fn add_result(&mut self, message: A::Message, now: Instant) {
+    pub(crate) fn add_result(&mut self, message: A::Message, now: Instant) {
         self.results.push_back(Queued { message, queued_at: Some(now) });
     }
 
-    pub fn turn(&mut self, now: Instant, unix_time: Duration, clock_start: Instant) -> (AfterTurn, Vec<Request<A>>) {
+    pub(crate) fn turn(
+        &mut self,
+        now: Instant,
+        unix_time: Duration,
+        clock_start: Instant,
+    ) -> (AfterTurn, Vec<Request<A>>) {
         let stats = self.inbox.stats.clone();
         let mut turn = Turn { unix_time, clock_start, ..Turn::new(now) };
         stats.record_turn_start(now);

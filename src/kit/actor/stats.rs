@@ -107,7 +107,7 @@ pub enum Refusal {
     Dropped = 3,
 }
 
-pub const REFUSAL_NAMES: [&str; 4] = ["full", "full_bytes", "stopped", "dropped"];
+pub(crate) const REFUSAL_NAMES: [&str; 4] = ["full", "full_bytes", "stopped", "dropped"];
 
 #[derive(Debug)]
 pub struct Stats {

@@ -92,7 +92,7 @@ impl ThreadStats {
     }
 
     /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
-    pub fn is_measuring(&self) -> bool {
+    pub(crate) fn is_measuring(&self) -> bool {
         self.is_measuring.load(Relaxed)
     }
 

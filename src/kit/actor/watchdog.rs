@@ -38,7 +38,7 @@ pub fn measures(thread: &ThreadStats) -> bool {
 }
 
 /// Actors whose current turn takes too long: name, kind of the current message, and time since the turn began.
-pub fn hanging_actors(registry: &Registry, now: Instant) -> Vec<(&'static str, &'static str, Duration)> {
+pub(crate) fn hanging_actors(registry: &Registry, now: Instant) -> Vec<(&'static str, &'static str, Duration)> {
     registry
         .actors()
         .iter()

@@ -1,6 +1,6 @@
 //! Parses and formats values as Go does, so that flags, URLs and logs look as in etcd.
 
-pub mod duration;
+pub(crate) mod duration;
 pub mod syntax;
 pub mod url;
 

@@ -46,7 +46,7 @@ impl Format {
 
 /// A log line before formatting.
 #[derive(Debug)]
-pub struct Line {
+pub(crate) struct Line {
     pub level: Level,
     pub logger: Option<String>,
     pub caller: String,
@@ -56,7 +56,7 @@ pub struct Line {
 
 impl Line {
     /// Formats the line. `now` is the time since 1970.
-    pub fn render(&self, format: Format, now: Duration) -> String {
+    pub(crate) fn render(&self, format: Format, now: Duration) -> String {
         match format {
             Format::Json => self.json(now),
             Format::Console => self.console(now),

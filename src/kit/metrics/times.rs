@@ -40,7 +40,7 @@ impl AtomicHistogram {
     }
 
     /// Creates a histogram of sizes.
-    pub fn of_sizes(buckets: &'static [f64]) -> Self {
+    pub(crate) fn of_sizes(buckets: &'static [f64]) -> Self {
         Self { sum_divisor: 1.0, ..Self::new(buckets) }
     }
 
@@ -49,7 +49,7 @@ impl AtomicHistogram {
         self.sum.fetch_add(time.as_nanos() as u64, Relaxed);
     }
 
-    pub fn record_size(&self, size: u64) {
+    pub(crate) fn record_size(&self, size: u64) {
         self.add_to_bucket(1, size as f64);
         self.sum.fetch_add(size, Relaxed);
     }

@@ -4,7 +4,7 @@
 use prost::Message;
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Profile {
+pub(crate) struct Profile {
     /// The meaning of each element in [`Sample::values`].
     #[prost(message, repeated, tag = "1")]
     pub sample_types: Vec<ValueType>,
@@ -31,7 +31,7 @@ pub struct Profile {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct ValueType {
+pub(crate) struct ValueType {
     #[prost(int64, tag = "1")]
     pub name: i64,
     #[prost(int64, tag = "2")]
@@ -39,7 +39,7 @@ pub struct ValueType {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// Ids of locations in the call stack, innermost function first.
     #[prost(uint64, repeated, tag = "1")]
     pub locations: Vec<u64>,
@@ -50,7 +50,7 @@ pub struct Sample {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Label {
+pub(crate) struct Label {
     #[prost(int64, tag = "1")]
     pub key: i64,
     #[prost(int64, tag = "2")]
@@ -59,7 +59,7 @@ pub struct Label {
 
 /// The file of a program. `profile.proto` calls this `Mapping`.
 #[derive(Clone, PartialEq, Message)]
-pub struct Program {
+pub(crate) struct Program {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(int64, tag = "5")]
@@ -75,7 +75,7 @@ pub struct Program {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Location {
+pub(crate) struct Location {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(uint64, tag = "2")]
@@ -89,7 +89,7 @@ pub struct Location {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Line {
+pub(crate) struct Line {
     #[prost(uint64, tag = "1")]
     pub function: u64,
     #[prost(int64, tag = "2")]
@@ -97,7 +97,7 @@ pub struct Line {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Function {
+pub(crate) struct Function {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(int64, tag = "2")]

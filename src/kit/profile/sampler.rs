@@ -18,7 +18,7 @@ use std::{
 use super::unwinder::Unwinder;
 
 /// Samples per second of CPU time.
-pub const SAMPLES_PER_SECOND: u32 = 100;
+pub(crate) const SAMPLES_PER_SECOND: u32 = 100;
 /// Maximum number of addresses per sample. If a call stack is deeper, its outermost functions are dropped.
 const DEPTH_MAX: usize = 127;
 
@@ -38,9 +38,9 @@ static BUFFER: AtomicPtr<Buffer> = AtomicPtr::new(ptr::null_mut());
 static RUNNING_HANDLERS: AtomicUsize = AtomicUsize::new(0);
 
 /// Takes samples until it is dropped.
-pub struct Sampler(Arc<Buffer>);
+pub(crate) struct Sampler(Arc<Buffer>);
 
-pub struct Sample {
+pub(crate) struct Sample {
     pub thread: usize,
     /// Return addresses, innermost function first. The first one is the address of the interrupted instruction plus 1,
     /// because [`backtrace::resolve`] subtracts 1 from each address.
@@ -49,7 +49,7 @@ pub struct Sample {
 
 impl Sampler {
     /// Starts to take samples. Fails if another sampler is running.
-    pub fn start(samples_max: usize) -> io::Result<Sampler> {
+    pub(crate) fn start(samples_max: usize) -> io::Result<Sampler> {
         let slots = (0..samples_max).map(|_| [const { AtomicUsize::new(0) }; DEPTH_MAX + 1]).collect();
         let buffer = Arc::new(Buffer { slots, taken: AtomicUsize::new(0), unwinder: Unwinder::new() });
         let shared = Arc::into_raw(buffer.clone()).cast_mut();
@@ -65,7 +65,7 @@ impl Sampler {
     }
 
     /// Returns the samples, and the number of samples that were lost because the buffer was full.
-    pub fn finish(self) -> (Vec<Sample>, usize) {
+    pub(crate) fn finish(self) -> (Vec<Sample>, usize) {
         let buffer = self.0.clone();
         drop(self);
         let taken = buffer.taken.load(SeqCst);

@@ -11,7 +11,7 @@ use framehop::{
     UnwinderNative,
 };
 
-pub struct Unwinder {
+pub(crate) struct Unwinder {
     tables: UnwinderNative<Vec<u8>, MustNotAllocateDuringUnwind>,
     /// Working memory for the handlers that run at the same time. A handler takes a free one, and never waits.
     caches: Vec<Mutex<CacheNative<MustNotAllocateDuringUnwind>>>,
@@ -19,7 +19,7 @@ pub struct Unwinder {
 
 impl Unwinder {
     /// Copies the unwind tables of the program and its libraries.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut modules = Vec::<Module<Vec<u8>>>::new();
         // SAFETY: `add_module` expects this type of argument, and is called only before this call returns.
         unsafe { libc::dl_iterate_phdr(Some(add_module), (&raw mut modules).cast()) };
@@ -31,7 +31,7 @@ impl Unwinder {
 
     /// Calls `visit` with the address of the interrupted instruction plus 1, and then with each return address, until it
     /// returns false. Does not allocate or wait. Changes `errno`.
-    pub fn trace(&self, context: &libc::ucontext_t, mut visit: impl FnMut(usize) -> bool) {
+    pub(crate) fn trace(&self, context: &libc::ucontext_t, mut visit: impl FnMut(usize) -> bool) {
         let (address, registers) = registers(context);
         let Some(mut cache) = self.caches.iter().find_map(|cache| cache.try_lock().ok()) else {
             visit(address as usize + 1);

@@ -116,7 +116,7 @@ impl Lineage {
         state.epoch != 0 && !self.contains(state)
     }
 
-    pub fn has_common_ancestor(&self, other: &Self) -> bool {
+    pub(crate) fn has_common_ancestor(&self, other: &Self) -> bool {
         self.0.keys().any(|epoch| other.0.contains_key(epoch))
     }
 }

@@ -134,7 +134,7 @@ impl Object {
     }
 
     /// Returns whether the time in the name of a base is known to be right.
-    pub fn has_confirmed_time(&self) -> bool {
+    pub(crate) fn has_confirmed_time(&self) -> bool {
         self.from_second != 0
     }
 
@@ -306,7 +306,7 @@ impl Series {
     }
 
     /// Returns whether both can be restored, but belong to different histories, and no operator has replaced one by the other.
-    pub fn is_rival_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_rival_of(&self, other: &Self) -> bool {
         let is_comparable = |series: &Self| series.lineage.is_known() && !series.bases.is_empty();
         if !is_comparable(self) || !is_comparable(other) {
             return false;

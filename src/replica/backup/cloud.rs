@@ -14,7 +14,7 @@ use object_store::{
     gcp::GoogleCloudStorageBuilder,
 };
 
-pub fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
+pub(crate) fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
     // Operators must learn soon that the target is away. The uploader retries for as long as necessary.
     let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
     Ok(match scheme {

@@ -37,8 +37,8 @@ const CHUNKS_MAX: usize = 4;
 /// Entries that are larger than this limit are only received through streams.
 const POSTED_BYTES_MAX: usize = 64 << 20;
 /// Limits on the number and total size of the large messages that are being received.
-pub const LARGE_POSTS_MAX: usize = 64;
-pub const LARGE_POSTS_BYTES_MAX: usize = 2 * POSTED_BYTES_MAX;
+pub(crate) const LARGE_POSTS_MAX: usize = 64;
+pub(crate) const LARGE_POSTS_BYTES_MAX: usize = 2 * POSTED_BYTES_MAX;
 /// Messages up to this size are read and decoded on raft's thread, which is faster for small ones.
 const SMALL_POST_BYTES_MAX: usize = 64 << 10;
 /// Time limit for receiving a posted message.
@@ -82,7 +82,7 @@ impl body::Body for Body {
 #[error("{0}")]
 pub struct CloseConnection(#[from] wire::InvalidVersion);
 
-pub fn is_raft_path(path: &str) -> bool {
+pub(crate) fn is_raft_path(path: &str) -> bool {
     matches!(path, "/raft" | "/raft/snapshot" | probe::PATH) || path.starts_with("/raft/stream/")
 }
 

@@ -29,7 +29,7 @@ use super::{
 };
 
 /// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
-pub struct OutgoingMessage(pub Message);
+pub(crate) struct OutgoingMessage(pub Message);
 
 impl actd_kit::actor::Message for OutgoingMessage {
     const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal"];
@@ -47,7 +47,7 @@ impl actd_kit::actor::Message for OutgoingMessage {
     }
 }
 
-pub enum Control {
+pub(crate) enum Control {
     /// Sends a message without entries.
     Send(Box<Message>),
     /// The other member has opened a stream, which this member can now use to send messages.
@@ -58,7 +58,7 @@ pub enum Control {
 }
 
 /// The arguments of [`PeerActor::start`].
-pub struct PeerParts {
+pub(crate) struct PeerParts {
     pub shared: Arc<TransportState>,
     pub id: u64,
     pub urls: Arc<PeerUrls>,
@@ -66,7 +66,7 @@ pub struct PeerParts {
     pub stats: Arc<Stats>,
 }
 
-pub struct PeerActor {
+pub(crate) struct PeerActor {
     shared: Arc<TransportState>,
     id: u64,
     metrics: Arc<PeerMetrics>,
@@ -84,7 +84,7 @@ pub struct PeerActor {
 
 impl PeerActor {
     /// Creates the actor and starts its tasks. Must be called on the thread that runs the actor.
-    pub fn start(parts: PeerParts) -> Self {
+    pub(crate) fn start(parts: PeerParts) -> Self {
         let PeerParts { shared, id, urls, metrics, stats } = parts;
         let target = PostTarget { shared: shared.clone(), metrics: metrics.clone(), urls: urls.clone(), id };
         let (pipeline, worker) = post::new_pipeline();

@@ -14,7 +14,7 @@ use prost::{
 /// Limit on the size of one message, both on streams and in POST requests.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// Limit on the size of the raft message that is sent before a database.
-pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// Limit on the number of entries in one message. Valid messages have far fewer entries, because members put only about
 /// 1 MiB of entries into a message.
 const ENTRIES_MAX: u64 = 1 << 18;
@@ -43,7 +43,7 @@ pub enum Error {
 
 /// Returns true for the heartbeats that keep an idle stream open. Unlike the heartbeats of raft, they have no sender or
 /// recipient.
-pub fn is_link_heartbeat(message: &Message) -> bool {
+pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from() == 0 && message.to() == 0
 }
 
@@ -343,7 +343,7 @@ impl SnapshotMessageDecoder {
     /// Returns etcd's error text for a body that ends too early. A body consists of a length, a message and a database.
     /// The text is `EOF` if the body ends directly before the length or the message, and `unexpected EOF` if it ends
     /// inside one of them.
-    pub fn eof_error(&self) -> &'static str {
+    pub(crate) fn eof_error(&self) -> &'static str {
         if matches!(self.0.len(), 0 | 8) { "EOF" } else { "unexpected EOF" }
     }
 }

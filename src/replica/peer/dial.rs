@@ -148,7 +148,7 @@ async fn connect_from(source_ip: Option<IpAddr>, host_port: &str) -> io::Result<
 /// nothing is sent. If data is sent, the connection is closed after `write_timeout` without an acknowledgement.
 /// Otherwise small messages would disappear in the socket's buffer for a quarter of an hour, because writing to it
 /// still succeeds. Errors are ignored.
-pub fn detect_dead_connection(socket: &TcpStream, write_timeout: Option<Duration>) {
+pub(crate) fn detect_dead_connection(socket: &TcpStream, write_timeout: Option<Duration>) {
     let socket = socket2::SockRef::from(socket);
     let keepalive =
         socket2::TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(15));
@@ -181,7 +181,7 @@ pub fn host_header(url: &Url) -> &str {
 }
 
 /// Returns the texts of an error and of all its causes, joined into one line.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {

@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderValue};
 
 pub const HEADER: &str = "x-actd-identity";
 /// The response to a member of another cluster.
-pub const MISMATCH: &str = "the members have the data of different clusters";
+pub(crate) const MISMATCH: &str = "the members have the data of different clusters";
 
 /// The identity of this member's cluster. `membership::identity_file` changes it.
 pub type IdentityCell = Arc<ArcSwap<Identity>>;
@@ -31,7 +31,7 @@ pub fn random() -> u64 {
     RandomState::new().hash_one(()).max(1)
 }
 
-pub fn to_header(identity: &Identity) -> HeaderValue {
+pub(crate) fn to_header(identity: &Identity) -> HeaderValue {
     let json = serde_json::to_string(identity).expect("numbers always encode");
     HeaderValue::try_from(json).expect("the text is ASCII")
 }

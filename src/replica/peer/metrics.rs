@@ -162,7 +162,7 @@ pub struct SnapshotTransfer {
 
 impl SnapshotTransfer {
     /// Ends the transfer and counts it as successful.
-    pub fn mark_succeeded(mut self) {
+    pub(crate) fn mark_succeeded(mut self) {
         self.succeeded = true;
     }
 }
@@ -196,7 +196,7 @@ impl MetricsByPeer {
         Self { member_id, metrics, peers: Mutex::default() }
     }
 
-    pub fn of_peer(&self, id: u64) -> Arc<PeerMetrics> {
+    pub(crate) fn of_peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let id = if peers.len() >= PEERS_MAX && !peers.contains_key(&id) { 0 } else { id };
         let new = || Arc::new(PeerMetrics::new(&self.metrics, &hex(self.member_id), &hex(id)));

@@ -41,7 +41,7 @@ pub mod codec;
 pub mod dial;
 pub mod errors;
 pub mod identity;
-pub mod listener;
+pub(crate) mod listener;
 pub mod metrics;
 mod post;
 mod probe;
@@ -50,7 +50,7 @@ mod status;
 mod stream;
 #[cfg(test)]
 mod tests;
-pub mod transport;
+pub(crate) mod transport;
 mod unlisted;
 mod wire;
 pub mod without_data;

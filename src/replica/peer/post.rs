@@ -34,11 +34,11 @@ const QUEUE_MAX: usize = 64;
 /// Limit on the total size of the messages in the pipeline's queue. An empty queue accepts a message of any size.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Number of workers that take messages from the queue. Each worker sends one POST request at a time.
-pub const PIPELINE_WORKERS: usize = 4;
+pub(crate) const PIPELINE_WORKERS: usize = 4;
 
 /// The member that receives the POST requests.
 #[derive(Clone)]
-pub struct PostTarget {
+pub(crate) struct PostTarget {
     pub shared: Arc<TransportState>,
     pub metrics: Arc<PeerMetrics>,
     pub urls: Arc<PeerUrls>,
@@ -46,7 +46,7 @@ pub struct PostTarget {
 }
 
 /// The sending half of the pipeline's queue.
-pub struct PipelineSender {
+pub(crate) struct PipelineSender {
     messages: flume::Sender<Message>,
     queued_bytes: Arc<AtomicUsize>,
 }
@@ -54,12 +54,12 @@ pub struct PipelineSender {
 /// Takes messages from the pipeline's queue and sends them as POST requests. [`PIPELINE_WORKERS`] workers share one
 /// queue.
 #[derive(Clone)]
-pub struct PipelineWorker {
+pub(crate) struct PipelineWorker {
     messages: flume::Receiver<Message>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
-pub fn new_pipeline() -> (PipelineSender, PipelineWorker) {
+pub(crate) fn new_pipeline() -> (PipelineSender, PipelineWorker) {
     let (sender, messages) = flume::bounded(QUEUE_MAX);
     let queued_bytes = Arc::new(AtomicUsize::new(0));
     (PipelineSender { messages: sender, queued_bytes: queued_bytes.clone() }, PipelineWorker { messages, queued_bytes })
@@ -67,7 +67,7 @@ pub fn new_pipeline() -> (PipelineSender, PipelineWorker) {
 
 impl PipelineSender {
     /// Queues the message. Returns false if the queue is full.
-    pub fn try_push(&self, message: Message) -> bool {
+    pub(crate) fn try_push(&self, message: Message) -> bool {
         let bytes = message_bytes(&message);
         let queued = self.queued_bytes.fetch_add(bytes, Relaxed);
         let accepted = (queued == 0 || queued + bytes <= QUEUE_BYTES_MAX) && self.messages.try_send(message).is_ok();
@@ -80,7 +80,7 @@ impl PipelineSender {
 
 impl PipelineWorker {
     /// Runs until the [`PipelineSender`] is dropped and the queue is empty.
-    pub async fn run(self, target: PostTarget) {
+    pub(crate) async fn run(self, target: PostTarget) {
         let mut idle = None;
         while let Ok(message) = self.messages.recv_async().await {
             self.queued_bytes.fetch_sub(message_bytes(&message), Relaxed);
@@ -197,7 +197,7 @@ impl PostTarget {
 
     /// Sends a database snapshot to the other member, and then tells raft whether it was delivered. `request` is the
     /// `MsgSnap` that this member's raft wants to send.
-    pub async fn send_snapshot(self, request: Message) {
+    pub(crate) async fn send_snapshot(self, request: Message) {
         let transfer = self.metrics.snapshots_sent.start();
         let peer = hex(self.id);
         let sent = async {

@@ -35,28 +35,28 @@ const OWN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
 const RESPONSE_BYTES_MAX: usize = 4096;
 
-pub const PATH: &str = "/raft/probing";
+pub(crate) const PATH: &str = "/raft/probing";
 
 /// Header of the response to a probe. It contains the settings that must be equal on all members. Members that run etcd
 /// do not send it.
-pub const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-settings");
+pub(crate) const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-settings");
 
 /// Header of the response to a probe, and of the response that opens a stream. It contains a [`super::MemberReport`] as
 /// JSON. Members that run etcd do not send it.
-pub const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
+pub(crate) const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
 /// Header of a probe whose sender is not the process at its peer URL.
-pub const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
+pub(crate) const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
 
 /// Returns the report in the headers of a response, or an empty one.
-pub fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
+pub(crate) fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
     let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
     let identity = headers.contains_key(identity::HEADER).then(|| identity::from_headers(headers));
     super::MemberReport { identity, ..report.unwrap_or_default() }
 }
 
 /// Body of this member's response to a probe.
-pub fn response_body() -> String {
+pub(crate) fn response_body() -> String {
     format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", timestamp(now()))
 }
 
@@ -68,7 +68,7 @@ struct ProbeResponse {
     now: String,
 }
 
-pub struct Prober {
+pub(crate) struct Prober {
     pub shared: Arc<TransportState>,
     pub metrics: Arc<PeerMetrics>,
     pub urls: Arc<PeerUrls>,
@@ -78,7 +78,7 @@ pub struct Prober {
 type Connection = SendRequest<Empty<Bytes>>;
 
 impl Prober {
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut connections: HashMap<Url, Connection> = HashMap::new();
         let mut ticks = interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -30,7 +30,7 @@ const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_IN
 /// Limit on the error text that is read from a response.
 const REFUSAL_TEXT_BYTES_MAX: usize = 4096;
 
-pub struct StreamReader {
+pub(crate) struct StreamReader {
     pub shared: Arc<TransportState>,
     pub metrics: Arc<PeerMetrics>,
     pub urls: Arc<PeerUrls>,
@@ -48,7 +48,7 @@ enum StreamFailure {
 
 impl StreamReader {
     /// Keeps the stream open. Returns only when this member was removed from the cluster.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut log_filter = StreamLogFilter::default();
         let (peer, stream) = (hex(self.id), self.kind.path());
         let mut refusals_as_copy = 0;
@@ -168,7 +168,7 @@ impl StreamReader {
 }
 
 /// Reads the error text of a response. Returns an empty text if the error text is too long or does not arrive in time.
-pub async fn read_refusal_text(body: body::Incoming) -> String {
+pub(crate) async fn read_refusal_text(body: body::Incoming) -> String {
     let collected = timeout(STREAM_IO_TIMEOUT, Limited::new(body, REFUSAL_TEXT_BYTES_MAX).collect()).await;
     let text = collected.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
     String::from_utf8_lossy(&text).trim_end().to_owned()

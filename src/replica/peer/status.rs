@@ -38,7 +38,7 @@ impl ConnectionStatus {
     }
 
     /// Must be called when a stream to the member was opened or a message was delivered.
-    pub fn mark_connected(&self) {
+    pub(crate) fn mark_connected(&self) {
         let now = self.created_at.elapsed().as_nanos() as u64 + 1;
         if self.connected_at_nanos.compare_exchange(0, now, Relaxed, Relaxed).is_ok() {
             self.active.increment(1);
@@ -47,7 +47,7 @@ impl ConnectionStatus {
     }
 
     /// Must be called when a stream or a request to the member has failed.
-    pub fn mark_disconnected(&self) {
+    pub(crate) fn mark_disconnected(&self) {
         if self.connected_at_nanos.swap(0, Relaxed) != 0 {
             self.active.decrement(1);
             self.disconnects.increment(1);
@@ -79,32 +79,32 @@ impl WrongAddress {
 
 /// The URLs of a member, and the index of the URL that is in use.
 #[derive(Debug, Default)]
-pub struct PeerUrls(Mutex<(Vec<Url>, usize)>);
+pub(crate) struct PeerUrls(Mutex<(Vec<Url>, usize)>);
 
 impl PeerUrls {
-    pub fn new(urls: Vec<Url>) -> Self {
+    pub(crate) fn new(urls: Vec<Url>) -> Self {
         Self(Mutex::new((urls, 0)))
     }
 
-    pub fn set(&self, urls: Vec<Url>) {
+    pub(crate) fn set(&self, urls: Vec<Url>) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.0 != urls {
             *state = (urls, 0);
         }
     }
 
-    pub fn all(&self) -> Vec<Url> {
+    pub(crate) fn all(&self) -> Vec<Url> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
     /// Returns the URL that is in use, or `None` if the member has no URLs.
-    pub fn current(&self) -> Option<Url> {
+    pub(crate) fn current(&self) -> Option<Url> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.0.get(state.1).cloned()
     }
 
     /// Switches to the next URL, because `url` has failed. Does nothing if another task has already switched.
-    pub fn mark_failed(&self, url: &Url) {
+    pub(crate) fn mark_failed(&self, url: &Url) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.0.get(state.1) == Some(url) {
             state.1 = (state.1 + 1) % state.0.len();
@@ -114,7 +114,7 @@ impl PeerUrls {
 
 /// Decides what is logged about a stream: when it connects, when it disconnects, and new error texts at a limited rate.
 #[derive(Debug, Default)]
-pub struct StreamLogFilter {
+pub(crate) struct StreamLogFilter {
     connected: bool,
     first_failure: Option<Instant>,
     last_logged: Option<(String, Instant)>,
@@ -127,13 +127,13 @@ const START_TIME: Duration = Duration::from_secs(5);
 
 impl StreamLogFilter {
     /// Records that the stream is connected. Returns true if this should be logged.
-    pub fn should_log_connected(&mut self) -> bool {
+    pub(crate) fn should_log_connected(&mut self) -> bool {
         self.last_logged = None;
         !std::mem::replace(&mut self.connected, true)
     }
 
     /// Records that the stream failed. Returns true if this should be logged.
-    pub fn should_log_failure(&mut self, reason: &str, now: Instant) -> bool {
+    pub(crate) fn should_log_failure(&mut self, reason: &str, now: Instant) -> bool {
         let first_failure = *self.first_failure.get_or_insert(now);
         let should_log = match &self.last_logged {
             _ if self.connected => true,

@@ -50,7 +50,7 @@ struct QueueState {
 }
 
 /// The sending half of a stream. Dropping it closes the stream at once.
-pub struct StreamQueue {
+pub(crate) struct StreamQueue {
     /// Messages without entries. They are sent first.
     control: mpsc::Sender<Message>,
     /// Messages with entries.
@@ -60,7 +60,7 @@ pub struct StreamQueue {
 
 impl StreamQueue {
     /// Queues the message. Returns false if the queue is full or the connection is closed.
-    pub fn try_push(&self, message: Message) -> bool {
+    pub(crate) fn try_push(&self, message: Message) -> bool {
         if is_control(&message) {
             return self.control.try_send(message).is_ok();
         }
@@ -73,7 +73,7 @@ impl StreamQueue {
         accepted
     }
 
-    pub fn is_disconnected(&self) -> bool {
+    pub(crate) fn is_disconnected(&self) -> bool {
         self.state.disconnected.load(Relaxed)
     }
 }
@@ -99,7 +99,7 @@ pub struct StreamBody {
 
 /// Creates a stream. `on_disconnect` is called when either side closes the connection. Must be called on a tokio
 /// runtime.
-pub fn new_stream(
+pub(crate) fn new_stream(
     kind: StreamKind,
     metrics: Arc<PeerMetrics>,
     on_disconnect: impl FnOnce() + Send + Sync + 'static,

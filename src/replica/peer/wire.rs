@@ -28,15 +28,15 @@ use super::{
 use crate::snapshot::DatabaseSnapshots;
 
 // Names of the HTTP headers in requests between members.
-pub const SENDER_ID: &str = "x-server-from";
-pub const SERVER_VERSION: &str = "x-server-version";
-pub const MIN_CLUSTER_VERSION: &str = "x-min-cluster-version";
-pub use super::CLUSTER_ID_HEADER;
-pub const PEER_URLS: &str = "x-peerurls";
-pub const RECIPIENT_ID: &str = "x-raft-to";
+pub(crate) const SENDER_ID: &str = "x-server-from";
+pub(crate) const SERVER_VERSION: &str = "x-server-version";
+pub(crate) const MIN_CLUSTER_VERSION: &str = "x-min-cluster-version";
+pub(crate) use super::CLUSTER_ID_HEADER;
+pub(crate) const PEER_URLS: &str = "x-peerurls";
+pub(crate) const RECIPIENT_ID: &str = "x-raft-to";
 /// A random id of the sender's process, in requests and in the responses to probes and streams. Members that run etcd
 /// do not send it.
-pub const PROCESS_ID: &str = "x-actd-process";
+pub(crate) const PROCESS_ID: &str = "x-actd-process";
 
 /// Longer peer URLs in a header are ignored. A host name has at most 253 bytes.
 const URL_BYTES_MAX: usize = 300;
@@ -48,12 +48,12 @@ const VERSION_IF_MISSING: Version = Version::new(2, 0, 0);
 const FIRST_VERSION_WITH_STREAMS: Version = Version::new(2, 1, 0);
 
 /// Timeout of each read and write on a stream.
-pub const STREAM_IO_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STREAM_IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of each write of a POST request. Waiting for the response has no timeout.
 const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State shared by all parts of one transport.
-pub struct TransportState {
+pub(crate) struct TransportState {
     pub cluster_id: u64,
     pub member_id: u64,
     pub identity: IdentityCell,
@@ -85,7 +85,7 @@ pub struct TransportState {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum RefusalReason {
+pub(crate) enum RefusalReason {
     IncompatibleVersion,
     OtherCluster,
     RemovedMember,
@@ -94,7 +94,7 @@ pub enum RefusalReason {
 }
 
 impl TransportState {
-    pub fn new(wiring: Wiring, dial_timeout: Duration) -> Self {
+    pub(crate) fn new(wiring: Wiring, dial_timeout: Duration) -> Self {
         let own_urls: Vec<String> = wiring.own_peer_urls.iter().map(ToString::to_string).collect();
         let mut random = [0; 16];
         rand::fill(&mut random).expect("the system has provided random numbers for logins already");
@@ -123,26 +123,26 @@ impl TransportState {
 
     /// Decides whether a refusal is logged. Returns `None` if the rate limit suppresses the log message. Otherwise
     /// returns how many messages were suppressed since the last logged one.
-    pub fn admit_refusal_log(&self, reason: RefusalReason) -> Option<u64> {
+    pub(crate) fn admit_refusal_log(&self, reason: RefusalReason) -> Option<u64> {
         self.refusal_log_limits[reason as usize].lock().unwrap_or_else(PoisonError::into_inner).admit()
     }
 
     /// Returns what this member tells the others about itself, as the value of a header.
-    pub fn report_header(&self) -> HeaderValue {
+    pub(crate) fn report_header(&self) -> HeaderValue {
         let json = serde_json::to_string(&(self.own_report)()).expect("a struct of simple values is valid JSON");
         HeaderValue::try_from(json).expect("the text is ASCII")
     }
 
-    pub fn own_urls(&self) -> Vec<Url> {
+    pub(crate) fn own_urls(&self) -> Vec<Url> {
         self.own_urls.load().to_str().unwrap_or_default().split(',').filter_map(|url| Url::parse(url).ok()).collect()
     }
 
-    pub fn set_own_urls(&self, urls: &[String]) {
+    pub(crate) fn set_own_urls(&self, urls: &[String]) {
         self.own_urls.store(Arc::new(url_header(urls)));
     }
 
     /// Builds a request to another member, with the headers that etcd expects.
-    pub fn request(&self, method: Method, url: &Url, path: &str) -> Builder {
+    pub(crate) fn request(&self, method: Method, url: &Url, path: &str) -> Builder {
         Request::builder()
             .method(method)
             .uri(path)
@@ -156,7 +156,7 @@ impl TransportState {
             .header(PEER_URLS, &**self.own_urls.load())
     }
 
-    pub fn stream_options(&self) -> DialOptions {
+    pub(crate) fn stream_options(&self) -> DialOptions {
         DialOptions {
             read_timeout: Some(STREAM_IO_TIMEOUT),
             write_timeout: Some(STREAM_IO_TIMEOUT),
@@ -164,7 +164,7 @@ impl TransportState {
         }
     }
 
-    pub fn post_options(&self) -> DialOptions {
+    pub(crate) fn post_options(&self) -> DialOptions {
         DialOptions {
             tls: self.tls.clone(),
             local_address: self.local_address,
@@ -177,13 +177,13 @@ impl TransportState {
 
     /// Returns whether the word of the member `id` can end this process. Only members in the list are trusted, unless this
     /// member has no list yet.
-    pub fn trusts(&self, id: u64) -> bool {
+    pub(crate) fn trusts(&self, id: u64) -> bool {
         self.events.is_listed(id) || !self.events.is_listed(self.member_id)
     }
 
     /// Returns whether a request must be refused, because its sender belongs to another cluster. If that one has another
     /// cluster id, too, the request is left to etcd's checks.
-    pub fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
+    pub(crate) fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
         let (identity, cluster_id) = (identity::from_headers(headers), header_text(headers, CLUSTER_ID_HEADER));
         let has_other_id = !cluster_id.is_empty() && cluster_id != hex(self.cluster_id);
         if has_other_id || !identity.differs_from(&self.identity.load()) {
@@ -197,7 +197,7 @@ impl TransportState {
 
     /// Called when the member `reporter` says that this member was removed from the cluster, which ends the process.
     /// Returns whether `reporter` is trusted.
-    pub fn on_own_removal(&self, reporter: u64) -> bool {
+    pub(crate) fn on_own_removal(&self, reporter: u64) -> bool {
         let is_trusted = self.trusts(reporter);
         if is_trusted {
             self.events.on_own_removal();
@@ -208,7 +208,7 @@ impl TransportState {
     /// Passes a message from the member `sender` to raft. Rejects messages that are addressed to another member or were
     /// written by a removed member. Only requests of clients may come from a third member, which has forwarded them to
     /// `sender`.
-    pub fn deliver(&self, sender: u64, message: Message) -> Result<(), RejectedMessage> {
+    pub(crate) fn deliver(&self, sender: u64, message: Message) -> Result<(), RejectedMessage> {
         let (from, to) = (message.from(), message.to());
         let is_forwarded = matches!(message.r#type(), MessageType::MsgProp | MessageType::MsgReadIndex);
         if to != self.member_id || self.events.is_removed(from) || from != sender && !is_forwarded {
@@ -220,7 +220,7 @@ impl TransportState {
 }
 
 /// Returns the id of the process that has this secret.
-pub fn process_id_of(secret: &[u8]) -> String {
+pub(crate) fn process_id_of(secret: &[u8]) -> String {
     to_hex(&digest::digest(&digest::SHA256, secret).as_ref()[..16])
 }
 
@@ -234,23 +234,23 @@ fn url_header(urls: &[String]) -> HeaderValue {
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("message from {from:x} to {to:x}")]
-pub struct RejectedMessage {
+pub(crate) struct RejectedMessage {
     pub from: u64,
     pub to: u64,
 }
 
-pub fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+pub(crate) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
 /// Returns the valid peer URLs of the sender of a request.
-pub fn peer_urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
+pub(crate) fn peer_urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
     let texts = header_text(headers, PEER_URLS).split(',').filter(|text| text.len() <= URL_BYTES_MAX);
     texts.filter_map(|text| Some(Url::parse(text).ok()?.to_string()))
 }
 
 /// Parses a hexadecimal member ID. Like etcd, refuses a leading `+`, which `from_str_radix` accepts.
-pub fn parse_id(text: &str) -> Option<u64> {
+pub(crate) fn parse_id(text: &str) -> Option<u64> {
     (!text.starts_with('+')).then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
@@ -271,13 +271,13 @@ fn header_version(headers: &HeaderMap, name: &str) -> Result<Version, InvalidVer
 }
 
 /// True if the sender's version and this member's version can work together.
-pub fn is_compatible(headers: &HeaderMap) -> Result<bool, InvalidVersion> {
+pub(crate) fn is_compatible(headers: &HeaderMap) -> Result<bool, InvalidVersion> {
     let their_version = header_version(headers, SERVER_VERSION)?.cluster_version();
     let their_oldest_supported = header_version(headers, MIN_CLUSTER_VERSION)?.cluster_version();
     Ok(their_version >= OLDEST_SUPPORTED && their_oldest_supported <= Version::own().cluster_version())
 }
 
 /// True if the sender's version supports streams.
-pub fn supports_streams(headers: &HeaderMap) -> bool {
+pub(crate) fn supports_streams(headers: &HeaderMap) -> bool {
     header_version(headers, SERVER_VERSION).is_ok_and(|version| version >= FIRST_VERSION_WITH_STREAMS)
 }

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// The text of all responses.
-pub const NO_DATA: &str = "this member has no data yet";
+pub(crate) const NO_DATA: &str = "this member has no data yet";
 /// Header of the responses while the member consents to a new cluster.
 const CONSENT_HEADER: &str = "x-actd-consent";
 /// Further calls are not noted. A member with data calls again within a second.

@@ -21,7 +21,7 @@ pub struct ClockSettings {
     pub first_election_advance: u64,
 }
 
-pub struct Clock {
+pub(crate) struct Clock {
     settings: ClockSettings,
     /// `None` before the first tick, which comes at once, so that a cluster of one member has a leader without delay.
     tick_at: Option<Instant>,
@@ -34,12 +34,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    pub fn new(settings: ClockSettings) -> Self {
+    pub(crate) fn new(settings: ClockSettings) -> Self {
         Self { settings, tick_at: None, is_quiet: false, first_election: None, report_no_leader_at: None }
     }
 
     /// Returns whether raft must tick now. Missed ticks are not repeated.
-    pub fn take_tick(&mut self, now: Instant) -> bool {
+    pub(crate) fn take_tick(&mut self, now: Instant) -> bool {
         if self.tick_at.is_none() && self.settings.first_election_advance > 0 {
             self.first_election = Some((now, now + FIRST_ELECTION_TIME));
         }
@@ -52,7 +52,12 @@ impl Clock {
     }
 
     /// Returns the number of additional ticks that shorten the first election.
-    pub fn take_advance(&mut self, now: Instant, has_leader: bool, count_connected: impl FnOnce() -> usize) -> u64 {
+    pub(crate) fn take_advance(
+        &mut self,
+        now: Instant,
+        has_leader: bool,
+        count_connected: impl FnOnce() -> usize,
+    ) -> u64 {
         self.first_election.take_if(|(_, end)| has_leader || now >= *end);
         let Some((_, end)) = self.first_election.take_if(|(count_at, _)| now >= *count_at) else { return 0 };
         if count_connected() >= 2 {
@@ -63,13 +68,13 @@ impl Clock {
     }
 
     /// Delays the next tick until `at`, unless this member stops being the only one and the leader before that.
-    pub fn be_quiet_until(&mut self, at: Instant) {
+    pub(crate) fn be_quiet_until(&mut self, at: Instant) {
         (self.tick_at, self.is_quiet) = (self.tick_at.max(Some(at)), true);
     }
 
     /// Must be called at the end of each turn. Returns true after several election timeouts without a leader, and again after
     /// each further one.
-    pub fn update(&mut self, state: &CurrentState, now: Instant) -> bool {
+    pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) -> bool {
         if self.is_quiet && !(state.is_leader && state.is_only_member) {
             (self.tick_at, self.is_quiet) = (Some(now), false);
         }
@@ -85,7 +90,7 @@ impl Clock {
         is_due
     }
 
-    pub fn next_wake(&self) -> Option<Instant> {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
         let count_at = self.first_election.map(|(count_at, _)| count_at);
         [self.tick_at, count_at, self.report_no_leader_at].into_iter().flatten().min()
     }

@@ -12,7 +12,7 @@ use raft::eraftpb::{self as rs, MessageType};
 pub const ENTRY_TYPE_NORMAL: i32 = raftpb::EntryType::EntryNormal as i32;
 pub const ENTRY_TYPE_CONF_CHANGE: i32 = raftpb::EntryType::EntryConfChange as i32;
 
-pub fn entry_to_pb(entry: &rs::Entry) -> raftpb::Entry {
+pub(crate) fn entry_to_pb(entry: &rs::Entry) -> raftpb::Entry {
     raftpb::Entry {
         r#type: match entry.entry_type {
             rs::EntryType::EntryNormal => None,
@@ -26,7 +26,7 @@ pub fn entry_to_pb(entry: &rs::Entry) -> raftpb::Entry {
 }
 
 /// Returns `None` for an entry type that etcd never writes.
-pub fn entry_from_pb(entry: &raftpb::Entry) -> Option<rs::Entry> {
+pub(crate) fn entry_from_pb(entry: &raftpb::Entry) -> Option<rs::Entry> {
     let entry_type = match entry.r#type.unwrap_or(ENTRY_TYPE_NORMAL) {
         ENTRY_TYPE_NORMAL => rs::EntryType::EntryNormal,
         ENTRY_TYPE_CONF_CHANGE => rs::EntryType::EntryConfChange,
@@ -42,7 +42,7 @@ pub fn entry_from_pb(entry: &raftpb::Entry) -> Option<rs::Entry> {
 }
 
 /// Returns whether an entry is the removal of the member `id`.
-pub fn removes(entry: &rs::Entry, id: u64) -> bool {
+pub(crate) fn removes(entry: &rs::Entry, id: u64) -> bool {
     let is_removal = |change: raftpb::ConfChange| {
         change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode && change.node_id() == id
     };
@@ -50,11 +50,11 @@ pub fn removes(entry: &rs::Entry, id: u64) -> bool {
         && raftpb::ConfChange::decode(entry.data.clone()).is_ok_and(is_removal)
 }
 
-pub fn hard_state_to_pb(hs: &rs::HardState) -> raftpb::HardState {
+pub(crate) fn hard_state_to_pb(hs: &rs::HardState) -> raftpb::HardState {
     raftpb::HardState { term: Some(hs.term), vote: Some(hs.vote), commit: Some(hs.commit) }
 }
 
-pub fn hard_state_from_pb(hs: &raftpb::HardState) -> rs::HardState {
+pub(crate) fn hard_state_from_pb(hs: &raftpb::HardState) -> rs::HardState {
     rs::HardState {
         term: hs.term.unwrap_or(0),
         vote: hs.vote.unwrap_or(0),
@@ -63,7 +63,7 @@ pub fn hard_state_from_pb(hs: &raftpb::HardState) -> rs::HardState {
     }
 }
 
-pub fn conf_state_to_pb(cs: &rs::ConfState) -> raftpb::ConfState {
+pub(crate) fn conf_state_to_pb(cs: &rs::ConfState) -> raftpb::ConfState {
     raftpb::ConfState {
         voters: cs.voters.clone(),
         learners: cs.learners.clone(),
@@ -75,7 +75,7 @@ pub fn conf_state_to_pb(cs: &rs::ConfState) -> raftpb::ConfState {
 
 /// Converts a membership change. The kinds are matched by name, because raft-rs and etcd use different numbers for
 /// them. Returns `None` for an update of URLs, which has no effect in raft.
-pub fn conf_change_from_pb(kind: raftpb::ConfChangeType, node_id: u64) -> Option<rs::ConfChangeV2> {
+pub(crate) fn conf_change_from_pb(kind: raftpb::ConfChangeType, node_id: u64) -> Option<rs::ConfChangeV2> {
     let change_type = match kind {
         raftpb::ConfChangeType::ConfChangeAddNode => rs::ConfChangeType::AddNode,
         raftpb::ConfChangeType::ConfChangeRemoveNode => rs::ConfChangeType::RemoveNode,
@@ -86,12 +86,12 @@ pub fn conf_change_from_pb(kind: raftpb::ConfChangeType, node_id: u64) -> Option
     Some(rs::ConfChangeV2 { changes: vec![change].into(), ..Default::default() })
 }
 
-pub fn conf_state_from_pb(cs: &raftpb::ConfState) -> rs::ConfState {
+pub(crate) fn conf_state_from_pb(cs: &raftpb::ConfState) -> rs::ConfState {
     rs::ConfState { voters: cs.voters.clone(), learners: cs.learners.clone(), ..Default::default() }
 }
 
 /// Converts a message for another member. Returns `None` if raft-rs uses this message type only internally.
-pub fn message_to_pb(message: rs::Message) -> Option<raftpb::Message> {
+pub(crate) fn message_to_pb(message: rs::Message) -> Option<raftpb::Message> {
     let nonzero = |n: u64| (n != 0).then_some(n);
     let rs::Message { msg_type, to, from, term, log_term, index, entries, commit, snapshot, .. } = message;
     let number = message_type_to_pb(msg_type)?;
@@ -125,7 +125,7 @@ const INDEX_MAX: u64 = u64::MAX / 2;
 
 /// Converts a message from another member. Rejects messages that would make raft-rs panic, and messages that no correct
 /// member sends.
-pub fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<rs::Message, &'static str> {
+pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<rs::Message, &'static str> {
     let msg_type = message_type_from_pb(message.r#type.unwrap_or(0)).ok_or("unexpected message type")?;
     let from = message.from.unwrap_or(0);
     let index = message.index.unwrap_or(0);
@@ -257,7 +257,7 @@ fn message_type_from_pb(number: i32) -> Option<MessageType> {
 }
 
 /// Whether this version can apply an entry that another member proposes.
-pub fn can_apply(entry: &rs::Entry) -> bool {
+pub(crate) fn can_apply(entry: &rs::Entry) -> bool {
     match entry.entry_type {
         rs::EntryType::EntryNormal => actd_store::apply::can_apply(&entry.data),
         _ => raftpb::ConfChange::decode(entry.data.clone())
@@ -267,7 +267,7 @@ pub fn can_apply(entry: &rs::Entry) -> bool {
 
 /// Returns the request id in an entry, or 0 if there is none. With this id, the member that proposed the entry finds
 /// the client that waits for the result.
-pub fn request_id(entry: &rs::Entry) -> u64 {
+pub(crate) fn request_id(entry: &rs::Entry) -> u64 {
     if entry.entry_type != rs::EntryType::EntryNormal {
         return raftpb::ConfChange::decode(entry.data.clone()).ok().and_then(|change| change.id).unwrap_or(0);
     }

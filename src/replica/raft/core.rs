@@ -67,7 +67,7 @@ pub struct Recovered {
 
 /// The result of a [`ReadRequest`], and the handle that passes it to the caller. The result is the index that must be
 /// applied before the read.
-pub type ReadAnswer = (ReplySender<u64>, Result<u64, Error>);
+pub(crate) type ReadAnswer = (ReplySender<u64>, Result<u64, Error>);
 
 /// Work that the core has for its caller. The caller must do it in the order of these fields, but need not wait until
 /// `appends` are durable before it sends `messages`.
@@ -352,7 +352,7 @@ impl Core {
 
     /// Whether raft-rs has accepted a snapshot message. Must be called directly after [`Core::step`] has processed that
     /// message.
-    pub fn has_accepted_snapshot(&self) -> bool {
+    pub(crate) fn has_accepted_snapshot(&self) -> bool {
         self.node.raft.snap().is_some()
     }
 
@@ -475,7 +475,7 @@ impl Core {
     }
 
     /// Called when the applier has installed the snapshot at `index`.
-    pub fn on_installed(&mut self, index: u64) {
+    pub(crate) fn on_installed(&mut self, index: u64) {
         self.dispatch.finish_install(index);
         self.mark_applied(index);
     }
@@ -625,13 +625,13 @@ impl Core {
     }
 
     /// Whether there are queued proposals that raft can propose now.
-    pub fn can_propose(&self) -> bool {
+    pub(crate) fn can_propose(&self) -> bool {
         self.proposals.has_queued() && self.has_leader() && !self.has_backlog() && !self.group_commit.is_collecting()
     }
 
     /// Decides whether the next [`Core::poll`] lets proposals wait for others. If they begin to wait, returns the time after
     /// which both functions must be called again.
-    pub fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
+    pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
         let raft = &self.node.raft;
         // Without other voters, the log writer combines the entries by itself. Waiting would raise the p99 on slow disks.
         let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
@@ -640,7 +640,7 @@ impl Core {
     }
 
     /// Whether committed entries can be sent to the applier as soon as its inbox has room.
-    pub fn can_dispatch(&self) -> bool {
+    pub(crate) fn can_dispatch(&self) -> bool {
         self.dispatch.is_ready()
     }
 
@@ -684,13 +684,13 @@ impl Core {
     /// Whether this leader has followers to which it has not sent its newest commit index yet. Usually it sends the
     /// index with the next entries. If there are no new entries for a short time, the caller must call
     /// [`Core::send_commit`].
-    pub fn has_unsent_commit(&self) -> bool {
+    pub(crate) fn has_unsent_commit(&self) -> bool {
         let raft = &self.node.raft;
         self.is_leader() && raft.raft_log.committed > self.sent_commit && raft.prs().iter().nth(1).is_some()
     }
 
     /// Sends the commit index to all followers if it has not been sent yet.
-    pub fn send_commit(&mut self) {
+    pub(crate) fn send_commit(&mut self) {
         if self.has_unsent_commit() {
             self.sent_commit = self.node.raft.raft_log.committed;
             self.node.raft.bcast_append();
@@ -916,13 +916,13 @@ impl Core {
         self.proposals.count()
     }
 
-    pub fn reads_pending(&self) -> usize {
+    pub(crate) fn reads_pending(&self) -> usize {
         self.reads.count()
     }
 
     /// Returns whether to truncate the log while there are no writes. This is the case if the entries use more than a
     /// megabyte of memory and this member is the only one, so that no follower needs them.
-    pub fn should_truncate_log_while_idle(&self) -> bool {
+    pub(crate) fn should_truncate_log_while_idle(&self) -> bool {
         self.log_bytes() > 1 << 20 && membership::is_only_member(&self.node.raft)
     }
 

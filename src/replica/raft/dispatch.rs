@@ -12,9 +12,9 @@ use super::{Answer, CommittedEntry};
 
 /// Maximum number of messages that wait to be sent to other members. Further messages are dropped, which the raft
 /// protocol allows.
-pub const UNSENT_MESSAGES_MAX: usize = 4096;
+pub(crate) const UNSENT_MESSAGES_MAX: usize = 4096;
 
-pub struct DispatchQueue {
+pub(crate) struct DispatchQueue {
     /// Committed entries that were not sent to the applier yet.
     queue: VecDeque<CommittedEntry>,
     queue_bytes: usize,
@@ -33,7 +33,7 @@ pub struct DispatchQueue {
 
 impl DispatchQueue {
     /// `applied` is the index of the last entry whose effects the store contains at startup.
-    pub fn new(applied: u64) -> Self {
+    pub(crate) fn new(applied: u64) -> Self {
         Self {
             queue: VecDeque::new(),
             queue_bytes: 0,
@@ -46,30 +46,30 @@ impl DispatchQueue {
     }
 
     /// Approximate memory use of the queued entries.
-    pub fn queue_bytes(&self) -> usize {
+    pub(crate) fn queue_bytes(&self) -> usize {
         self.queue_bytes
     }
 
-    pub fn is_installing(&self) -> bool {
+    pub(crate) fn is_installing(&self) -> bool {
         self.is_installing
     }
 
-    pub fn snapshot_index(&self) -> u64 {
+    pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshot_index
     }
 
     /// Whether there are queued entries that can be sent to the applier as soon as its inbox has room.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         !self.queue.is_empty() && self.pending_conf_change.is_none() && !self.is_installing
     }
 
     /// Whether a committed membership change has not taken effect yet.
-    pub fn has_conf_change(&self) -> bool {
+    pub(crate) fn has_conf_change(&self) -> bool {
         self.pending_conf_change.is_some() || self.queue.iter().any(|entry| entry.is_conf_change)
     }
 
     /// Queues a committed entry. `durable_index` is the last index of this member's durable log.
-    pub fn queue(&mut self, entry: CommittedEntry, durable_index: u64) {
+    pub(crate) fn queue(&mut self, entry: CommittedEntry, durable_index: u64) {
         assert!(entry.index <= durable_index, "entry {} is committed but not durable here", entry.index);
         self.queue_bytes += entry.bytes();
         self.queue.push_back(entry);
@@ -77,7 +77,7 @@ impl DispatchQueue {
 
     /// Moves about `room` bytes of queued entries to `output`. Stops after a membership change. Returns the index up to
     /// which raft may treat the entries as applied.
-    pub fn dispatch(&mut self, room: usize, output: &mut Vec<CommittedEntry>) -> Option<u64> {
+    pub(crate) fn dispatch(&mut self, room: usize, output: &mut Vec<CommittedEntry>) -> Option<u64> {
         let (mut applied, mut bytes) = (None, 0);
         while bytes < room
             && self.is_ready()
@@ -100,7 +100,7 @@ impl DispatchQueue {
 
     /// Called when the applier has recorded or rejected the membership change at `index`. Entries after the change may
     /// now be sent to the applier.
-    pub fn finish_conf_change(&mut self, index: u64) {
+    pub(crate) fn finish_conf_change(&mut self, index: u64) {
         if self.pending_conf_change == Some(index) {
             self.pending_conf_change = None;
         } else {
@@ -110,7 +110,7 @@ impl DispatchQueue {
 
     /// Moves messages to `output`. A follower keeps its messages while a membership change waits to take effect,
     /// because it must not acknowledge entries during this time.
-    pub fn send(&mut self, messages: Vec<raftpb::Message>, is_leader: bool, output: &mut Vec<raftpb::Message>) {
+    pub(crate) fn send(&mut self, messages: Vec<raftpb::Message>, is_leader: bool, output: &mut Vec<raftpb::Message>) {
         if self.pending_conf_change.is_some() && !is_leader {
             self.delayed_messages.extend(messages);
             self.delayed_messages.truncate(UNSENT_MESSAGES_MAX);
@@ -119,12 +119,12 @@ impl DispatchQueue {
         }
     }
 
-    pub fn send_delayed(&mut self, output: &mut Vec<raftpb::Message>) {
+    pub(crate) fn send_delayed(&mut self, output: &mut Vec<raftpb::Message>) {
         output.append(&mut self.delayed_messages);
     }
 
     /// Called when a leader's snapshot at `index` replaces the log. The snapshot also replaces all queued entries.
-    pub fn start_install(&mut self, index: u64, answers: &mut Vec<Answer>) {
+    pub(crate) fn start_install(&mut self, index: u64, answers: &mut Vec<Answer>) {
         if !self.queue.is_empty() {
             sim::count_branch("a snapshot covers entries that wait for the applier");
         }
@@ -141,7 +141,7 @@ impl DispatchQueue {
         self.is_installing = true;
     }
 
-    pub fn finish_install(&mut self, index: u64) {
+    pub(crate) fn finish_install(&mut self, index: u64) {
         assert_eq!(index, self.snapshot_index, "the applier installed another snapshot");
         self.is_installing = false;
     }

@@ -11,7 +11,7 @@ const BYTES_MAX: usize = 64 << 20;
 
 /// Forwarded proposals or read requests, in order of arrival.
 #[derive(Default)]
-pub struct ForwardedRequests {
+pub(crate) struct ForwardedRequests {
     queue: VecDeque<ForwardedRequest>,
     bytes: usize,
     entry_count: usize,
@@ -26,7 +26,7 @@ struct ForwardedRequest {
 
 impl ForwardedRequests {
     /// Returns false if the queue is full and the message was dropped.
-    pub fn push(&mut self, message: rs::Message, bytes: usize, tick: u64) -> bool {
+    pub(crate) fn push(&mut self, message: rs::Message, bytes: usize, tick: u64) -> bool {
         let has_room = self.queue.is_empty() || self.bytes + bytes <= BYTES_MAX;
         if self.queue.len() >= MESSAGES_MAX || !has_room {
             return false;
@@ -37,17 +37,17 @@ impl ForwardedRequests {
         true
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// Returns the number of entries in all messages.
-    pub fn entry_count(&self) -> usize {
+    pub(crate) fn entry_count(&self) -> usize {
         self.entry_count
     }
 
     /// Drops the requests that arrived before `tick`.
-    pub fn drop_before(&mut self, tick: u64) {
+    pub(crate) fn drop_before(&mut self, tick: u64) {
         while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)
             && let Some(oldest) = self.queue.pop_front()
         {
@@ -56,7 +56,7 @@ impl ForwardedRequests {
         }
     }
 
-    pub fn take_all(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
+    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
         std::mem::take(self).queue.into_iter().map(|forwarded| forwarded.message)
     }
 }

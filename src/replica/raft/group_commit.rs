@@ -20,7 +20,7 @@ const DELAY_MAX: Duration = Duration::from_millis(3);
 const PEAK_BATCHES: u64 = 16;
 
 #[derive(Default)]
-pub struct GroupCommit {
+pub(crate) struct GroupCommit {
     busy_until: Option<Instant>,
     /// The end of the wait for the queued proposals. `None` if none of them has waited yet.
     deadline: Option<Instant>,
@@ -32,7 +32,7 @@ pub struct GroupCommit {
 impl GroupCommit {
     /// Decides whether the `waiting` proposals wait longer. `uncommitted` is the number of entries that this leader has not
     /// committed yet. If the proposals begin to wait, returns the time after which this function must be called again.
-    pub fn update(&mut self, now: Instant, waiting: u64, uncommitted: u64) -> Option<Duration> {
+    pub(crate) fn update(&mut self, now: Instant, waiting: u64, uncommitted: u64) -> Option<Duration> {
         let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if uncommitted >= BUSY_ENTRIES {
             self.busy_until = Some(now + BUSY_TIME);
@@ -50,12 +50,12 @@ impl GroupCommit {
         None
     }
 
-    pub fn is_collecting(&self) -> bool {
+    pub(crate) fn is_collecting(&self) -> bool {
         self.is_collecting
     }
 
     /// Called when all queued proposals are in the log.
-    pub fn end_batch(&mut self) {
+    pub(crate) fn end_batch(&mut self) {
         if self.deadline.take().is_some() {
             self.peak -= self.peak / PEAK_BATCHES;
         }

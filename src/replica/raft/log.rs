@@ -9,7 +9,7 @@ use raft::{
 };
 
 /// All log entries after the index `last_compacted`, in memory. The WAL on disk contains them, too.
-pub struct MemLog {
+pub(crate) struct MemLog {
     entries: VecDeque<Entry>,
     /// Approximate memory use of the entries.
     bytes: usize,
@@ -26,7 +26,12 @@ pub struct MemLog {
 const ENTRY_OVERHEAD: usize = 128;
 
 impl MemLog {
-    pub fn new(last_compacted: (u64, u64), entries: Vec<Entry>, hard_state: HardState, conf_state: ConfState) -> Self {
+    pub(crate) fn new(
+        last_compacted: (u64, u64),
+        entries: Vec<Entry>,
+        hard_state: HardState,
+        conf_state: ConfState,
+    ) -> Self {
         let mut log = Self {
             entries: VecDeque::new(),
             bytes: 0,
@@ -43,13 +48,13 @@ impl MemLog {
         self.last_compacted.0 + 1
     }
 
-    pub fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.last_compacted.0 + self.entries.len() as u64
     }
 
     /// Appends entries. If the log already has an entry at the first new index, that entry and all later ones are
     /// replaced.
-    pub fn append(&mut self, entries: Vec<Entry>) {
+    pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(
             first.index > self.last_compacted.0,
@@ -68,7 +73,7 @@ impl MemLog {
     }
 
     /// Drops all entries up to `index` from memory.
-    pub fn compact(&mut self, index: u64) {
+    pub(crate) fn compact(&mut self, index: u64) {
         while self.last_compacted.0 < index
             && let Some(entry) = self.entries.pop_front()
         {
@@ -78,7 +83,7 @@ impl MemLog {
     }
 
     /// Replaces the log with the leader's snapshot at `index`. The next entry of the log is the one after `index`.
-    pub fn install(&mut self, index: u64, term: u64, conf_state: ConfState) {
+    pub(crate) fn install(&mut self, index: u64, term: u64, conf_state: ConfState) {
         self.entries.clear();
         self.bytes = 0;
         self.last_compacted = (index, term);
@@ -88,7 +93,7 @@ impl MemLog {
     /// Returns the index up to which entries may be dropped from memory. Entries after `synced_index` are never
     /// dropped. Of the entries up to `synced_index`, the last `keep_count` stay in memory for slow followers, or fewer
     /// if the whole log would exceed `keep_bytes`.
-    pub fn compactable_index(&self, synced_index: u64, keep_count: u64, keep_bytes: usize) -> u64 {
+    pub(crate) fn compactable_index(&self, synced_index: u64, keep_count: u64, keep_bytes: usize) -> u64 {
         let mut index = synced_index.saturating_sub(keep_count).max(self.last_compacted.0);
         let mut bytes = self.bytes;
         for entry in self.entries.iter().take_while(|e| e.index <= synced_index) {
@@ -101,7 +106,7 @@ impl MemLog {
         index
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 }

@@ -6,7 +6,7 @@ use actd_kit::logs::caller;
 use slog::{Key, Level, OwnedKVList, Record, Serializer};
 
 /// Receives the log messages of raft-rs.
-pub struct TracingDrain;
+pub(crate) struct TracingDrain;
 
 impl slog::Drain for TracingDrain {
     type Ok = ();

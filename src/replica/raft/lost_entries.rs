@@ -7,7 +7,7 @@ use super::log::MemLog;
 /// Panics if the commit index of a leader's heartbeat is above the end of this member's log. In that case the log
 /// has lost entries, because the commit index in a heartbeat is never above the last entry that its receiver has
 /// acknowledged.
-pub fn assert_none_here(log: &RaftLog<MemLog>, heartbeat: &rs::Message) {
+pub(crate) fn assert_none_here(log: &RaftLog<MemLog>, heartbeat: &rs::Message) {
     let last = log.last_index();
     assert!(
         heartbeat.commit <= last,
@@ -21,7 +21,7 @@ pub fn assert_none_here(log: &RaftLog<MemLog>, heartbeat: &rs::Message) {
 
 /// Returns the index of an entry that is committed here, but that the sender of `append` has replaced by another one. A
 /// leader has all committed entries unless a quorum has lost them.
-pub fn replaced_by_leader(log: &RaftLog<MemLog>, append: &rs::Message) -> Option<u64> {
+pub(crate) fn replaced_by_leader(log: &RaftLog<MemLog>, append: &rs::Message) -> Option<u64> {
     // raft-rs returns the term 0 for entries that are no longer in the log. Their term is at most that of later entries.
     let differs = |(index, term): &(u64, u64)| match log.term(*index).unwrap_or(0) {
         0 => log.term(log.committed).is_ok_and(|newest| *term > newest),

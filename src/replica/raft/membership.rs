@@ -11,7 +11,7 @@ use super::{convert, log::MemLog};
 
 /// State that this member keeps about membership changes. The member list itself is in raft-rs.
 #[derive(Default)]
-pub struct Membership {
+pub(crate) struct Membership {
     removed_leader: Option<RemovedLeader>,
     /// The commit index at the time when this member became the only member of the cluster. Removed members may have
     /// acknowledged writes up to this index, so linearizable reads must wait until these entries are applied.
@@ -29,13 +29,13 @@ struct RemovedLeader {
 }
 
 impl Membership {
-    pub fn only_member_since_index(&self) -> u64 {
+    pub(crate) fn only_member_since_index(&self) -> u64 {
         self.only_member_since_index
     }
 
     /// Tells raft-rs to use the new membership after the applier has recorded a change. `change` is `None` if the
     /// applier rejected the change.
-    pub fn apply_change(&mut self, node: &mut RawNode<MemLog>, change: Option<(ConfChangeType, u64)>) {
+    pub(crate) fn apply_change(&mut self, node: &mut RawNode<MemLog>, change: Option<(ConfChangeType, u64)>) {
         let was_only_member = is_only_member(&node.raft);
         if let Some(change) = change.and_then(|(kind, member)| convert::conf_change_from_pb(kind, member)) {
             match node.apply_conf_change(&change) {
@@ -50,7 +50,7 @@ impl Membership {
 
     /// Makes this member step down if it is a leader that has removed itself. raft-rs would let this member continue as
     /// leader.
-    pub fn step_down_if_removed(&mut self, raft: &mut Raft<MemLog>) {
+    pub(crate) fn step_down_if_removed(&mut self, raft: &mut Raft<MemLog>) {
         if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
             let others = raft.prs().iter().map(|(id, progress)| (*id, progress.matched)).collect();
             self.removed_leader = Some(RemovedLeader { term: raft.term, others });
@@ -60,7 +60,7 @@ impl Membership {
     }
 
     /// If this member was the leader until it was removed, sends the commit index to the other members.
-    pub fn send_commit_if_removed(&self, raft: &mut Raft<MemLog>) {
+    pub(crate) fn send_commit_if_removed(&self, raft: &mut Raft<MemLog>) {
         let Some(removed) = self.removed_leader.as_ref().filter(|removed| removed.term == raft.term) else { return };
         let (from, commit) = (raft.id, raft.raft_log.committed);
         raft.msgs.extend(removed.others.iter().map(|(id, matched)| rs::Message {
@@ -74,18 +74,18 @@ impl Membership {
     }
 }
 
-pub fn is_sole_voter(raft: &Raft<MemLog>) -> bool {
+pub(crate) fn is_sole_voter(raft: &Raft<MemLog>) -> bool {
     raft.prs().conf().voters().ids().iter().eq([raft.id])
 }
 
 /// Whether the cluster has no other members, not even learners.
-pub fn is_only_member(raft: &Raft<MemLog>) -> bool {
+pub(crate) fn is_only_member(raft: &Raft<MemLog>) -> bool {
     is_sole_voter(raft) && raft.prs().conf().learners().is_empty()
 }
 
 /// Whether this member is the only voter, but its log is not durable yet. raft-rs would panic if this member won an
 /// election now. This state occurs after all other voters were removed.
-pub fn is_sole_voter_with_unsynced_log(raft: &Raft<MemLog>) -> bool {
+pub(crate) fn is_sole_voter_with_unsynced_log(raft: &Raft<MemLog>) -> bool {
     let log = &raft.raft_log;
     raft.state != StateRole::Leader && is_sole_voter(raft) && log.persisted < log.last_index()
 }
@@ -97,7 +97,7 @@ pub fn is_sole_voter_with_unsynced_log(raft: &Raft<MemLog>) -> bool {
 /// raft-rs would parse the data of a membership change and misread it, because raft-rs and etcd use different numbers
 /// for the kinds of change. So this function passes the changes without their data. It then puts the data into the log
 /// and the outgoing messages of raft-rs.
-pub fn propose_as_leader(raft: &mut Raft<MemLog>, mut message: rs::Message) -> raft::Result<Vec<usize>> {
+pub(crate) fn propose_as_leader(raft: &mut Raft<MemLog>, mut message: rs::Message) -> raft::Result<Vec<usize>> {
     let first_index = raft.raft_log.last_index() + 1;
     let mut changes: Vec<(usize, Bytes)> = Vec::new();
     for (position, entry) in message.entries.iter_mut().enumerate() {

@@ -18,7 +18,7 @@ use raft::eraftpb as rs;
 use super::{Answer, NOT_LEADER, Proposal, convert, forwarded::ForwardedRequests};
 
 #[derive(Default)]
-pub struct Proposals {
+pub(crate) struct Proposals {
     /// Proposals that were not passed to raft-rs yet, because the leader is unknown or unreachable, or because the log
     /// writer or the applier has too much work.
     queued: VecDeque<Proposal>,
@@ -35,29 +35,29 @@ struct PendingProposal {
 }
 
 /// Proposals that are passed to raft-rs in one message.
-pub struct ProposalBatch {
+pub(crate) struct ProposalBatch {
     pub entries: Vec<rs::Entry>,
     /// The request id of each entry.
     pub request_ids: Vec<u64>,
 }
 
 impl Proposals {
-    pub fn queue(&mut self, proposal: Proposal) {
+    pub(crate) fn queue(&mut self, proposal: Proposal) {
         self.queued.push_back(proposal);
     }
 
-    pub fn has_queued(&self) -> bool {
+    pub(crate) fn has_queued(&self) -> bool {
         !self.queued.is_empty()
     }
 
     /// Number of queued and pending proposals.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.queued.len() + self.pending.len()
     }
 
     /// Some proposals are valid only while this member is the leader in a certain term. Rejects them if this is no
     /// longer the case. `leader_term` is the current term if this member is the leader now, and `None` otherwise.
-    pub fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
+    pub(crate) fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
         if !sim::has(Bug::RevocationByFormerLeader) {
             let is_outdated =
                 |p: &Proposal| p.required_leader_term.is_some_and(|term| leader_term.unwrap_or(NOT_LEADER) != term);
@@ -67,7 +67,13 @@ impl Proposals {
 
     /// Rejects queued proposals if the applier is too far behind: more than `lag_max` entries, or more than
     /// `revoke_lag_max` entries for lease revocations. Revocations have the higher limit, because they free resources.
-    pub fn reject_if_applier_lags(&mut self, lag: u64, lag_max: u64, revoke_lag_max: u64, answers: &mut Vec<Answer>) {
+    pub(crate) fn reject_if_applier_lags(
+        &mut self,
+        lag: u64,
+        lag_max: u64,
+        revoke_lag_max: u64,
+        answers: &mut Vec<Answer>,
+    ) {
         if lag > lag_max {
             let is_rejected = |p: &Proposal| lag > revoke_lag_max || !p.ticket.is_lease_revocation();
             self.reject_queued(is_rejected, &Error::TooManyRequests, answers);
@@ -86,7 +92,7 @@ impl Proposals {
 
     /// Returns the next queued proposals, which are pending from now on. The batch ends when its data reaches
     /// `bytes_max`. Returns `None` if the queue is empty.
-    pub fn next_batch(&mut self, bytes_max: usize) -> Option<ProposalBatch> {
+    pub(crate) fn next_batch(&mut self, bytes_max: usize) -> Option<ProposalBatch> {
         if self.queued.is_empty() {
             return None;
         }
@@ -105,13 +111,13 @@ impl Proposals {
     }
 
     /// Rejects proposals that raft-rs did not accept.
-    pub fn reject_dropped(&mut self, request_ids: impl Iterator<Item = u64>, answers: &mut Vec<Answer>) {
+    pub(crate) fn reject_dropped(&mut self, request_ids: impl Iterator<Item = u64>, answers: &mut Vec<Answer>) {
         let dropped = request_ids.filter_map(|id| self.pending.remove(&id));
         answers.extend(dropped.map(|pending| (pending.ticket.reply, Err(Error::ProposalDropped))));
     }
 
     /// Returns the ticket of a committed entry if a client of this member has proposed the entry.
-    pub fn take_ticket(&mut self, entry: &rs::Entry) -> Option<Ticket> {
+    pub(crate) fn take_ticket(&mut self, entry: &rs::Entry) -> Option<Ticket> {
         if self.pending.is_empty() {
             return None;
         }
@@ -124,7 +130,7 @@ impl Proposals {
     }
 
     /// Rejects queued and pending proposals whose deadline has passed.
-    pub fn expire(&mut self, now: Instant, answers: &mut Vec<Answer>) {
+    pub(crate) fn expire(&mut self, now: Instant, answers: &mut Vec<Answer>) {
         // Check all proposals, because they are not sorted by deadline. Queued proposals were never passed to raft-rs,
         // so they have no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);
@@ -136,32 +142,32 @@ impl Proposals {
     }
 
     /// Rejects all proposals, because this member stops.
-    pub fn stop(&mut self, answers: &mut Vec<Answer>) {
+    pub(crate) fn stop(&mut self, answers: &mut Vec<Answer>) {
         let queued = self.queued.drain(..).map(|proposal| proposal.ticket);
         let pending = std::mem::take(&mut self.pending).into_values().map(|pending| pending.ticket);
         answers.extend(queued.chain(pending).map(|ticket| (ticket.reply, Err(Error::Stopped))));
     }
 
-    pub fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
+    pub(crate) fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
         self.forwarded.push(message, bytes, tick);
     }
 
     /// Whether proposals of this member or of others were not passed to raft-rs yet.
-    pub fn has_waiting(&self) -> bool {
+    pub(crate) fn has_waiting(&self) -> bool {
         self.has_queued() || !self.forwarded.is_empty()
     }
 
     /// Returns the number of proposals of all members that were not passed to raft-rs yet.
-    pub fn waiting_count(&self) -> usize {
+    pub(crate) fn waiting_count(&self) -> usize {
         self.queued.len() + self.forwarded.entry_count()
     }
 
     /// Drops forwarded proposals that arrived before `tick`.
-    pub fn expire_forwarded(&mut self, tick: u64) {
+    pub(crate) fn expire_forwarded(&mut self, tick: u64) {
         self.forwarded.drop_before(tick);
     }
 
-    pub fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
+    pub(crate) fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
         self.forwarded.take_all()
     }
 }

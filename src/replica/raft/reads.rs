@@ -47,7 +47,7 @@ pub(super) struct PendingReads {
 impl PendingReads {
     /// The ids of the read rounds start at `seed`. The seed must differ between members and between restarts, so that
     /// no id is used twice.
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self {
             queued: Vec::new(),
             in_flight: None,
@@ -57,12 +57,12 @@ impl PendingReads {
         }
     }
 
-    pub fn queue(&mut self, request: ReadRequest) {
+    pub(crate) fn queue(&mut self, request: ReadRequest) {
         self.queued.push(request);
     }
 
     /// Number of requests that are not answered yet.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.queued.len() + self.in_flight.as_ref().map_or(0, |round| round.requests.len())
     }
 
@@ -73,7 +73,7 @@ impl PendingReads {
 
     /// Starts a read round if requests are queued and no round is in flight. Restarts the round in flight if it got no
     /// response for `retry_ticks`. Returns the id (context) of the round, which the caller must send to `leader`.
-    pub fn start_round(&mut self, leader: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
+    pub(crate) fn start_round(&mut self, leader: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
         let retried = match &mut self.in_flight {
             Some(round) if tick - round.start_tick < retry_ticks => return None,
             Some(round) => std::mem::take(&mut round.requests),
@@ -94,18 +94,18 @@ impl PendingReads {
 
     /// Ends the read round with the id `context` and returns the requests that it answers. Returns no requests if the
     /// id belongs to an older round.
-    pub fn finish_round(&mut self, context: &[u8]) -> Vec<ReadRequest> {
+    pub(crate) fn finish_round(&mut self, context: &[u8]) -> Vec<ReadRequest> {
         self.in_flight.take_if(|round| round.context == context).map_or_else(Vec::new, |round| round.requests)
     }
 
     /// Ends the read round in flight if it was sent to a leader other than `leader`. Returns the requests that waited
     /// for it.
-    pub fn cancel_round_of_other_leader(&mut self, leader: u64) -> Vec<ReadRequest> {
+    pub(crate) fn cancel_round_of_other_leader(&mut self, leader: u64) -> Vec<ReadRequest> {
         let other = self.in_flight.take_if(|round| leader != raft::INVALID_ID && round.leader != leader);
         other.map_or_else(Vec::new, |round| round.requests)
     }
 
-    pub fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
+    pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
         let mut expired = Vec::new();
         let in_flight = self.in_flight.iter_mut().map(|round| &mut round.requests);
         for requests in in_flight.chain([&mut self.queued]) {
@@ -114,36 +114,36 @@ impl PendingReads {
         expired
     }
 
-    pub fn take_all(&mut self) -> Vec<ReadRequest> {
+    pub(crate) fn take_all(&mut self) -> Vec<ReadRequest> {
         let in_flight = self.in_flight.take().map(|round| round.requests).unwrap_or_default();
         in_flight.into_iter().chain(self.queued.drain(..)).collect()
     }
 
     /// Returns a new id (context) for a read round. It replaces the id `original`, which the requesting member has
     /// chosen. Only the leader calls this.
-    pub fn replace_context(&mut self, original: Bytes) -> Bytes {
+    pub(crate) fn replace_context(&mut self, original: Bytes) -> Bytes {
         let context = self.new_context();
         self.original_contexts.insert(context.clone(), original);
         context
     }
 
     /// Returns the original context that `replace_context` replaced with `context`, and removes it.
-    pub fn take_original_context(&mut self, context: &[u8]) -> Option<Bytes> {
+    pub(crate) fn take_original_context(&mut self, context: &[u8]) -> Option<Bytes> {
         self.original_contexts.remove(context)
     }
 
     /// Called when this member is not the leader. Only the leader needs the original contexts, for its responses to
     /// other members.
-    pub fn clear_original_contexts(&mut self) {
+    pub(crate) fn clear_original_contexts(&mut self) {
         self.original_contexts.clear();
     }
 
     /// Queues a read request of another member until this leader has committed an entry of its term.
-    pub fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
+    pub(crate) fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
         self.forwarded.push(message, bytes, tick);
     }
 
-    pub fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
+    pub(crate) fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
         self.forwarded.take_all()
     }
 }

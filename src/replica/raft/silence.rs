@@ -13,14 +13,14 @@ use raft::{
 use super::log::MemLog;
 
 #[derive(Default)]
-pub struct Silence {
+pub(crate) struct Silence {
     /// The term to which the numbers belong.
     term: u64,
     members: BTreeMap<u64, Ticks>,
 }
 
 #[derive(Clone, Copy, Default)]
-pub struct Ticks {
+pub(crate) struct Ticks {
     /// Ticks since the member's last response.
     pub silent: u64,
     /// Ticks in which the member has lacked committed entries and has stored none of them.
@@ -30,7 +30,7 @@ pub struct Ticks {
 }
 
 impl Silence {
-    pub fn tick(&mut self, raft: &Raft<MemLog>) {
+    pub(crate) fn tick(&mut self, raft: &Raft<MemLog>) {
         if raft.state != StateRole::Leader {
             return;
         }
@@ -44,7 +44,7 @@ impl Silence {
         }
     }
 
-    pub fn on_message(&mut self, message: &Message) {
+    pub(crate) fn on_message(&mut self, message: &Message) {
         let is_response =
             matches!(message.msg_type, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
         if is_response
@@ -59,7 +59,7 @@ impl Silence {
     }
 
     /// Returns the numbers of the member `id` in `term`.
-    pub fn ticks_of(&self, id: u64, term: u64) -> Ticks {
+    pub(crate) fn ticks_of(&self, id: u64, term: u64) -> Ticks {
         self.members.get(&id).copied().filter(|_| term == self.term).unwrap_or_default()
     }
 }

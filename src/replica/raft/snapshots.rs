@@ -9,7 +9,7 @@ const KEEP_ENTRIES_TICKS: u64 = 300;
 
 /// The snapshots that are being sent or were sent recently, by the id of the receiving member.
 #[derive(Default)]
-pub struct OutgoingSnapshots(HashMap<u64, OutgoingSnapshot>);
+pub(crate) struct OutgoingSnapshots(HashMap<u64, OutgoingSnapshot>);
 
 struct OutgoingSnapshot {
     index: u64,
@@ -18,12 +18,12 @@ struct OutgoingSnapshot {
 }
 
 impl OutgoingSnapshots {
-    pub fn start(&mut self, to: u64, index: u64) {
+    pub(crate) fn start(&mut self, to: u64, index: u64) {
         self.0.insert(to, OutgoingSnapshot { index, expiry_tick: None });
     }
 
     /// Called when the transfer of a snapshot to the member `to` has ended, whether it succeeded or failed.
-    pub fn finish(&mut self, to: u64, tick: u64) {
+    pub(crate) fn finish(&mut self, to: u64, tick: u64) {
         if let Some(snapshot) = self.0.get_mut(&to) {
             snapshot.expiry_tick = Some(tick + KEEP_ENTRIES_TICKS);
         }
@@ -31,13 +31,13 @@ impl OutgoingSnapshots {
 
     /// Forgets snapshots whose entries need not be kept any longer: expired ones, and those for members that were
     /// removed from the cluster.
-    pub fn expire(&mut self, tick: u64, is_member: impl Fn(u64) -> bool) {
+    pub(crate) fn expire(&mut self, tick: u64, is_member: impl Fn(u64) -> bool) {
         self.0.retain(|id, snapshot| is_member(*id) && snapshot.expiry_tick.is_none_or(|expiry| tick < expiry));
     }
 
     /// Returns the lowest index of the registered snapshots. The log must keep all entries after this index. Returns
     /// `None` if no snapshot is registered.
-    pub fn lowest_index(&self) -> Option<u64> {
+    pub(crate) fn lowest_index(&self) -> Option<u64> {
         self.0.values().map(|snapshot| snapshot.index).min()
     }
 }

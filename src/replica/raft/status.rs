@@ -102,7 +102,7 @@ impl Status {
     }
 
     /// Records the time of a raft tick, and counts a pause if the tick is late.
-    pub fn record_tick(&self, now: Instant) {
+    pub(crate) fn record_tick(&self, now: Instant) {
         if self.last_tick.load().as_deref().is_some_and(|last| self.is_pause(*last, now)) {
             self.pause_count.fetch_add(1, Release);
         }
@@ -166,7 +166,7 @@ impl Status {
         }
     }
 
-    pub fn has_pending_requests(&self) -> bool {
+    pub(crate) fn has_pending_requests(&self) -> bool {
         self.proposals_pending.load(Relaxed) + self.reads_pending.load(Relaxed) > 0
     }
 

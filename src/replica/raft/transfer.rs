@@ -9,7 +9,7 @@ use raft::{
 use super::log::MemLog;
 
 #[derive(Default)]
-pub struct Transfer {
+pub(crate) struct Transfer {
     /// The newest term in which a leader has asked another member to take over. 0 if there was none.
     pub term: u64,
     request: Option<Request>,
@@ -26,7 +26,7 @@ struct Request {
 
 impl Transfer {
     /// Remembers the term of an election that the leader has asked for. The successor marks its requests for votes.
-    pub fn on_message(&mut self, message: &rs::Message) {
+    pub(crate) fn on_message(&mut self, message: &rs::Message) {
         match message.msg_type {
             MessageType::MsgTimeoutNow => self.term = message.term + 1,
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => self.term = message.term,
@@ -37,7 +37,7 @@ impl Transfer {
     /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Before that, raft-rs would drop
     /// it, and writes would wait for a whole election timeout. Or this member would win and then commit its own removal,
     /// which loses the writes that others have forwarded to it.
-    pub fn queue_request(&mut self, message: rs::Message, raft: &Raft<MemLog>, tick: u64) {
+    pub(crate) fn queue_request(&mut self, message: rs::Message, raft: &Raft<MemLog>, tick: u64) {
         let log = &raft.raft_log;
         let first = log.first_index().max(log.applied + 1);
         let entries = log.entries(first, None, GetEntriesContext::empty(false)).unwrap_or_default();
@@ -47,7 +47,7 @@ impl Transfer {
     }
 
     /// Starts the election that the leader has asked for, if it is due.
-    pub fn campaign_if_due(&mut self, raft: &mut Raft<MemLog>, tick: u64) {
+    pub(crate) fn campaign_if_due(&mut self, raft: &mut Raft<MemLog>, tick: u64) {
         let request = self.request.take_if(|request| request.change_index <= raft.raft_log.applied);
         if let Some(request) = request.filter(|request| tick < request.expiry_tick) {
             // raft-rs returns errors only for proposals.
@@ -57,7 +57,7 @@ impl Transfer {
 }
 
 /// Returns the other voter that has most of this leader's log, and the index up to which it has it.
-pub fn best_successor(raft: &Raft<MemLog>) -> Option<(u64, u64)> {
+pub(crate) fn best_successor(raft: &Raft<MemLog>) -> Option<(u64, u64)> {
     let voters = raft.prs().conf().voters().ids();
     let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
     others.map(|(id, progress)| (*id, progress.matched)).max_by_key(|(_, matched)| *matched)

@@ -6,7 +6,7 @@ use actd_store::request::{ReplySender, stages::Stage};
 
 /// The times of log writes whose entries are not committed yet.
 #[derive(Debug, Default)]
-pub struct WriteTimes(VecDeque<WriteTime>);
+pub(crate) struct WriteTimes(VecDeque<WriteTime>);
 
 #[derive(Debug)]
 struct WriteTime {
@@ -20,7 +20,7 @@ struct WriteTime {
 
 impl WriteTimes {
     /// Called just before raft passes a write with the entries from `first_index` to `last_index` to the log writer.
-    pub fn on_appended(&mut self, number: u64, first_index: u64, last_index: u64, now: Instant) {
+    pub(crate) fn on_appended(&mut self, number: u64, first_index: u64, last_index: u64, now: Instant) {
         // A write of a new leader replaces older entries with the same or higher indexes, so their times are removed.
         while self.0.back().is_some_and(|write| write.first_index >= first_index) {
             self.0.pop_back();
@@ -32,7 +32,7 @@ impl WriteTimes {
     }
 
     /// Called when all writes up to `number` are durable.
-    pub fn on_persisted(&mut self, number: u64, now: Instant) {
+    pub(crate) fn on_persisted(&mut self, number: u64, now: Instant) {
         let durable_count = self.0.partition_point(|write| write.number <= number);
         for write in self.0.range_mut(..durable_count).rev().take_while(|write| write.persisted_at.is_none()) {
             write.persisted_at = Some(now);
@@ -41,7 +41,7 @@ impl WriteTimes {
 
     /// Records how long a committed entry spent in the stages `Raft`, `Wal` and `Replicate`. Must be called in the
     /// order of the log.
-    pub fn on_committed(&mut self, index: u64, reply: &ReplySender, is_leader: bool, now: Instant) {
+    pub(crate) fn on_committed(&mut self, index: u64, reply: &ReplySender, is_leader: bool, now: Instant) {
         self.forget_below(index);
         if let Some(write) = self.0.front() {
             // On a follower, the time before the log write also contains the proposal's way to the leader and back, so
@@ -53,7 +53,7 @@ impl WriteTimes {
     }
 
     /// Removes writes whose last entry is below `index`.
-    pub fn forget_below(&mut self, index: u64) {
+    pub(crate) fn forget_below(&mut self, index: u64) {
         while self.0.front().is_some_and(|write| write.last_index < index) {
             self.0.pop_front();
         }

@@ -7,7 +7,7 @@ use actd_client::pb::raftpb;
 use super::{Append, InstallSnapshot};
 
 /// A log write that is not durable yet.
-pub struct LogWrite {
+pub(crate) struct LogWrite {
     /// Number of the batch (`Ready`) with which raft-rs requested this write.
     pub number: u64,
     /// Messages that acknowledge this write to other members. They are sent when the write is durable.
@@ -22,7 +22,7 @@ pub struct LogWrite {
     start_tick: u64,
 }
 
-pub struct LogWrites {
+pub(crate) struct LogWrites {
     in_flight: VecDeque<LogWrite>,
     /// Number of the newest batch (`Ready`) that raft-rs has returned.
     ready_number: u64,
@@ -43,7 +43,7 @@ pub struct LogWrites {
 
 impl LogWrites {
     /// `last_index` is the last index of the log at startup.
-    pub fn new(last_index: u64) -> Self {
+    pub(crate) fn new(last_index: u64) -> Self {
         Self {
             in_flight: VecDeque::new(),
             ready_number: 0,
@@ -55,12 +55,12 @@ impl LogWrites {
         }
     }
 
-    pub fn durable_index(&self) -> u64 {
+    pub(crate) fn durable_index(&self) -> u64 {
         self.durable_index
     }
 
     /// Called for each new batch (`Ready`) of raft-rs. `changes_vote` is true if the batch changes the term or vote.
-    pub fn record_ready(&mut self, number: u64, changes_vote: bool) {
+    pub(crate) fn record_ready(&mut self, number: u64, changes_vote: bool) {
         self.ready_number = number;
         if changes_vote {
             self.vote_change_number = number;
@@ -68,33 +68,33 @@ impl LogWrites {
     }
 
     /// Whether the newest term and vote are not durable yet.
-    pub fn is_vote_in_flight(&self) -> bool {
+    pub(crate) fn is_vote_in_flight(&self) -> bool {
         self.in_flight.front().is_some_and(|write| write.number <= self.vote_change_number)
     }
 
-    pub fn mark_commit_unwritten(&mut self) {
+    pub(crate) fn mark_commit_unwritten(&mut self) {
         self.is_commit_unwritten = true;
     }
 
-    pub fn request_commit_write(&mut self) {
+    pub(crate) fn request_commit_write(&mut self) {
         self.is_commit_requested = true;
     }
 
     /// Returns whether the commit index has changed since the last log write. If true, the caller must write the commit
     /// index now, and the next call returns false.
-    pub fn take_unwritten_commit(&mut self) -> bool {
+    pub(crate) fn take_unwritten_commit(&mut self) -> bool {
         std::mem::take(&mut self.is_commit_unwritten)
     }
 
     /// Returns the number for a log write that contains only the commit index. Returns `None` if no such write is
     /// requested, or if the commit index has not changed since the last log write.
-    pub fn take_requested_commit_write(&mut self) -> Option<u64> {
+    pub(crate) fn take_requested_commit_write(&mut self) -> Option<u64> {
         let is_requested = std::mem::take(&mut self.is_commit_requested);
         (is_requested && self.take_unwritten_commit()).then_some(self.ready_number)
     }
 
     /// Registers a write that the caller now sends to the WAL.
-    pub fn start(
+    pub(crate) fn start(
         &mut self,
         append: &Append,
         messages: Vec<raftpb::Message>,
@@ -128,13 +128,13 @@ impl LogWrites {
     }
 
     /// Returns the newest write in flight.
-    pub fn newest(&mut self) -> Option<&mut LogWrite> {
+    pub(crate) fn newest(&mut self) -> Option<&mut LogWrite> {
         self.in_flight.back_mut()
     }
 
     /// Removes and returns the oldest write whose number is at most `number`. The caller repeats this until it gets
     /// `None`, because all writes up to `number` are durable.
-    pub fn finish_next(&mut self, number: u64) -> Option<LogWrite> {
+    pub(crate) fn finish_next(&mut self, number: u64) -> Option<LogWrite> {
         if self.in_flight.front()?.number > number {
             return None;
         }
@@ -145,19 +145,19 @@ impl LogWrites {
     }
 
     /// Restarts the timeout for a stuck disk. Called when the disk has completed a write and starts the next one.
-    pub fn restart_timeout(&mut self, tick: u64) {
+    pub(crate) fn restart_timeout(&mut self, tick: u64) {
         if let Some(next) = self.in_flight.front_mut() {
             next.start_tick = tick;
         }
     }
 
     /// Returns the last index of the oldest write in flight that contains entries.
-    pub fn oldest_index_in_flight(&self) -> Option<u64> {
+    pub(crate) fn oldest_index_in_flight(&self) -> Option<u64> {
         self.in_flight.iter().find_map(|write| write.last_index)
     }
 
     /// Whether the oldest write in flight has taken at least `timeout_ticks`.
-    pub fn is_disk_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
+    pub(crate) fn is_disk_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
         self.in_flight.front().is_some_and(|write| tick - write.start_tick >= timeout_ticks)
     }
 }

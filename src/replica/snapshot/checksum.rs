@@ -13,7 +13,7 @@ pub struct Checksum(u32);
 
 impl Checksum {
     /// Adds the name of a bucket to the checksum.
-    pub fn add_bucket(&mut self, name: &[u8]) {
+    pub(crate) fn add_bucket(&mut self, name: &[u8]) {
         self.add_bytes(name);
     }
 
@@ -31,12 +31,12 @@ impl Checksum {
     }
 
     /// Formats the checksum for the field `context` of a snapshot message.
-    pub fn to_context(self) -> String {
+    pub(crate) fn to_context(self) -> String {
         format!("{CONTEXT_PREFIX}{:08x}", self.0)
     }
 
     /// Parses the field `context` of a snapshot message. Returns `None` if the field contains no checksum.
-    pub fn from_context(context: &[u8]) -> Option<Self> {
+    pub(crate) fn from_context(context: &[u8]) -> Option<Self> {
         let digits = std::str::from_utf8(context).ok()?.strip_prefix(CONTEXT_PREFIX)?;
         u32::from_str_radix(digits, 16).ok().map(Self)
     }

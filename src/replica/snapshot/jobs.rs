@@ -83,7 +83,7 @@ impl<J> JobQueue<J> {
     }
 
     /// Returns the next job if it may run now. The caller must call [`Self::end`] when the job has ended.
-    pub fn start_next(&mut self) -> Option<J> {
+    pub(crate) fn start_next(&mut self) -> Option<J> {
         let job = if self.running < self.kind.running_max() { self.waiting.pop_front() } else { None };
         self.running += usize::from(job.is_some());
         job

@@ -13,7 +13,7 @@
 pub mod actor;
 pub mod bbolt;
 pub mod checkpoints;
-pub mod checksum;
+pub(crate) mod checksum;
 pub mod download;
 mod environment;
 mod error;

@@ -35,7 +35,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
+    pub(crate) fn is_due(&mut self, compact_revision: i64, bytes: u64) -> bool {
         let checked_bytes = std::mem::replace(&mut self.checked_bytes, bytes);
         self.written_bytes += bytes.saturating_sub(checked_bytes);
         let is_quiet = checked_bytes.abs_diff(bytes) < QUIET_BYTES_MAX;

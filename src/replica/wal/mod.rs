@@ -437,7 +437,7 @@ impl Wal {
     }
 
     /// Index of the snapshot from which raft would start if the process restarted now.
-    pub fn restart_snapshot_index(&self) -> u64 {
+    pub(crate) fn restart_snapshot_index(&self) -> u64 {
         let usable = |index: &&u64| **index <= self.durable_commit;
         self.snapshot_indexes.iter().rev().find(usable).copied().unwrap_or(0)
     }

@@ -12,11 +12,11 @@ use prost::{
 
 /// The type numbers of records in etcd's log format.
 pub(super) mod kind {
-    pub const METADATA: u8 = 1;
-    pub const ENTRY: u8 = 2;
-    pub const STATE: u8 = 3;
-    pub const CRC: u8 = 4;
-    pub const SNAPSHOT: u8 = 5;
+    pub(crate) const METADATA: u8 = 1;
+    pub(crate) const ENTRY: u8 = 2;
+    pub(crate) const STATE: u8 = 3;
+    pub(crate) const CRC: u8 = 4;
+    pub(crate) const SNAPSHOT: u8 = 5;
 }
 
 /// Size of the length field before each record. In a segment, every length field starts at a multiple of this size.
@@ -31,21 +31,21 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub fn with_crc(crc: u32) -> Encoder {
+    pub(crate) fn with_crc(crc: u32) -> Encoder {
         Encoder { buffer: Vec::new(), crc }
     }
 
     /// Adds the first record of a segment. It contains only the rolling CRC.
-    pub fn put_crc(&mut self) {
+    pub(crate) fn put_crc(&mut self) {
         self.put_frame(kind::CRC, None);
     }
 
     /// Adds a metadata record. `bytes` is an encoded `etcdserverpb.Metadata`.
-    pub fn put_metadata(&mut self, bytes: &[u8]) {
+    pub(crate) fn put_metadata(&mut self, bytes: &[u8]) {
         self.put_record(kind::METADATA, &[], bytes);
     }
 
-    pub fn put_entry(&mut self, entry: &raftpb::Entry) {
+    pub(crate) fn put_entry(&mut self, entry: &raftpb::Entry) {
         // The fields are encoded by hand, so that the entry's data is copied only once, into the write buffer.
         let mut head = FieldBuffer::default();
         if entry.r#type() != raftpb::EntryType::EntryNormal {
@@ -60,7 +60,7 @@ impl Encoder {
         self.put_record(kind::ENTRY, head.bytes(), data);
     }
 
-    pub fn put_state(&mut self, state: &raftpb::HardState) {
+    pub(crate) fn put_state(&mut self, state: &raftpb::HardState) {
         let mut data = FieldBuffer::default();
         data.push_field(0x08, state.term());
         data.push_field(0x10, state.vote());
@@ -68,7 +68,7 @@ impl Encoder {
         self.put_record(kind::STATE, data.bytes(), &[]);
     }
 
-    pub fn put_snapshot(&mut self, snapshot: &walpb::Snapshot) {
+    pub(crate) fn put_snapshot(&mut self, snapshot: &walpb::Snapshot) {
         // Write fields with the value 0, too, as etcd does.
         let conf_state = snapshot.conf_state.clone().map(|mut state| {
             state.auto_leave = Some(state.auto_leave());
@@ -151,21 +151,21 @@ pub(super) struct FrameSize {
 }
 
 impl FrameSize {
-    pub fn of(record_bytes: u64) -> FrameSize {
+    pub(crate) fn of(record_bytes: u64) -> FrameSize {
         FrameSize {
             record_bytes,
             padding_bytes: (LENGTH_BYTES as u64 - record_bytes % LENGTH_BYTES as u64) % LENGTH_BYTES as u64,
         }
     }
 
-    pub fn parse(length_field: u64) -> FrameSize {
+    pub(crate) fn parse(length_field: u64) -> FrameSize {
         // If bit 63 is set, bits 56 to 58 contain the number of padding bytes. Bits 59 to 62 are unused.
         let padding_bytes = if length_field >> 63 == 1 { (length_field >> 56) & 7 } else { 0 };
         FrameSize { record_bytes: length_field & ((1 << 56) - 1), padding_bytes }
     }
 
     /// Encodes the length field.
-    pub fn length_field(self) -> u64 {
+    pub(crate) fn length_field(self) -> u64 {
         match self.padding_bytes {
             0 => self.record_bytes,
             padding => self.record_bytes | (0x80 | padding) << 56,
@@ -173,7 +173,7 @@ impl FrameSize {
     }
 
     /// Size of the record and its padding.
-    pub fn body_bytes(self) -> u64 {
+    pub(crate) fn body_bytes(self) -> u64 {
         self.record_bytes + self.padding_bytes
     }
 }
@@ -188,7 +188,7 @@ pub(super) struct Record<'a> {
 
 impl<'a> Record<'a> {
     /// Parses a `walpb.Record`. Accepts fields in any order and skips unknown ones.
-    pub fn parse(mut bytes: &'a [u8]) -> Option<Record<'a>> {
+    pub(crate) fn parse(mut bytes: &'a [u8]) -> Option<Record<'a>> {
         let mut record = Record { kind: 0, crc: 0, data: &[] };
         while !bytes.is_empty() {
             let (tag, wire_type) = encoding::decode_key(&mut bytes).ok()?;
@@ -208,7 +208,7 @@ impl<'a> Record<'a> {
 
     /// Parses the record at the start of `bytes` and also returns its length. Unlike [`Record::parse`], this function
     /// accepts the fields only in the order in which etcd and this server write them.
-    pub fn parse_prefix(bytes: &'a [u8]) -> Option<(Record<'a>, usize)> {
+    pub(crate) fn parse_prefix(bytes: &'a [u8]) -> Option<(Record<'a>, usize)> {
         let mut rest = bytes.strip_prefix(&[0x08])?;
         let kind = encoding::decode_varint(&mut rest).ok()? as i64;
         rest = rest.strip_prefix(&[0x10])?;
@@ -225,7 +225,7 @@ impl<'a> Record<'a> {
     /// Checks the CRC of this record. `previous_crc` is the rolling CRC of all earlier records. Returns the rolling CRC
     /// after this record, or `None` if the record's CRC is wrong. If `previous_crc` is 0, any CRC record is accepted,
     /// because reading may start at a later segment.
-    pub fn next_crc_if_valid(&self, previous_crc: u32) -> Option<u32> {
+    pub(crate) fn next_crc_if_valid(&self, previous_crc: u32) -> Option<u32> {
         let (next, is_valid) = if self.kind == i64::from(kind::CRC) {
             (self.crc, previous_crc == 0 || previous_crc == self.crc)
         } else {

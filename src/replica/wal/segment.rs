@@ -23,7 +23,7 @@ pub(super) struct SegmentName {
 }
 
 impl SegmentName {
-    pub fn parse(text: &str) -> Option<SegmentName> {
+    pub(crate) fn parse(text: &str) -> Option<SegmentName> {
         let (sequence, index) = text.strip_suffix(".wal")?.split_once('-')?;
         let hex = |digits: &str| {
             let is_lower_hex_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
@@ -80,18 +80,18 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(file: &'a dyn File) -> io::Result<Reader<'a>> {
+    pub(crate) fn new(file: &'a dyn File) -> io::Result<Reader<'a>> {
         Ok(Reader { file, size: file.size()?, offset: 0, buffer: Vec::new(), buffer_start: 0 })
     }
 
     /// Offset in the file at which the next record starts.
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
     /// Reads the next record and updates `crc`, the rolling CRC of all records so far. If the record is not valid, the
     /// reader stays at its offset.
-    pub fn next(&mut self, crc: &mut u32) -> io::Result<ReadOutcome<'_>> {
+    pub(crate) fn next(&mut self, crc: &mut u32) -> io::Result<ReadOutcome<'_>> {
         let start = self.offset;
         let remaining = self.size - start;
         if remaining == 0 {

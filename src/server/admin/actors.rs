@@ -66,14 +66,19 @@ const OWNERS_PER_RANK: usize = 5;
 type Refusal = (StatusCode, String);
 
 /// Returns whether [`respond`] handles `path`.
-pub fn handles_path(path: &str) -> bool {
+pub(crate) fn handles_path(path: &str) -> bool {
     ["/actors", "/gates", "/budgets", "/causes"]
         .iter()
         .any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
 }
 
 /// Handles a request for `/actors` or `/gates`. `endpoints` are those of the listener that received the request.
-pub async fn respond<B>(handler: &Handler, endpoints: ServedEndpoints, request: &Request<()>, body: B) -> Response
+pub(crate) async fn respond<B>(
+    handler: &Handler,
+    endpoints: ServedEndpoints,
+    request: &Request<()>,
+    body: B,
+) -> Response
 where
     B: http_body::Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -221,7 +226,11 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
 
 /// Checks that the client may change settings. Returns a description of the client for the log. `only_resumes` is true
 /// if the change only resumes a paused actor.
-pub async fn authorized_client(handler: &Handler, request: &Request<()>, only_resumes: bool) -> Result<String, String> {
+pub(crate) async fn authorized_client(
+    handler: &Handler,
+    request: &Request<()>,
+    only_resumes: bool,
+) -> Result<String, String> {
     let client = handler.caller.address.map_or("a local socket".to_owned(), |address| address.to_string());
     // Such pages cannot change settings even if `--cors` allows them to use keys.
     if allow_lists::is_from_other_site(request) {

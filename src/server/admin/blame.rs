@@ -38,7 +38,7 @@ use crate::{
 const CHANGES_MAX: usize = 1_000;
 const CHANGES_USUAL: usize = 20;
 
-pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let query = request.uri().query().unwrap_or("");
     let key = requested_bytes(query, "key");
     let is_prefix = query_values(query, "prefix").first().is_some_and(|value| value == "true");

@@ -21,7 +21,7 @@ const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the state of this member.
-pub fn own_status(node: &Node) -> MemberStatus {
+pub(crate) fn own_status(node: &Node) -> MemberStatus {
     let (settings, view) = (node.replica.settings(), node.replica.view().load());
     let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
     let health = node.health();
@@ -62,7 +62,7 @@ fn listed_status(node: &Node, member: &Member) -> MemberStatus {
 }
 
 /// Handles `/cluster`.
-pub async fn respond(node: &Node) -> Response {
+pub(crate) async fn respond(node: &Node) -> Response {
     let mut last = node.cluster_status.lock().await;
     let body = match &*last {
         Some((time, body)) if time.elapsed() < RESPONSE_AGE_MAX => body.clone(),

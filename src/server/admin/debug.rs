@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::node::Node;
 
-pub async fn vars(node: &Node) -> Response {
+pub(crate) async fn vars(node: &Node) -> Response {
     let descriptor_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(0);
     let mut vars = vec![
         ("cmdline", json!(secrets::command_line())),
@@ -42,7 +42,7 @@ fn raft_status_json(raft: &raft::Inspection, applied: u64) -> Value {
 }
 
 /// Returns the size of the physical memory that this process uses, or 0 if `/proc` is not available.
-pub fn resident_bytes() -> u64 {
+pub(crate) fn resident_bytes() -> u64 {
     // This file has the size in kB. Other files in `/proc` have it in pages, and the size of a page depends on the
     // system.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

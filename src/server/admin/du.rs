@@ -33,7 +33,7 @@ use crate::{api::Handler, gateway};
 /// Maximum length of the prefix in a request. The response contains the prefix up to a hundred times.
 const PREFIX_BYTES_MAX: usize = 16 << 10;
 
-pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     let prefix = requested_bytes(request.uri().query().unwrap_or(""), "prefix");
     let caller = handler.http_caller(request.headers());
     let found = if prefix.len() > PREFIX_BYTES_MAX {
@@ -52,7 +52,7 @@ pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
 }
 
 /// Returns the bytes of a parameter in a query string.
-pub fn requested_bytes(query: &str, name: &str) -> Vec<u8> {
+pub(crate) fn requested_bytes(query: &str, name: &str) -> Vec<u8> {
     let values = query.split('&').filter_map(|parameter| parameter.split_once('='));
     let value = values.filter(|(found, _)| *found == name).map(|(_, value)| value).next().unwrap_or("");
     percent_encoding::percent_decode_str(&value.replace('+', " ")).collect()

@@ -13,7 +13,7 @@ use http_body_util::Full;
 use crate::{admin::query_values, api::Handler};
 
 /// Handles `/health`: checks the alarms, then the leader, then a linearizable read (M-14).
-pub async fn health(handler: &Handler, query: &str) -> Response {
+pub(crate) async fn health(handler: &Handler, query: &str) -> Response {
     let excluded = query_values(query, "exclude");
     let serializable = query_values(query, "serializable").iter().any(|v| v == "true");
     let reason = find_problem(handler, &excluded, serializable).await;
@@ -59,13 +59,13 @@ const READY_CHECKS: &[&str] = &["data_corruption", "serializable_read", "lineari
 static UNKNOWN_CHECK_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 
 /// Returns whether `path` is the path of a single check, such as `/livez/serializable_read`.
-pub fn is_check(path: &str) -> bool {
+pub(crate) fn is_check(path: &str) -> bool {
     let is_check_of = |family, all: &[&str]| path.strip_prefix(family).is_some_and(|check| all.contains(&check));
     is_check_of("/livez/", LIVE_CHECKS) || is_check_of("/readyz/", READY_CHECKS)
 }
 
 /// Runs all checks of `/livez` or `/readyz`, or the single check at the end of the path (M-15).
-pub async fn run_checks(handler: &Handler, path: &str, query: &str) -> Response {
+pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Response {
     let (all, rest) = match path.strip_prefix("/livez") {
         Some(rest) => (LIVE_CHECKS, rest),
         None => (READY_CHECKS, path.strip_prefix("/readyz").unwrap_or(path)),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{admin::query_values, node::Node};
 
 /// Handles a GET request. The parameter `period` is `hour` (the default) or `day`.
-pub fn respond(node: &Node, query: &str) -> Response {
+pub(crate) fn respond(node: &Node, query: &str) -> Response {
     let periods = query_values(query, "period");
     let (status, body) = match periods.first().map_or("hour", String::as_str) {
         "hour" => (StatusCode::OK, history_json(node, false)),

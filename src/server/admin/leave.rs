@@ -7,9 +7,9 @@ use serde_json::json;
 use super::actors::authorized_client;
 use crate::{api::Handler, http::connection::Connection, node::Error};
 
-pub const PATH: &str = "/leave";
+pub(crate) const PATH: &str = "/leave";
 
-pub async fn respond(handler: &Handler, request: &Request<()>) -> Response {
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Response {
     if request.method() != Method::POST {
         return web::method_not_allowed("POST");
     }

@@ -41,7 +41,7 @@ use crate::{
 const OWNERS_MAX: usize = 20;
 
 /// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
-pub async fn respond(handler: Handler, gzip: bool) -> Response {
+pub(crate) async fn respond(handler: Handler, gzip: bool) -> Response {
     static RENDERER: LazyLock<Worker> = LazyLock::new(|| Worker::with_thread("metrics").unwrap_or_default());
     RENDERER.run(move || render(&handler, gzip)).await
 }
@@ -156,7 +156,7 @@ fn update_store_metrics(readings: &Readings, handler: &Handler) {
 }
 
 /// Adds the difference between two reports of a watch hub to the metrics of watches.
-pub fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStats, new_stats: &watch::HubStats) {
+pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStats, new_stats: &watch::HubStats) {
     for (gauge, old, new) in [
         (&metrics.watch_streams, old_stats.streams, new_stats.streams),
         (&metrics.watchers, old_stats.watchers, new_stats.watchers),

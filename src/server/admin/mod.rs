@@ -15,23 +15,23 @@ use crate::{
     node::Node,
 };
 
-pub mod actors;
-pub mod blame;
-pub mod cluster;
-pub mod dashboard;
-pub mod debug;
-pub mod du;
-pub mod health;
-pub mod history;
-pub mod leave;
-pub mod metrics;
-pub mod pprof;
-pub mod revision;
+pub(crate) mod actors;
+pub(crate) mod blame;
+pub(crate) mod cluster;
+pub(crate) mod dashboard;
+pub(crate) mod debug;
+pub(crate) mod du;
+pub(crate) mod health;
+pub(crate) mod history;
+pub(crate) mod leave;
+pub(crate) mod metrics;
+pub(crate) mod pprof;
+pub(crate) mod revision;
 
-pub use debug::resident_bytes;
+pub(crate) use debug::resident_bytes;
 
 /// Handles requests for metrics, the history of the load, health checks, versions, profiles and the dashboard.
-pub async fn respond(
+pub(crate) async fn respond(
     handler: &Handler,
     endpoints: ServedEndpoints,
     request: &Request<()>,
@@ -75,7 +75,7 @@ pub async fn respond(
 }
 
 /// Handles `/version`. Client and peer listeners give the same response.
-pub fn version(node: &Node) -> Response {
+pub(crate) fn version(node: &Node) -> Response {
     let members = &node.replica.view().load().members;
     let version_or =
         |version: Option<Version>, unknown: &str| version.map_or_else(|| unknown.to_owned(), |v| v.to_string());

@@ -37,7 +37,7 @@ const PROFILE_TIME_MAX: Duration = Duration::from_secs(600);
 const ADDRESSES_BYTES_MAX: usize = 256 << 10;
 
 /// Handles a request for a profile or for the state of the process. `path` is the part after `/debug/pprof/`.
-pub async fn respond(node: &Node, path: &str, request: &Request<()>, body: RequestBody) -> Response {
+pub(crate) async fn respond(node: &Node, path: &str, request: &Request<()>, body: RequestBody) -> Response {
     let query = request.uri().query().unwrap_or("");
     match path {
         "" => web::ok("text/html; charset=utf-8", INDEX),

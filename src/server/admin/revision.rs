@@ -26,7 +26,7 @@ use crate::{admin::query_values, node::Node};
 const PAUSES_MAX: usize = 30;
 const PAUSE: Duration = Duration::from_millis(50);
 
-pub async fn respond(node: &Node, query: &str) -> Response {
+pub(crate) async fn respond(node: &Node, query: &str) -> Response {
     let (backup, received) = (node.replica.backup(), unix_time());
     let (timeline, second) =
         (&backup.timeline, query_values(query, "at").first().and_then(|second| second.parse::<u64>().ok()));

@@ -22,10 +22,10 @@ const PARTS_BUFFERED: usize = 4;
 
 type Item = Result<SnapshotResponse, Status>;
 
-pub type DownloadStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
+pub(crate) type DownloadStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
 
 /// Starts a download of the current state.
-pub fn start(node: &Arc<Node>) -> Response<DownloadStream> {
+pub(crate) fn start(node: &Arc<Node>) -> Response<DownloadStream> {
     let snapshotter = node.snapshotter.clone();
     let others_wait = move || snapshotter.counts(JobKind::Download).1 > 0;
     let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));

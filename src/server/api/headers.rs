@@ -2,14 +2,14 @@
 
 use http::HeaderName;
 
-pub const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-pub const REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
-pub const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-pub const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
-pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub(crate) const CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+pub(crate) const REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
+pub(crate) const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub(crate) const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The address of the client for which a proxy forwards a call.
-pub const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-pub const TOKEN: HeaderName = HeaderName::from_static("token");
+pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) const TOKEN: HeaderName = HeaderName::from_static("token");
 /// Marks a call that a JSON gateway forwards for its client.
-pub const FROM_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+pub(crate) const FROM_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");

@@ -53,7 +53,7 @@ use super::status::to_status;
 use crate::node::{Caller, Replica};
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
-pub const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
+pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
 /// Maximum size of a piece of a response, if the gate `answer_pieces` has a permit for it. Otherwise the maximum is
 /// `SMALL_PIECE_BYTES`. A row that is larger than the limit is a piece of its own.
 const PIECE_BYTES: usize = 1 << 20;
@@ -109,7 +109,7 @@ fn trailers(status: &Status) -> Frame<Bytes> {
 }
 
 /// If the handler has stored a [`BodyReplacement`] in its response, replaces the body of the response with it.
-pub fn replace_body(response: http::Response<Body>) -> http::Response<Body> {
+pub(crate) fn replace_body(response: http::Response<Body>) -> http::Response<Body> {
     let Some(BodyReplacement(make_body)) = response.extensions().get::<BodyReplacement>().cloned() else {
         return response;
     };
@@ -160,7 +160,7 @@ fn compress_message(message: &[u8]) -> BytesMut {
 
 /// Waits for a memory permit, then reads the whole response and sends it. The read visits `rows` rows. `estimate` returns
 /// the approximate size of the response in bytes. `read` returns the response, and an additional value that this function returns, too.
-pub async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
+pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static>(
     replica: &Arc<Replica>,
     caller: &Caller,
     view: Arc<View>,
@@ -347,7 +347,7 @@ impl RangeReader {
 
 /// Sends a range in key order as one message, piece by piece. The message begins with its length, so the length is
 /// computed before the rows are read.
-pub async fn send_in_pieces(
+pub(crate) async fn send_in_pieces(
     replica: &Arc<Replica>,
     caller: &Caller,
     view: Arc<View>,
@@ -434,11 +434,11 @@ impl SplitMessage {
 }
 
 /// The stream type of responses whose body comes from [`BodyReplacement`]. The stream itself is empty and never read.
-pub type PlaceholderStream<T> = tokio_stream::Empty<Result<T, Status>>;
+pub(crate) type PlaceholderStream<T> = tokio_stream::Empty<Result<T, Status>>;
 
 /// Sends a range as a stream of messages, each with a part of the range. If `compress` is true, compresses the short
 /// messages, but not the long ones, because compression runs on the connection's thread.
-pub fn send_range_stream(
+pub(crate) fn send_range_stream(
     replica: &Arc<Replica>,
     caller: &Caller,
     view: &View,

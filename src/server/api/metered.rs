@@ -98,7 +98,7 @@ impl MessageCounter {
 
 /// A call of a gRPC method that exists, with its metrics and trace span.
 #[derive(Clone)]
-pub struct Call {
+pub(crate) struct Call {
     metrics: Metrics,
     /// Position of the method in `metrics.rpcs`.
     method_index: usize,
@@ -108,12 +108,12 @@ pub struct Call {
 
 impl Call {
     /// Counts a call as started. `method_index` is the position of its method in `metrics.rpcs`.
-    pub fn start(metrics: &Metrics, method_index: usize, began: Instant, span: Span) -> Self {
+    pub(crate) fn start(metrics: &Metrics, method_index: usize, began: Instant, span: Span) -> Self {
         metrics.rpcs.method_metrics(method_index).started.increment(1);
         Self { metrics: metrics.clone(), method_index, began, span }
     }
 
-    pub fn method(&self) -> &MethodMetrics {
+    pub(crate) fn method(&self) -> &MethodMetrics {
         self.metrics.rpcs.method_metrics(self.method_index)
     }
 
@@ -124,15 +124,15 @@ impl Call {
 }
 
 /// A call without a response yet. If it is dropped before [`Self::meter`] runs, the client has canceled the call.
-pub struct PendingCall(Option<Call>);
+pub(crate) struct PendingCall(Option<Call>);
 
 impl PendingCall {
-    pub fn new(call: Call) -> Self {
+    pub(crate) fn new(call: Call) -> Self {
         Self(Some(call))
     }
 
     /// Wraps the response so that its messages and its final status are counted, and `interrupt` can end it early.
-    pub fn meter(
+    pub(crate) fn meter(
         mut self,
         response: http::Response<Body>,
         interrupt: Option<Interrupt>,
@@ -167,7 +167,7 @@ impl Drop for PendingCall {
 }
 
 /// The state of a request that is being received.
-pub struct RequestProgress {
+pub(crate) struct RequestProgress {
     /// Number of messages that have arrived completely.
     pub messages: AtomicU64,
     /// Whether the client has disconnected or reset the stream before the request was complete.
@@ -177,12 +177,12 @@ pub struct RequestProgress {
 }
 
 impl RequestProgress {
-    pub fn new(client: &Client) -> Self {
+    pub(crate) fn new(client: &Client) -> Self {
         Self { messages: 0.into(), is_broken: false.into(), memory: client.hold_transfer(0) }
     }
 }
 
-pub struct RequestBody<B> {
+pub(crate) struct RequestBody<B> {
     body: B,
     message_counter: MessageCounter,
     call: Option<Call>,
@@ -197,11 +197,11 @@ pub struct RequestBody<B> {
     frames_put_back: std::vec::IntoIter<ReceivedFrame>,
 }
 
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-pub type ReceivedFrame = Result<Frame<Bytes>, BoxError>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type ReceivedFrame = Result<Frame<Bytes>, BoxError>;
 
 impl<B> RequestBody<B> {
-    pub fn new(body: B, call: Option<Call>, progress: Arc<RequestProgress>, timeout: Duration) -> Self {
+    pub(crate) fn new(body: B, call: Option<Call>, progress: Arc<RequestProgress>, timeout: Duration) -> Self {
         Self {
             body,
             message_counter: MessageCounter::default(),
@@ -215,7 +215,7 @@ impl<B> RequestBody<B> {
     }
 
     /// Takes back frames that were already read from this body. The next reader gets them again.
-    pub fn put_back(&mut self, frames: Vec<ReceivedFrame>) {
+    pub(crate) fn put_back(&mut self, frames: Vec<ReceivedFrame>) {
         self.frames_put_back = frames.into_iter();
     }
 
@@ -311,7 +311,7 @@ impl<B> Drop for RequestBody<B> {
 }
 
 /// A future that completes when a stream must end. Its result is the stream's final status.
-pub type Interrupt = Pin<Box<dyn Future<Output = Status> + Send>>;
+pub(crate) type Interrupt = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// Size limit of the data frames passed to the HTTP/2 library. For each frame, the library reserves space in the
 /// connection's flow-control window. With larger frames, other responses on the connection would have to wait.

@@ -1,24 +1,24 @@
 //! The gRPC services of etcd, one file per service. Handlers pass each request to [`Node`] and convert errors to gRPC
 //! statuses. They keep no state.
 
-pub mod auth;
-pub mod cluster;
-pub mod download;
-pub mod election;
-pub mod headers;
-pub mod health;
-pub mod kv;
-pub mod lease;
-pub mod lock;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod download;
+pub(crate) mod election;
+pub(crate) mod headers;
+pub(crate) mod health;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod lock;
 mod long_response;
-pub mod maintenance;
+pub(crate) mod maintenance;
 mod metered;
 mod overload;
 mod reflection;
 mod routes;
-pub mod status;
+pub(crate) mod status;
 mod unary;
-pub mod watch;
+pub(crate) mod watch;
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -28,7 +28,7 @@ use std::{
 use actd_control::accounts::owners::ConnectionOwner;
 use actd_kit::{actor::Owner, web::clients::Client};
 use http::HeaderMap;
-pub use routes::{RECEIVE_TIMEOUT, Routes};
+pub(crate) use routes::{RECEIVE_TIMEOUT, Routes};
 
 use crate::{
     node::{Caller, Node},
@@ -66,7 +66,7 @@ impl Handler {
     }
 
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.
-    pub fn http_caller(&self, headers: &HeaderMap) -> Caller {
+    pub(crate) fn http_caller(&self, headers: &HeaderMap) -> Caller {
         let mut caller = self.caller.clone();
         let token = headers.get(http::header::AUTHORIZATION);
         caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());

@@ -63,7 +63,7 @@ const PERMISSION_ERRORS: [&str; 4] = [
 
 /// Counts refused requests, and adds the reason to the response of a request that failed because the member is
 /// overloaded or its store is full.
-pub fn explain(handler: &Handler, owner: &Owner, method: &str, response: Response<Body>) -> Response<Body> {
+pub(crate) fn explain(handler: &Handler, owner: &Owner, method: &str, response: Response<Body>) -> Response<Body> {
     let Some(status) = error_of(response.headers()) else { return response };
     let (node, is_overloaded) = (&handler.node, is_overload_error(&status));
     if status.message().starts_with(TOO_MANY_REQUESTS_ERROR) {

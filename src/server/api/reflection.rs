@@ -42,7 +42,7 @@ where
 }
 
 /// Returns the handler of a reflection service, or `None` if `service` is another service.
-pub fn find(service: &str) -> Option<&'static ReflectionHandler> {
+pub(crate) fn find(service: &str) -> Option<&'static ReflectionHandler> {
     match service {
         "grpc.reflection.v1.ServerReflection" => Some(&V1),
         "grpc.reflection.v1alpha.ServerReflection" => Some(&V1_ALPHA),

@@ -59,7 +59,7 @@ pub struct Routes {
 }
 
 /// A call is refused if its request has not arrived completely after this time.
-pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The methods that a learner supports (C-25). On a learner, the handler of `Range` also rejects reads that are not
 /// serializable.
@@ -96,7 +96,7 @@ impl Routes {
 
     /// Returns the services for one connection. `describe_client` stores the client's properties, such as its address,
     /// in the [`Handler`] for all calls of this connection.
-    pub fn for_client(&self, describe_client: impl FnOnce(&mut Handler)) -> Self {
+    pub(crate) fn for_client(&self, describe_client: impl FnOnce(&mut Handler)) -> Self {
         let mut handler = self.handler.clone();
         describe_client(&mut handler);
         Self { server_address: self.server_address, ..Self::new(handler) }

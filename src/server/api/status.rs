@@ -12,7 +12,7 @@ fn etcd_status(code: Code, text: &str) -> Status {
 }
 
 /// Converts an error of the store or of a request.
-pub fn to_status(error: impl Into<node::Error>) -> Status {
+pub(crate) fn to_status(error: impl Into<node::Error>) -> Status {
     error.into().into()
 }
 
@@ -101,7 +101,7 @@ fn auth_status(e: auth::Error) -> Status {
 /// Converts an error that tonic has created for an invalid message to the corresponding error of etcd's gRPC library.
 /// Returns `None` for all other errors. If the message cannot be decoded, the new error text begins with
 /// `decode_error`. `limit` is the size limit for messages.
-pub fn from_tonic_error(error: &Status, decode_error: &str, limit: usize) -> Option<Status> {
+pub(crate) fn from_tonic_error(error: &Status, decode_error: &str, limit: usize) -> Option<Status> {
     match (error.code(), error.message()) {
         (Code::OutOfRange, text) if text.starts_with("Error, decoded message length too large") => {
             let size = text.split_whitespace().find_map(|word| word.parse::<usize>().ok()).unwrap_or(0);
@@ -129,15 +129,15 @@ pub fn from_tonic_error(error: &Status, decode_error: &str, limit: usize) -> Opt
 
 /// Converts the error of a failed request stream to the corresponding error of etcd's gRPC library. Errors that have no
 /// such counterpart stay unchanged.
-pub fn from_stream_error(error: Status, max_request_bytes: usize) -> Status {
+pub(crate) fn from_stream_error(error: Status, max_request_bytes: usize) -> Status {
     from_tonic_error(&error, STREAM_DECODE_ERROR, receive_bytes_max(max_request_bytes)).unwrap_or(error)
 }
 
 /// Beginning of the error text if a message of a stream cannot be decoded.
-pub const STREAM_DECODE_ERROR: &str = "grpc: failed to unmarshal the received message";
+pub(crate) const STREAM_DECODE_ERROR: &str = "grpc: failed to unmarshal the received message";
 
 /// The error for a call without a request message.
-pub fn missing_message_error(is_server_stream: bool) -> Status {
+pub(crate) fn missing_message_error(is_server_stream: bool) -> Status {
     if is_server_stream {
         Status::internal("cardinality violation: received no request message from non-client-streaming RPC")
     } else {
@@ -146,22 +146,22 @@ pub fn missing_message_error(is_server_stream: bool) -> Status {
 }
 
 /// The error for several request messages in a call that takes only one.
-pub fn extra_message_error() -> Status {
+pub(crate) fn extra_message_error() -> Status {
     Status::internal("cardinality violation: received multiple request messages for non-client-streaming RPC")
 }
 
-pub fn deadline_exceeded() -> Status {
+pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
 /// Size limit for received messages: the maximum request size plus 512 KiB (G-11).
-pub fn receive_bytes_max(max_request_bytes: usize) -> usize {
+pub(crate) fn receive_bytes_max(max_request_bytes: usize) -> usize {
     max_request_bytes + (512 << 10)
 }
 
 macro_rules! statuses {
     ($($(#[$doc:meta])* $name:ident = $code:ident $text:literal;)*) => {
-        $($(#[$doc])* pub fn $name() -> Status { etcd_status(Code::$code, $text) })*
+        $($(#[$doc])* pub(crate) fn $name() -> Status { etcd_status(Code::$code, $text) })*
     };
 }
 
@@ -174,7 +174,7 @@ statuses! {
 }
 
 /// Formats a status like etcd's gRPC library. Responses for rejected watches contain this text, and clients parse it.
-pub fn to_text(status: &Status) -> String {
+pub(crate) fn to_text(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 

@@ -21,7 +21,7 @@ use super::{
 
 /// Receives the message of a call. Returns `None` if tonic must handle the call. In this case, tonic can still read the
 /// complete request from `body`.
-pub async fn receive<B, M>(body: &mut RequestBody<B>, bytes_max: usize) -> Option<M>
+pub(crate) async fn receive<B, M>(body: &mut RequestBody<B>, bytes_max: usize) -> Option<M>
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
     M: Message + Default,
@@ -68,12 +68,14 @@ fn is_one_message(data: &[u8], bytes_max: usize) -> bool {
 }
 
 /// Creates the request for a handler.
-pub fn request<M>(parts: http::request::Parts, message: M) -> Request<M> {
+pub(crate) fn request<M>(parts: http::request::Parts, message: M) -> Request<M> {
     Request::from_parts(MetadataMap::from_headers(parts.headers), parts.extensions, message)
 }
 
 /// Converts the result of a handler to an HTTP response.
-pub fn to_http_response<M: Message>(result: Result<Response<M>, Status>) -> Result<http::Response<Body>, Infallible> {
+pub(crate) fn to_http_response<M: Message>(
+    result: Result<Response<M>, Status>,
+) -> Result<http::Response<Body>, Infallible> {
     let encode = |response: Response<M>| {
         let (metadata, message, extensions) = response.into_parts();
         Ok((metadata, long_response::encode_message(&message)?, extensions))

@@ -34,7 +34,7 @@ impl std::fmt::Display for Error {
 }
 
 /// Applies the settings in `text` to `config`. Returns the names of the flags that were set.
-pub fn apply(text: &str, config: &mut Config) -> Result<BTreeSet<&'static str>, Error> {
+pub(crate) fn apply(text: &str, config: &mut Config) -> Result<BTreeSet<&'static str>, Error> {
     let document = parse_document(text)?;
     let mut flags_set = BTreeSet::new();
     for flag in flags::all().filter(|flag| !flag.key.is_empty()) {
@@ -56,7 +56,7 @@ pub fn apply(text: &str, config: &mut Config) -> Result<BTreeSet<&'static str>, 
 
 /// Returns the keys in `text` that no flag has, each followed by the most similar known key. `text` must be a valid
 /// configuration file.
-pub fn unknown_keys(text: &str) -> Vec<String> {
+pub(crate) fn unknown_keys(text: &str) -> Vec<String> {
     let known_keys: Vec<&str> = flags::all().map(|flag| flag.key).filter(|key| !key.is_empty()).collect();
     let mut unknown = Vec::new();
     collect_unknown_keys(&parse_document(text).unwrap_or_default(), "", &known_keys, &mut unknown);

@@ -15,10 +15,10 @@ use serde_json::Value;
 
 use super::Config;
 
-pub const DEFAULT_NAME: &str = "default";
-pub const DEFAULT_PEER_URL: &str = "http://localhost:2380";
-pub const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
-pub const DEFAULT_LOG_ROTATION: &str =
+pub(crate) const DEFAULT_NAME: &str = "default";
+pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+pub(crate) const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
+pub(crate) const DEFAULT_LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
 /// The type of a flag. Most types contain a function that returns the field that the flag sets.
@@ -88,7 +88,7 @@ impl Flag {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
-    pub fn arity(&self) -> Arity {
+    pub(crate) fn arity(&self) -> Arity {
         match self.kind {
             Kind::Bool(_) | Kind::Ignored => Arity::Switch,
             _ => Arity::Value,

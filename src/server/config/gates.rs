@@ -41,10 +41,10 @@ impl FeatureGate {
     }
 }
 
-pub const ALL_ALPHA: &str = "AllAlpha";
-pub const ALL_BETA: &str = "AllBeta";
-pub const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
-pub const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
+pub(crate) const ALL_ALPHA: &str = "AllAlpha";
+pub(crate) const ALL_BETA: &str = "AllBeta";
+pub(crate) const LEASE_CHECKPOINT: &str = "LeaseCheckpoint";
+pub(crate) const LEASE_CHECKPOINT_PERSIST: &str = "LeaseCheckpointPersist";
 
 pub static FEATURE_GATES: &[FeatureGate] = &[
     gate(ALL_ALPHA, Stage::Alpha, false, "sets all alpha gates that are not set by name"),
@@ -120,7 +120,7 @@ impl FeatureGates {
 
     /// Returns the gates that have no effect although they were changed from their default: the name of each gate, and
     /// the reason why it has no effect.
-    pub fn changed_without_effect(&self) -> impl Iterator<Item = (&'static str, &'static str)> + '_ {
+    pub(crate) fn changed_without_effect(&self) -> impl Iterator<Item = (&'static str, &'static str)> + '_ {
         let is_changed = |gate: &&FeatureGate| self.enabled(gate.name) != gate.default;
         FEATURE_GATES.iter().filter(is_changed).filter_map(|gate| Some((gate.name, gate.no_effect_reason?)))
     }

@@ -10,7 +10,7 @@ use super::{
 
 const LINE_WIDTH: usize = 100;
 
-pub fn usage() -> String {
+pub(crate) fn usage() -> String {
     let lines = [
         ("actd [flags]", "Start a member."),
         ("actd --version", "Print the version."),
@@ -28,7 +28,7 @@ pub fn usage() -> String {
 }
 
 /// All flags with default and meaning, by group.
-pub fn all_flags() -> String {
+pub(crate) fn all_flags() -> String {
     let mut text = String::from(
         "Each flag has an environment variable: --data-dir can be set as ETCD_DATA_DIR. Set only one of the two.\n\
          Durations are written as 300ms or 1h30m, lists with commas, URLs as http://127.0.0.1:2379.\n",
@@ -92,7 +92,7 @@ fn wrap(text: &str, indent: usize) -> String {
 
 /// Returns the output of `--version`: four lines with the labels that tools parse. "Go Version" holds the version of
 /// this server, because it is not compiled with Go.
-pub fn version() -> String {
+pub(crate) fn version() -> String {
     let (own, os, arch) = (ACTD_VERSION, std::env::consts::OS, go_arch());
     format!(
         "etcd Version: {ETCD_VERSION}\nGit SHA: {ACTD_COMMIT}\nGo Version: none (actd {own}, Rust, build {ACTD_BUILD})\nGo OS/Arch: {os}/{arch}\n"

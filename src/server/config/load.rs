@@ -47,7 +47,7 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    pub fn is_set(&self, name: &str) -> bool {
+    pub(crate) fn is_set(&self, name: &str) -> bool {
         self.flags_set.contains(name)
     }
 

@@ -212,7 +212,7 @@ pub struct Discovery {
 
 impl Config {
     /// Returns a copy of `tls` with the configured TLS versions and cipher suites. `tls` is `client_tls` or `peer_tls`.
-    pub fn tls_settings(&self, tls: &tls::Settings) -> tls::Settings {
+    pub(crate) fn tls_settings(&self, tls: &tls::Settings) -> tls::Settings {
         tls::Settings {
             cipher_suites: self.cipher_suites.clone(),
             min_version: self.tls_min_version.clone(),
@@ -263,12 +263,12 @@ impl Config {
 
     /// Returns the free disk space below which this member accepts no writes. `None` means the default, which depends on
     /// the size of the disk.
-    pub fn disk_reserve(&self) -> Option<u64> {
+    pub(crate) fn disk_reserve(&self) -> Option<u64> {
         (self.disk_reserve_bytes != 0).then(|| u64::try_from(self.disk_reserve_bytes).unwrap_or(0))
     }
 
     /// Returns the addresses in `--trusted-proxies`, or an error text if one is invalid.
-    pub fn trusted_proxy_addresses(&self) -> Result<Vec<IpAddr>, String> {
+    pub(crate) fn trusted_proxy_addresses(&self) -> Result<Vec<IpAddr>, String> {
         let parse = |text: &String| {
             text.parse()
                 .map_err(|_| format!("--trusted-proxies must be a list of IP addresses, and {text:?} is not one"))
@@ -282,11 +282,11 @@ impl Config {
     }
 
     /// Maximum number of learners in the cluster, including standbys.
-    pub fn learners_max(&self) -> usize {
+    pub(crate) fn learners_max(&self) -> usize {
         usize::try_from(self.max_learners).unwrap_or(0)
     }
 
-    pub fn member_path(&self) -> PathBuf {
+    pub(crate) fn member_path(&self) -> PathBuf {
         PathBuf::from(&self.data_dir).join("member")
     }
 

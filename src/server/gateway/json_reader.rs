@@ -15,7 +15,7 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 
 /// Converts `json` to a message of type `message`, and appends the encoded message to `encoded`.
-pub fn encode(message: &MessageDescriptor, json: &[u8], encoded: &mut Vec<u8>) -> serde_json::Result<()> {
+pub(crate) fn encode(message: &MessageDescriptor, json: &[u8], encoded: &mut Vec<u8>) -> serde_json::Result<()> {
     serde_json::Deserializer::from_slice(json).deserialize_map(MessageFields { message, encoded })
 }
 

@@ -16,7 +16,7 @@ use super::request::HEAD_BYTES;
 const VARINT: u64 = 0;
 const LENGTH_DELIMITED: u64 = 2;
 
-pub struct JsonWriter {
+pub(crate) struct JsonWriter {
     message: MessageDescriptor,
     /// If true, each message becomes a line `{"result":…}`.
     is_stream: bool,
@@ -41,14 +41,14 @@ struct OpenMessage {
 }
 
 impl JsonWriter {
-    pub fn new(message: MessageDescriptor, is_stream: bool) -> Self {
+    pub(crate) fn new(message: MessageDescriptor, is_stream: bool) -> Self {
         let (pending, open_messages, json) = (BytesMut::new(), Vec::new(), String::new());
         Self { message, is_stream, pending, open_messages, bytes_value_left: None, json, ready_bytes: 0 }
     }
 
     /// Converts the next data of the response. Returns the JSON that can be sent. For a stream, this JSON consists of
     /// complete lines, because an error can follow at any time and must begin a new line.
-    pub fn convert(&mut self, data: &[u8]) -> Result<String, Status> {
+    pub(crate) fn convert(&mut self, data: &[u8]) -> Result<String, Status> {
         self.pending.extend_from_slice(data);
         while self.convert_next().ok_or_else(|| Status::internal("cannot convert the response to JSON"))? {}
         if !self.is_stream {

@@ -33,7 +33,7 @@ use crate::{
 
 /// Returns the path of a gateway request, with `/v3/` in place of the old prefix `/v3beta/`. Returns `None` for other
 /// requests.
-pub fn v3_path(path: &str) -> Option<String> {
+pub(crate) fn v3_path(path: &str) -> Option<String> {
     let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     Some(format!("/v3/{rest}"))
 }

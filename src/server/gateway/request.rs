@@ -17,7 +17,7 @@ use crate::api::headers::FORWARDED_FOR;
 
 /// Length of the head of each gRPC message: a flag of 1 byte, and the length of the message in 4 bytes.
 pub const HEAD_BYTES: usize = 5;
-pub const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; HEAD_BYTES]);
+pub(crate) const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; HEAD_BYTES]);
 
 /// Headers with this prefix are converted to metadata. The prefix is removed.
 const METADATA_PREFIX: &str = "grpc-metadata-";

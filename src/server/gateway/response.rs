@@ -16,7 +16,7 @@ use super::json_writer::JsonWriter;
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
 
 /// Converts the response of the gRPC method `rpc`.
-pub async fn convert(response: Response<Body>, rpc: &MethodDescriptor) -> Response<Body> {
+pub(crate) async fn convert(response: Response<Body>, rpc: &MethodDescriptor) -> Response<Body> {
     let is_stream = rpc.is_server_streaming();
     let fail = |status: &Status| if is_stream { error_response(status, error_line(status)) } else { error(status) };
     if let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
@@ -114,7 +114,7 @@ fn error_line(status: &Status) -> String {
 }
 
 /// Returns the response to a failed call.
-pub fn error(status: &Status) -> Response<Body> {
+pub(crate) fn error(status: &Status) -> Response<Body> {
     let mut response = error_response(status, error_json(status));
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::try_from(status.message())

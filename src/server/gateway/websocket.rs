@@ -38,7 +38,7 @@ const READ_BUFFER_BYTES: usize = 8 << 10;
 /// received yet.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn is_upgrade(request: &Request<()>) -> bool {
+pub(crate) fn is_upgrade(request: &Request<()>) -> bool {
     let lists = |name, word: &str| {
         let values = request.headers().get_all(name).iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).any(|item| item.trim().eq_ignore_ascii_case(word))
@@ -47,7 +47,7 @@ pub fn is_upgrade(request: &Request<()>) -> bool {
 }
 
 /// Turns the connection of `request` into a WebSocket and handles one call.
-pub fn accept(routes: Routes, path: String, request: &mut Request<()>) -> Response<Body> {
+pub(crate) fn accept(routes: Routes, path: String, request: &mut Request<()>) -> Response<Body> {
     let headers = request.headers();
     let version = headers.get(header::SEC_WEBSOCKET_VERSION);
     let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| request.method() == Method::GET);

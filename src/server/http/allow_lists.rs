@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::{admin::dashboard, config::Config};
 
 #[derive(Clone, Debug)]
-pub struct AllowLists {
+pub(crate) struct AllowLists {
     /// The host names to which requests may be sent. Empty: all names.
     hosts: Vec<String>,
     /// The host names under which this server's own page may be opened, besides IP addresses and `localhost`.
@@ -29,7 +29,7 @@ pub struct AllowLists {
 }
 
 impl AllowLists {
-    pub fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         let lists_all_hosts = config.host_whitelist.iter().any(|host| host == "*");
         let hosts = if lists_all_hosts { Vec::new() } else { config.host_whitelist.clone() };
         let advertised = config.advertise_client_urls.iter().map(|url| url.host().to_owned());
@@ -39,13 +39,13 @@ impl AllowLists {
     }
 
     /// Returns a copy that allows any host.
-    pub fn with_any_host(&self) -> Self {
+    pub(crate) fn with_any_host(&self) -> Self {
         Self { hosts: Vec::new(), ..self.clone() }
     }
 
     /// Returns an error response if a web page sent the request, and it is neither this server's own page nor allowed
     /// by `--cors`.
-    pub fn reject_web_page<B>(&self, request: &Request<B>) -> Option<Response> {
+    pub(crate) fn reject_web_page<B>(&self, request: &Request<B>) -> Option<Response> {
         // Browsers send `Origin` when they load a module, even for the server's own page. The dashboard must also load
         // under an unknown host name. Its scripts contain no data.
         if request.method() == Method::GET && dashboard::is_script(request.uri().path()) {
@@ -74,7 +74,7 @@ impl AllowLists {
 
     /// Returns an error response if the request's host is not allowed. This protects against DNS rebinding: a malicious
     /// site can let its host name resolve to this machine, but browsers still send that name in the request.
-    pub fn reject_host<B>(&self, request: &Request<B>) -> Option<Response> {
+    pub(crate) fn reject_host<B>(&self, request: &Request<B>) -> Option<Response> {
         let host = host_name(request);
         if self.hosts.is_empty() || self.hosts.contains(&host) {
             return None;
@@ -91,7 +91,7 @@ impl AllowLists {
     }
 
     /// Adds the CORS headers, which allow a web page in a browser to read the response.
-    pub fn add_cors_headers(&self, request: &HeaderMap, response: &mut HeaderMap) {
+    pub(crate) fn add_cors_headers(&self, request: &HeaderMap, response: &mut HeaderMap) {
         let origin = match request.get(header::ORIGIN) {
             _ if self.origins.iter().any(|listed| listed == "*") => HeaderValue::from_static("*"),
             Some(origin) if self.is_listed(origin) => origin.clone(),
@@ -113,7 +113,7 @@ fn authority<B>(request: &Request<B>) -> Option<Authority> {
 }
 
 /// Returns the host that the request was sent to, without port and without the brackets of an IPv6 address.
-pub fn host_name<B>(request: &Request<B>) -> String {
+pub(crate) fn host_name<B>(request: &Request<B>) -> String {
     authority(request).map_or_else(String::new, |authority| authority.host().trim_matches(['[', ']']).to_owned())
 }
 
@@ -124,7 +124,7 @@ fn is_same_site<B>(request: &Request<B>, origin: &HeaderValue) -> bool {
 }
 
 /// Returns whether a web page of another server sent the request.
-pub fn is_from_other_site<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_from_other_site<B>(request: &Request<B>) -> bool {
     request.headers().get_all(header::ORIGIN).iter().any(|origin| !is_same_site(request, origin))
 }
 

@@ -57,7 +57,7 @@ enum State {
 
 /// Checks the bytes that a client sends on one connection, and overwrites invalid authorities in them.
 #[derive(Default)]
-pub struct AuthorityFilter {
+pub(crate) struct AuthorityFilter {
     state: State,
     /// Received bytes that the HTTP/2 library has not read yet: at most one frame, and the bytes of the last read from
     /// the socket.
@@ -68,7 +68,7 @@ pub struct AuthorityFilter {
 
 impl AuthorityFilter {
     /// Reads from the client's socket into `buf`.
-    pub fn poll_read<S: AsyncRead + Unpin>(
+    pub(crate) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         socket: &mut S,
         cx: &mut Context<'_>,

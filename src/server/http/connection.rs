@@ -20,7 +20,7 @@ use tonic::{Status, body::Body};
 /// The state of a client's connection. It is kept until the socket is closed, even if the connection is upgraded to a
 /// WebSocket.
 #[derive(Clone)]
-pub struct Connection(Arc<ConnectionState>);
+pub(crate) struct Connection(Arc<ConnectionState>);
 
 struct ConnectionState {
     client: Client,
@@ -41,7 +41,7 @@ struct HeldBody {
 }
 
 /// Counts the memory of a response until the client has read it. `call` ends at the same time.
-pub fn hold_response(client: &Client, response: Response<Body>, call: Option<CallInProgress>) -> Response<Body> {
+pub(crate) fn hold_response(client: &Client, response: Response<Body>, call: Option<CallInProgress>) -> Response<Body> {
     response.map(|body| Body::new(HeldBody { body, client: client.clone(), _call: call }))
 }
 
@@ -65,7 +65,7 @@ impl http_body::Body for HeldBody {
 }
 
 impl Connection {
-    pub fn new(client: Client, permit: impl Send + Sync + 'static) -> Self {
+    pub(crate) fn new(client: Client, permit: impl Send + Sync + 'static) -> Self {
         Self(Arc::new(ConnectionState {
             client,
             _permit: Box::new(permit),
@@ -76,7 +76,7 @@ impl Connection {
         }))
     }
 
-    pub fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         &self.0.client
     }
 
@@ -85,29 +85,29 @@ impl Connection {
     /// During a response, the HTTP library does not report that the client has closed its side, because the client may
     /// still read the response. A watch may send nothing for hours, so a disconnected client would not be detected.
     /// Like etcd, the gateway therefore ends the call as soon as the client has closed its side.
-    pub async fn disconnected(self) {
+    pub(crate) async fn disconnected(self) {
         self.0.must_detect_disconnect.store(true, Relaxed);
         self.0.disconnected.notified().await;
     }
 
     /// Returns whether the socket must check if the client has disconnected.
-    pub fn must_detect_disconnect(&self) -> bool {
+    pub(crate) fn must_detect_disconnect(&self) -> bool {
         self.0.must_detect_disconnect.load(Relaxed)
     }
 
-    pub fn notify_disconnected(&self) {
+    pub(crate) fn notify_disconnected(&self) {
         self.0.must_detect_disconnect.store(false, Relaxed);
         self.0.disconnected.notify_one();
     }
 
     /// Must be called when the connection becomes a WebSocket, and after each complete message.
-    pub fn begin_message(&self) {
+    pub(crate) fn begin_message(&self) {
         self.0.is_websocket.store(true, Relaxed);
         self.0.partial_message_bytes.store(0, Relaxed);
     }
 
     /// Called after `received` further bytes. Returns how much of an incomplete WebSocket message has arrived.
-    pub fn partial_message_bytes(&self, received: usize) -> usize {
+    pub(crate) fn partial_message_bytes(&self, received: usize) -> usize {
         match self.0.is_websocket.load(Relaxed) {
             true => self.0.partial_message_bytes.fetch_add(received, Relaxed) + received,
             false => 0,

@@ -46,7 +46,7 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
     }
 }
 
-pub struct HttpSocket<S> {
+pub(crate) struct HttpSocket<S> {
     socket: S,
     authority_filter: AuthorityFilter,
     pings: PingLimiter,
@@ -63,7 +63,7 @@ pub struct HttpSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
-    pub fn new(socket: S, pings: PingLimiter, connection: Connection) -> Self {
+    pub(crate) fn new(socket: S, pings: PingLimiter, connection: Connection) -> Self {
         let memory = connection.client().hold(0);
         Self {
             socket,
@@ -79,7 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
     }
 
     /// Whether the client has begun the connection with the preface of HTTP/2.
-    pub fn is_http2(&self) -> bool {
+    pub(crate) fn is_http2(&self) -> bool {
         self.pings.is_http2()
     }
 

@@ -21,7 +21,7 @@ fn enable_keep_alive(socket: &tokio::net::TcpStream) {
 
 /// Accepts connections until the process ends. If there are too many, closes the ones that were idle for the longest
 /// time.
-pub async fn accept(
+pub(crate) async fn accept(
     listener: Listener,
     runtimes: Arc<Runtimes>,
     endpoints: ServedEndpoints,

@@ -1,13 +1,13 @@
 //! The client port: listeners, connections and the RPC runtimes. Passes each request to the module that serves it.
 
-pub mod allow_lists;
+pub(crate) mod allow_lists;
 mod authority;
-pub mod connection;
+pub(crate) mod connection;
 mod http_socket;
-pub mod listener;
+pub(crate) mod listener;
 mod pings;
-pub mod request_body;
-pub mod runtime;
+pub(crate) mod request_body;
+pub(crate) mod runtime;
 mod write_buffer;
 
 use actd_kit::web;
@@ -29,7 +29,7 @@ const CERTIFICATE_NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected";
 
 /// Handles an HTTP request that is not a gRPC call.
-pub async fn respond(
+pub(crate) async fn respond(
     routes: &Routes,
     allow_lists: &AllowLists,
     endpoints: ServedEndpoints,

@@ -9,11 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-pub const FRAME_HEAD_BYTES: usize = 9;
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const FRAME_HEAD_BYTES: usize = 9;
 // Types of HTTP/2 frames.
 const DATA: u8 = 0;
-pub const HEADERS: u8 = 1;
+pub(crate) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
@@ -68,7 +68,7 @@ impl FrameParser {
 }
 
 /// Checks the pings on one connection. The module's comment describes the rules.
-pub struct PingLimiter {
+pub(crate) struct PingLimiter {
     min_interval: Duration,
     /// Number of bytes of the HTTP/2 preface that have not arrived. `None` if the connection uses another protocol.
     preface_left: Option<usize>,
@@ -85,7 +85,7 @@ pub struct PingLimiter {
 }
 
 impl PingLimiter {
-    pub fn new(min_interval: Duration) -> Self {
+    pub(crate) fn new(min_interval: Duration) -> Self {
         Self {
             min_interval,
             preface_left: Some(PREFACE.len()),
@@ -100,17 +100,17 @@ impl PingLimiter {
         }
     }
 
-    pub fn is_http2(&self) -> bool {
+    pub(crate) fn is_http2(&self) -> bool {
         self.preface_left == Some(0)
     }
 
     /// Number of calls whose response has not been sent completely.
-    pub fn open_calls(&self) -> usize {
+    pub(crate) fn open_calls(&self) -> usize {
         self.open_streams.len()
     }
 
     /// Inspects bytes from the client. Returns false if the client has sent too many pings.
-    pub fn inspect_received(&mut self, mut bytes: &[u8], now: impl Fn() -> Instant) -> bool {
+    pub(crate) fn inspect_received(&mut self, mut bytes: &[u8], now: impl Fn() -> Instant) -> bool {
         let Some(left) = self.preface_left else { return true };
         let (preface, frames) = bytes.split_at(left.min(bytes.len()));
         if !PREFACE[PREFACE.len() - left..].starts_with(preface) {
@@ -138,7 +138,7 @@ impl PingLimiter {
     }
 
     /// Inspects bytes from the server.
-    pub fn inspect_sent(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn inspect_sent(&mut self, mut bytes: &[u8]) {
         if self.preface_left.is_none() {
             return;
         }
@@ -166,7 +166,7 @@ impl PingLimiter {
     }
 
     /// The GOAWAY frame for a client that pings too often. `None` if only a part of the previous frame has been sent.
-    pub fn goaway_frame(&self) -> Option<Vec<u8>> {
+    pub(crate) fn goaway_frame(&self) -> Option<Vec<u8>> {
         const REASON: &[u8] = b"too_many_pings";
         let mut frame = vec![0, 0, 8 + REASON.len() as u8, GOAWAY, 0, 0, 0, 0, 0];
         frame.extend(self.newest_stream.to_be_bytes());

@@ -52,7 +52,7 @@ use crate::{
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An accepted connection that is passed to a runtime.
-pub struct AcceptedConnection {
+pub(crate) struct AcceptedConnection {
     pub socket: ClientSocket,
     /// The client's address. `None` for a Unix socket.
     pub address: Option<SocketAddr>,
@@ -61,14 +61,14 @@ pub struct AcceptedConnection {
     pub open: OpenConnection,
 }
 
-pub enum ClientSocket {
+pub(crate) enum ClientSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
 }
 
 /// TLS settings of a listener.
 #[derive(Clone)]
-pub struct Tls {
+pub(crate) struct Tls {
     pub acceptor: Arc<Acceptor>,
     /// If true, the listener also serves clients without TLS.
     pub accepts_plain: bool,
@@ -80,7 +80,7 @@ pub struct Tls {
 
 /// The protocols and endpoints that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServedEndpoints {
+pub(crate) enum ServedEndpoints {
     GrpcAndHttp,
     Grpc,
     Http,
@@ -90,7 +90,7 @@ pub enum ServedEndpoints {
 
 /// HTTP/2 limits from the configuration.
 #[derive(Clone, Debug)]
-pub struct Http2Limits {
+pub(crate) struct Http2Limits {
     pub max_concurrent_streams: u32,
     /// Interval and timeout of the pings that the server sends. `None`: the server sends no pings.
     pub pings: Option<(Duration, Duration)>,
@@ -123,7 +123,7 @@ const JOIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(1);
 
-pub struct Runtimes(Vec<Runtime>);
+pub(crate) struct Runtimes(Vec<Runtime>);
 
 struct Runtime {
     accepted_tx: flume::Sender<AcceptedConnection>,
@@ -153,7 +153,7 @@ static SHOW_AUTHORITY: LazyLock<bool> =
 
 /// What [`Runtimes::start`] needs for one runtime: the queue with the answers to calls that wait in this runtime, and
 /// the inbox and settings of its watch hub.
-pub struct RuntimeParts {
+pub(crate) struct RuntimeParts {
     pub answer_receiver: AnswerReceiver,
     pub hub: watch::HubInbox,
     pub hub_config: watch::HubConfig,
@@ -161,7 +161,12 @@ pub struct RuntimeParts {
 
 impl Runtimes {
     /// Starts one runtime for each element of `parts`, on a thread of its own.
-    pub fn start(node: &Arc<Node>, parts: Vec<RuntimeParts>, limits: &Http2Limits, allow_lists: AllowLists) -> Self {
+    pub(crate) fn start(
+        node: &Arc<Node>,
+        parts: Vec<RuntimeParts>,
+        limits: &Http2Limits,
+        allow_lists: AllowLists,
+    ) -> Self {
         let allow_lists = Arc::new(allow_lists);
         Self(
             parts
@@ -187,7 +192,7 @@ impl Runtimes {
     }
 
     /// Passes the connection to the runtime with the fewest connections.
-    pub fn assign(&self, accepted: AcceptedConnection) {
+    pub(crate) fn assign(&self, accepted: AcceptedConnection) {
         let least_used = self.0.iter().min_by_key(|r| r.connection_count.load(Ordering::Relaxed));
         if let Some(runtime) = least_used {
             runtime.connection_count.fetch_add(1, Ordering::Relaxed);
@@ -195,7 +200,7 @@ impl Runtimes {
         }
     }
 
-    pub fn connection_count(&self) -> usize {
+    pub(crate) fn connection_count(&self) -> usize {
         self.0.iter().map(|r| r.connection_count.load(Ordering::Relaxed)).sum()
     }
 }
@@ -337,7 +342,7 @@ where
 }
 
 /// Serves an HTTP/1.1 or HTTP/2 connection. `handle` responds to its requests.
-pub async fn serve_with_handler<S, F>(
+pub(crate) async fn serve_with_handler<S, F>(
     socket: S,
     connection: Connection,
     endpoints: ServedEndpoints,

@@ -22,7 +22,7 @@ const KEPT_CAPACITY_MAX: usize = 1 << 10;
 
 /// A socket with a buffer for writes. The HTTP library and the task of the connection each have a clone. Both run in the
 /// same task, so neither ever waits for the lock.
-pub struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
+pub(crate) struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
     socket: HttpSocket<S>,
@@ -36,14 +36,14 @@ impl<S> Clone for BufferedSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
-    pub fn new(socket: HttpSocket<S>) -> Self {
+    pub(crate) fn new(socket: HttpSocket<S>) -> Self {
         Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new() })))
     }
 
     /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library.
     ///
     /// HTTP/1.1 is not buffered, because a WebSocket moves to another task, which would not call this function.
-    pub fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
         if !state.socket.is_http2() {
             return Poll::Ready(Ok(()));

@@ -38,7 +38,7 @@ use metrics::Counter;
 
 use crate::config::Config;
 
-pub struct Wiring {
+pub(crate) struct Wiring {
     pub budgets: Arc<PublishedBudgets>,
     pub view: ViewCell,
     pub member_connections: Arc<dyn MemberConnections>,
@@ -63,7 +63,11 @@ struct ServerEnvironment {
 }
 
 /// Opens the files, applies the budgets of the configuration, and starts the actor.
-pub fn start(actor_threads: &mut ActorThreads, config: &Config, wiring: Wiring) -> anyhow::Result<Arc<Accounts>> {
+pub(crate) fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    wiring: Wiring,
+) -> anyhow::Result<Arc<Accounts>> {
     let (audit_file, filter) = open_audit_log(config)?.unzip();
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =

@@ -57,7 +57,7 @@ const KNOWN_URLS_MAX: usize = 64;
 /// What a member without data must not forget. The file is beside the directory `member`, so that it stays when the data of a
 /// removed member is moved aside.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct FirstStartFile {
+pub(crate) struct FirstStartFile {
     /// Proves that this data directory has taken part in the creation of a cluster.
     token: u64,
     /// The peer URLs of members that had data, each with the id of its cluster.
@@ -70,7 +70,7 @@ impl FirstStartFile {
     }
 
     /// Reads the file, or creates it with a new token.
-    pub fn open(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn open(config: &Config) -> anyhow::Result<Self> {
         let path = Self::path(config);
         let file =
             json_file::read(&path)?.unwrap_or_else(|| Self { token: identity::random(), known: BTreeMap::new() });
@@ -79,7 +79,7 @@ impl FirstStartFile {
     }
 
     /// Adds the URLs of other members. Returns whether one of them was new.
-    pub fn remember<'a>(
+    pub(crate) fn remember<'a>(
         &mut self,
         config: &Config,
         urls: impl Iterator<Item = (&'a String, u64)>,
@@ -98,13 +98,13 @@ impl FirstStartFile {
     }
 
     /// Must be called when the log exists, and before the member votes. The token would otherwise outlive a lost log.
-    pub fn delete(config: &Config) -> anyhow::Result<()> {
+    pub(crate) fn delete(config: &Config) -> anyhow::Result<()> {
         json_file::delete(&Self::path(config))
     }
 }
 
 /// Joins the cluster of the members in `--initial-cluster`, or creates it with them. A standby never creates a cluster.
-pub async fn join_or_create(
+pub(crate) async fn join_or_create(
     config: &Config,
     client: &Client,
     peer_port: &BoundSockets,

@@ -44,7 +44,7 @@ use crate::{
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A backup whose settings are checked.
-pub struct PreparedBackup {
+pub(crate) struct PreparedBackup {
     pub target: Target,
     rule: KeepRule,
     pub settings: BackupSettings,
@@ -53,7 +53,7 @@ pub struct PreparedBackup {
 }
 
 /// Fails if a restore into the data directory has begun and not ended. The member would start with an empty store.
-pub fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
+pub(crate) fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
     let temp_dir = Path::new(&config.data_dir).join(RESTORE_DIR);
     if temp_dir.exists() && !config.member_path().exists() {
         bail!(
@@ -68,7 +68,7 @@ pub fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
 
 impl PreparedBackup {
     /// Returns `None` without `--backup-url`. Does not access the target: a member must start while it is away.
-    pub fn new(config: &Config) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn new(config: &Config) -> anyhow::Result<Option<Self>> {
         let Some((url, rule)) = config.backup().map_err(|e| anyhow!(e))? else { return Ok(None) };
         let key = Key::read(&config.backup_key_file)?;
         let url_hash = xxh3_64(config.backup_url.trim_start_matches("file://").trim_end_matches('/').as_bytes()) as u32;
@@ -101,7 +101,7 @@ impl PreparedBackup {
 }
 
 /// Must be called when the member has joined its cluster. Returns `None` if there is no continuous backup.
-pub fn start(
+pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
     replica: &Arc<Replica>,
@@ -117,7 +117,7 @@ pub fn start(
 }
 
 /// Uploads what the backup lacks. Must be called after the applier has stopped.
-pub async fn finish(backup: BackupSender) {
+pub(crate) async fn finish(backup: BackupSender) {
     let (signal, finished) = flume::bounded(0);
     let _ = backup.sender.send_unlimited(Message::Finish(signal));
     if tokio::time::timeout(STOP_TIMEOUT, finished.recv_async()).await.is_err() {

@@ -20,7 +20,7 @@ use crate::{
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts the compactor if the configuration asks for auto-compaction.
-pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) -> anyhow::Result<()> {
+pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) -> anyhow::Result<()> {
     let (view, raft_status) = (node.replica.view().clone(), node.replica.raft_status().clone());
     let schedule = match config.retention().map_err(|e| anyhow!(e))? {
         Retention::Off => return Ok(()),

@@ -32,12 +32,12 @@ use super::{auto_join::FirstStartFile, etcd_files, join, standby};
 use crate::config::Config;
 
 #[derive(Clone, Copy, Debug)]
-pub struct Ids {
+pub(crate) struct Ids {
     pub member: u64,
     pub cluster: u64,
 }
 
-pub struct OpenedData {
+pub(crate) struct OpenedData {
     pub ids: Ids,
     pub identity: Identity,
     pub wal: Wal,
@@ -52,7 +52,7 @@ pub struct OpenedData {
     pub initial_members: Vec<Member>,
 }
 
-pub async fn open(
+pub(crate) async fn open(
     config: &Config,
     store_options: &Options,
     client: &Client,

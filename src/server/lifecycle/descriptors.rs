@@ -25,7 +25,7 @@ const CLIENTS_MIN: u64 = 16;
 const METRICS_CONNECTIONS_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Descriptors {
+pub(crate) struct Descriptors {
     /// Maximum number of client connections, for all listeners together.
     pub clients: usize,
     /// Maximum number of incoming connections of other members.
@@ -37,7 +37,7 @@ pub struct Descriptors {
 impl Descriptors {
     /// Raises the soft limit of open files to the hard limit, as Go programs do. Then divides the descriptors between
     /// clients, members and the store.
-    pub fn of_this_process(runtimes: usize) -> anyhow::Result<Self> {
+    pub(crate) fn of_this_process(runtimes: usize) -> anyhow::Result<Self> {
         let limit = getrlimit(Resource::Nofile);
         if limit.current != limit.maximum {
             let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
@@ -47,7 +47,7 @@ impl Descriptors {
     }
 
     /// Returns the maximum number of connections to the client listeners, and to the metrics listeners.
-    pub fn connection_limits(&self, has_metrics_listeners: bool) -> (usize, usize) {
+    pub(crate) fn connection_limits(&self, has_metrics_listeners: bool) -> (usize, usize) {
         let metrics = if has_metrics_listeners { METRICS_CONNECTIONS_MAX.min(self.clients / 4) } else { 0 };
         (self.clients - metrics, metrics)
     }

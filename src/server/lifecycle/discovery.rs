@@ -49,7 +49,11 @@ impl From<actd_client::Error> for Failure {
 }
 
 /// Registers this member as `registration` (`name=url`) and waits until all members are registered.
-pub async fn join(settings: &Discovery, keys: DiscoveryKeys, registration: &str) -> Result<InitialCluster, String> {
+pub(crate) async fn join(
+    settings: &Discovery,
+    keys: DiscoveryKeys,
+    registration: &str,
+) -> Result<InitialCluster, String> {
     let client = Client::new(options(settings)?).map_err(|e| e.to_string())?;
     // If a user is configured, log in first. A failed login is never retried, whether the password is wrong or the
     // service cannot be reached.

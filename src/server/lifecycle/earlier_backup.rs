@@ -16,7 +16,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// The backup is read again after this time, because an operator may delete it while the member waits.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
-pub struct EarlierBackup {
+pub(crate) struct EarlierBackup {
     /// The thread that reads the backup ends when this is dropped.
     results: flume::Receiver<Result<Vec<SeriesId>, backup::Error>>,
     /// The last result that was no error.
@@ -27,7 +27,7 @@ pub struct EarlierBackup {
 }
 
 impl EarlierBackup {
-    pub fn read(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn read(config: &Config) -> anyhow::Result<Self> {
         let (results_tx, results) = flume::bounded(1);
         let url = config.backup().map_err(anyhow::Error::msg)?.map(|(url, _)| url);
         if let Some(url) = &url {
@@ -45,7 +45,7 @@ impl EarlierBackup {
         Ok(Self { results, series: url.is_none().then(Vec::new), error, abandoned, began: Instant::now() })
     }
 
-    pub fn state(&mut self) -> Backup {
+    pub(crate) fn state(&mut self) -> Backup {
         match self.results.try_recv() {
             Ok(Ok(series)) => self.series = Some(series),
             Ok(Err(e)) => self.error = e.to_string(),

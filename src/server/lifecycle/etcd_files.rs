@@ -23,7 +23,7 @@ use rustix::fs::{FlockOperation, flock};
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Imports the database `member/snap/db` if this file exists and the member has no store yet.
-pub fn import(data_dir: &Path, has_log: bool, stores: &StoreDir) -> anyhow::Result<()> {
+pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir) -> anyhow::Result<()> {
     let path = data_dir.join("member/snap/db");
     if stores.current_name()?.is_some() || !path.try_exists()? {
         return Ok(());

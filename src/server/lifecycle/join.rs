@@ -46,7 +46,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ids of a new member and the initial content of its log.
-pub struct InitialLog {
+pub(crate) struct InitialLog {
     pub ids: Ids,
     pub identity: Identity,
     /// The first entries of the log. Empty for a member that joins a running cluster, because it receives the log from
@@ -59,21 +59,21 @@ pub struct InitialLog {
 
 impl InitialLog {
     /// The log of a new member of a running cluster.
-    pub fn of_new_member(member: u64, cluster: RunningCluster) -> Self {
+    pub(crate) fn of_new_member(member: u64, cluster: RunningCluster) -> Self {
         let RunningCluster { cluster_id, identity, members, .. } = cluster;
         let ids = Ids { member, cluster: cluster_id };
         Self { ids, identity, entries: Vec::new(), hard_state: None, initial_members: members }
     }
 
     /// The log of an initial member of a new cluster.
-    pub fn of_initial_member(member: u64, cluster: NewCluster, identity: Identity) -> Self {
+    pub(crate) fn of_initial_member(member: u64, cluster: NewCluster, identity: Identity) -> Self {
         let ids = Ids { member, cluster: cluster.cluster_id };
         let (entries, hard_state) = (cluster.entries(), Some(cluster.hard_state()));
         Self { ids, identity, entries, hard_state, initial_members: cluster.members }
     }
 }
 
-pub async fn bootstrap_member(
+pub(crate) async fn bootstrap_member(
     config: &Config,
     client: &Client,
     peer_port: &BoundSockets,
@@ -101,7 +101,7 @@ pub async fn bootstrap_member(
     }
 }
 
-pub fn initial_cluster(config: &Config) -> anyhow::Result<InitialCluster> {
+pub(crate) fn initial_cluster(config: &Config) -> anyhow::Result<InitialCluster> {
     InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)
 }
 
@@ -111,14 +111,14 @@ fn initial_cluster_error(reason: impl Display) -> anyhow::Error {
 
 /// On the first start with `--discovery-srv`, returns the settings with the initial members from DNS records. Otherwise
 /// returns them unchanged.
-pub async fn with_members_from_dns(config: &Config) -> anyhow::Result<Config> {
+pub(crate) async fn with_members_from_dns(config: &Config) -> anyhow::Result<Config> {
     if config.discovery_srv.is_empty() || has_log(config)? {
         return Ok(config.clone());
     }
     srv::with_members(config, &Resolver::system()).await.map_err(initial_cluster_error)
 }
 
-pub fn has_log(config: &Config) -> anyhow::Result<bool> {
+pub(crate) fn has_log(config: &Config) -> anyhow::Result<bool> {
     let log = wal::Options::new(config.wal_path());
     Ok(Wal::exists(&*log.disk, &log.dir)?)
 }
@@ -127,7 +127,7 @@ fn parse_url(text: &str) -> Result<String, String> {
     Url::parse(text).map(|url| url.to_string())
 }
 
-pub fn advertised_peer_urls(config: &Config) -> Vec<String> {
+pub(crate) fn advertised_peer_urls(config: &Config) -> Vec<String> {
     config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect()
 }
 
@@ -160,7 +160,7 @@ async fn discover_members(config: &Config, cluster_exists: bool) -> anyhow::Resu
 }
 
 /// Checks that `initial` lists this member with the URLs that it advertises.
-pub async fn check_advertised_urls(config: &Config, initial: &InitialCluster) -> anyhow::Result<()> {
+pub(crate) async fn check_advertised_urls(config: &Config, initial: &InitialCluster) -> anyhow::Result<()> {
     let advertised_peer_urls = advertised_peer_urls(config);
     match initial.check_advertised_urls(&config.name, &advertised_peer_urls, str::to_owned) {
         Err(bootstrap::Error::NotAdvertised { .. } | bootstrap::Error::NotInInitialCluster { .. }) => {
@@ -186,7 +186,7 @@ async fn create_cluster(config: &Config, client: &Client, initial: &InitialClust
 
 /// Waits at the first start after a restore while members from before the restore run. They have the same ids, and their
 /// leader would write its log over the restored data.
-pub async fn wait_for_earlier_members(client: &Client, ids: Ids, members: &Members) {
+pub(crate) async fn wait_for_earlier_members(client: &Client, ids: Ids, members: &Members) {
     let others = || members.iter().filter(|member| member.id != ids.member).flat_map(|member| &member.peer_urls);
     let mut log_limiter = LogRateLimiter::default();
     loop {
@@ -243,7 +243,7 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
 
 /// Checks that this member may join the cluster with the release that it runs. Other members that do not know the
 /// cluster version yet are ignored.
-pub async fn check_versions(client: &Client, own_id: u64, members: &[Member]) -> anyhow::Result<()> {
+pub(crate) async fn check_versions(client: &Client, own_id: u64, members: &[Member]) -> anyhow::Result<()> {
     let mut cluster_versions = Vec::new();
     let mut downgrading = None;
     for member in members.iter().filter(|member| member.id != own_id) {

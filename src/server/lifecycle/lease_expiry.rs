@@ -18,7 +18,7 @@ use futures_util::{
 
 use crate::node::{Error, Node};
 
-pub fn start(actor_threads: &mut ActorThreads, inbox: LeaseInbox, expirer: Expirer, node: &Arc<Node>) {
+pub(crate) fn start(actor_threads: &mut ActorThreads, inbox: LeaseInbox, expirer: Expirer, node: &Arc<Node>) {
     let (host, clock_start) = (NodeHost(node.clone()), node.leases.clock_start);
     actor_threads.start(inbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, host, clock_start));
 }

@@ -15,7 +15,7 @@
 //!   (`web::clients`). So they change to another member without an error. Watches and long reads are cut off when no
 //!   write is in progress. Clients can repeat them safely.
 
-pub mod accounts;
+pub(crate) mod accounts;
 mod auto_join;
 mod backup;
 mod compactor;
@@ -39,7 +39,7 @@ mod srv;
 mod standby;
 mod startup;
 mod v2;
-pub mod verifier;
+pub(crate) mod verifier;
 mod wiring;
 
 use std::{

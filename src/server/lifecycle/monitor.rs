@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Starts the monitor. When this returns, the disk guard is in effect. The caller must save the history once more at the stop.
-pub fn start(
+pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
     handles: &Handles,

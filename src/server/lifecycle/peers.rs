@@ -14,13 +14,13 @@ use tokio::sync::SetOnce;
 
 /// Limits on the number and total size of the messages from other members that wait for raft. Further messages are
 /// dropped, and the sender retries.
-pub const QUEUED_MESSAGES_MAX: usize = 8_192;
-pub const QUEUED_BYTES_MAX: usize = 64 << 20;
+pub(crate) const QUEUED_MESSAGES_MAX: usize = 8_192;
+pub(crate) const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// Limit on the total size of waiting messages without log entries. Such messages are small.
 const QUEUED_CONTROL_BYTES_MAX: usize = 8 << 20;
 
 /// Passes messages of other members to raft. Drops them if the queue is full.
-pub struct RaftForwarder {
+pub(crate) struct RaftForwarder {
     pub raft: RaftSender,
     pub status: Arc<raft::Status>,
     pub view: ViewCell,
@@ -35,7 +35,7 @@ pub struct RaftForwarder {
 }
 
 impl RaftForwarder {
-    pub fn new(
+    pub(crate) fn new(
         raft: RaftSender,
         status: Arc<raft::Status>,
         view: ViewCell,

@@ -28,7 +28,7 @@ use super::{data::OpenedData, wiring};
 use crate::{config::Config, node::Handles};
 
 /// What the actors need in addition to the configuration, the handles and the opened data.
-pub struct Pipeline {
+pub(crate) struct Pipeline {
     pub answer_queues: AnswerQueues,
     pub identity: OwnIdentity,
     pub budgets: Arc<PublishedBudgets>,
@@ -44,7 +44,7 @@ pub struct Pipeline {
     pub membership: MembershipSender,
 }
 
-pub struct StartedPipeline {
+pub(crate) struct StartedPipeline {
     pub wal: WalSender,
     pub apply: ApplySender,
     pub transport: Arc<Transport>,
@@ -55,7 +55,7 @@ pub struct StartedPipeline {
 
 impl Pipeline {
     /// The applier reports changes to the watch `hubs`.
-    pub fn start(
+    pub(crate) fn start(
         &self,
         config: &Config,
         actor_threads: &mut ActorThreads,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// A listening socket. Until the port is served, new connections wait in the queue of the socket.
-pub struct Port {
+pub(crate) struct Port {
     listener: Listener,
     pub endpoints: ServedEndpoints,
     pub url: Url,
@@ -31,7 +31,7 @@ pub struct Port {
     accepts_plain: bool,
 }
 
-pub async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
+pub(crate) async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
     let client_port_endpoints =
         if config.listen_client_http_urls.is_empty() { ServedEndpoints::GrpcAndHttp } else { ServedEndpoints::Grpc };
     let groups = [
@@ -57,14 +57,14 @@ pub async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
 }
 
 /// Logs that clients are served at these addresses.
-pub fn log_addresses(urls: &[Url]) {
+pub(crate) fn log_addresses(urls: &[Url]) {
     for url in urls {
         tracing::info!(address = %url, "serving client traffic");
     }
 }
 
 /// Serves `ports`. `clients` has the limits for all these ports together.
-pub fn serve(
+pub(crate) fn serve(
     ports: Vec<Port>,
     runtimes: &Arc<Runtimes>,
     security: &Security,

@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Several members may do this at the same time, and one may continue what another has begun. So each step accepts that
 /// it was done before.
-pub async fn enable_authentication(node: &Node, config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn enable_authentication(node: &Node, config: &Config) -> anyhow::Result<()> {
     let path = &config.auth_root_password_file;
     if path.is_empty() {
         return Ok(());

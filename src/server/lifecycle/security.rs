@@ -13,7 +13,7 @@ use crate::{
     http::runtime::{self, ServedEndpoints},
 };
 
-pub struct Security {
+pub(crate) struct Security {
     /// TLS for client ports that serve HTTP, with or without gRPC. `None` if no certificate is configured.
     client_acceptor: Option<Arc<Acceptor>>,
     /// TLS for client ports that serve only gRPC.
@@ -29,7 +29,7 @@ pub struct Security {
 }
 
 impl Security {
-    pub fn new(config: &Config) -> Result<Self, tls::Error> {
+    pub(crate) fn new(config: &Config) -> Result<Self, tls::Error> {
         let clients = settings(config, &config.client_tls, "client", &config.listen_client_urls)?;
         let peers = settings(config, &config.peer_tls, "peer", &config.listen_peer_urls)?;
         if config.listen_peer_urls.iter().any(Url::is_secure) && accepts_clients_as_members(&clients, &peers) {
@@ -57,7 +57,7 @@ impl Security {
     }
 
     /// Returns the TLS settings of a client port, or `None` if no certificate is configured.
-    pub fn tls_for_port(&self, endpoints: ServedEndpoints, accepts_plain: bool) -> Option<runtime::Tls> {
+    pub(crate) fn tls_for_port(&self, endpoints: ServedEndpoints, accepts_plain: bool) -> Option<runtime::Tls> {
         let acceptor = match endpoints {
             ServedEndpoints::GrpcAndHttp | ServedEndpoints::Http => &self.client_acceptor,
             ServedEndpoints::Grpc => &self.grpc_acceptor,
@@ -77,7 +77,7 @@ fn accepts_clients_as_members(clients: &tls::Settings, peers: &tls::Settings) ->
 }
 
 /// Returns the directory of the self-signed certificate for `client_or_peer`, which is `client` or `peer`.
-pub fn self_signed_dir(config: &Config, client_or_peer: &str) -> PathBuf {
+pub(crate) fn self_signed_dir(config: &Config, client_or_peer: &str) -> PathBuf {
     Path::new(&config.data_dir).join("fixtures").join(client_or_peer)
 }
 

@@ -13,7 +13,7 @@ use actd_store::cluster::{
 use crate::config::Config;
 
 /// Returns the settings with the initial members from the SRV records of the domain `--discovery-srv`.
-pub async fn with_members(config: &Config, resolver: &Resolver) -> Result<Config, String> {
+pub(crate) async fn with_members(config: &Config, resolver: &Resolver) -> Result<Config, String> {
     let initial = initial_cluster(config, resolver).await?;
     let mut config_with_members = Config { initial_cluster: initial.to_string(), ..config.clone() };
     // As in etcd, if no CA certificates are configured, the certificates of members must be valid for the domain. This

@@ -26,7 +26,7 @@ const ASK_PAUSE: Duration = Duration::from_secs(1);
 /// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the directory
 /// `member`, so that it stays when the old data is moved aside.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StandbyFile {
+pub(crate) struct StandbyFile {
     pub cluster_id: u64,
     /// Peer URLs of the other members. They may be newer than those in `--initial-cluster`.
     pub peer_urls: Vec<String>,
@@ -39,21 +39,21 @@ impl StandbyFile {
         Path::new(&config.data_dir).join("standby.json")
     }
 
-    pub fn read(config: &Config) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn read(config: &Config) -> anyhow::Result<Option<Self>> {
         json_file::read(&Self::path(config))
     }
 
-    pub fn write(&self, config: &Config) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, config: &Config) -> anyhow::Result<()> {
         json_file::write(&Self::path(config), self)
     }
 }
 
-pub fn is_standby(config: &Config) -> bool {
+pub(crate) fn is_standby(config: &Config) -> bool {
     config.standby || StandbyFile::path(config).exists()
 }
 
 /// Moves the data aside if it belongs to a member that was replaced. Must be called before the data is opened.
-pub fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
+pub(crate) fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
     let Some(file) = StandbyFile::read(config)?.filter(|file| file.has_old_data) else { return Ok(()) };
     set_data_aside(config)?;
     StandbyFile { has_old_data: false, ..file }.write(config)
@@ -62,7 +62,7 @@ pub fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
 /// Decides how a removed member goes on. If an operator has removed it, it stops. If the cluster has replaced it, it starts
 /// again as a standby. `members` is this member's own list, which may be older than the removal. At a first start it may
 /// even be empty, so the members at `peer_urls` are asked, too.
-pub async fn after_removal(
+pub(crate) async fn after_removal(
     config: &Config,
     client: &Client,
     ids: Ids,

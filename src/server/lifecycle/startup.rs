@@ -15,7 +15,7 @@ use crate::{
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Defragments the store if deleted rows occupy at least `--bootstrap-defrag-threshold-megabytes` on disk.
-pub fn defragment_at_start(node: &Node, config: &Config) {
+pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
     if config.bootstrap_defrag_threshold_megabytes == 0 {
         return;
     }
@@ -32,7 +32,7 @@ pub fn defragment_at_start(node: &Node, config: &Config) {
 
 /// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
 /// start, these are the first entries that this member adds to the log.
-pub async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
     let member = node.replica.settings().member_id;
     let urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
     let attempt = || async {

@@ -15,7 +15,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The proposal has a shorter timeout of its own.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
+pub(crate) fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
     let actor = Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
     let (_, inbox) = Inbox::new("v2", 1, usize::MAX);
     actor_threads.start(inbox, node.clone(), move || actor);

@@ -35,7 +35,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(30);
 const SLOW_HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Starts the verifier. The member must have joined its cluster.
-pub fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) {
+pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) {
     let (replica, checks_compactions) = (&node.replica, config.feature_gates.enabled("CompactHashCheck"));
     let settings = Settings {
         member_id: replica.settings().member_id,
@@ -134,7 +134,7 @@ async fn raise_alarms(node: &Node, ids: Vec<u64>) -> Result<(), String> {
 }
 
 /// Fails if another member has different data at the same revision.
-pub async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
+pub(crate) async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
     let own_id = node.replica.settings().member_id;
     let own = own_hash(node).await?;
     let members = node.replica.view().load().members.clone();

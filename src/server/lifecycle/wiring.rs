@@ -68,7 +68,7 @@ const APPLY_LAG_MAX: u64 = 5_000;
 /// limit is higher, so that revocations are still accepted when other proposals are refused.
 const REVOKE_LAG_MAX: u64 = 10_000;
 
-pub fn handles(
+pub(crate) fn handles(
     config: &Config,
     opened: &OpenedData,
     (raft, leases, snapshotter): (RaftSender, LeaseSender, Snapshotter),
@@ -125,19 +125,19 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
 
 /// Current Unix time in milliseconds. Used as a seed for ids that must differ after a restart.
 #[allow(clippy::disallowed_methods)] // the applier does not use this time
-pub fn unix_ms() -> u64 {
+pub(crate) fn unix_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
 }
 
 /// Creates raft's inbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
 /// messages from other members.
-pub fn raft_inbox() -> (RaftSender, RaftInbox) {
+pub(crate) fn raft_inbox() -> (RaftSender, RaftInbox) {
     let slots = PROPOSALS_MAX + READS_MAX + peers::QUEUED_MESSAGES_MAX;
     Inbox::new("raft", slots, PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
 }
 
 /// Creates the state for checking passwords and tokens. Fails if `--auth-token` is invalid.
-pub fn logins(config: &Config) -> anyhow::Result<Logins> {
+pub(crate) fn logins(config: &Config) -> anyhow::Result<Logins> {
     let ttl = Duration::from_secs(if config.auth_token_ttl_secs == 0 { 300 } else { config.auth_token_ttl_secs });
     let tokens = TokenProvider::new(&config.auth_token, ttl, Instant::now(), |path| std::fs::read(path));
     let tokens = tokens.map_err(|e| anyhow!("--auth-token is invalid: {e}"))?;
@@ -146,7 +146,7 @@ pub fn logins(config: &Config) -> anyhow::Result<Logins> {
     Ok(Logins::new(tokens, config.bcrypt_cost(), &digest_key))
 }
 
-pub fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Result<raft::Core> {
+pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Result<raft::Core> {
     let options = raft::Options {
         id: ids.member,
         election_ticks: config.election_ticks() as usize,
@@ -165,7 +165,7 @@ pub fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Res
     raft::Core::new(options, recovered).map_err(|e| anyhow!(e))
 }
 
-pub fn raft_clock(config: &Config) -> raft::ClockSettings {
+pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
     raft::ClockSettings {
         heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
@@ -176,7 +176,7 @@ pub fn raft_clock(config: &Config) -> raft::ClockSettings {
     }
 }
 
-pub fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
+pub(crate) fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
     let sync_times = metrics.wal_sync_times.with(&[]);
     let on_write: wal::writer::WriteCallback = Arc::new(move |appended| {
         log_bytes.fetch_add(appended.bytes, Ordering::Relaxed);
@@ -192,7 +192,7 @@ pub fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<At
 }
 
 /// Starts the transport to other members. The members are added to it later.
-pub fn transport(
+pub(crate) fn transport(
     config: &Config,
     actor_threads: &mut ActorThreads,
     handles: &Handles,
@@ -258,7 +258,7 @@ pub fn transport(
 }
 
 /// Creates the inputs of the applier. `install` switches to a store that the leader has sent.
-pub fn applier_wiring(
+pub(crate) fn applier_wiring(
     config: &Config,
     handles: &Handles,
     apply: &ApplySender,
@@ -299,7 +299,7 @@ pub fn applier_wiring(
     }
 }
 
-pub fn checkpoints(
+pub(crate) fn checkpoints(
     config: &Config,
     handles: &Handles,
     stores: Arc<StoreDir>,
@@ -322,14 +322,14 @@ pub fn checkpoints(
 }
 
 /// The key index is saved only after the member has joined its cluster, and only while there is enough space.
-pub fn store_for_index(node: Arc<Node>) -> StoreForIndex {
+pub(crate) fn store_for_index(node: Arc<Node>) -> StoreForIndex {
     Box::new(move || {
         let may_save = node.has_joined.initialized() && !node.health().is_space_short();
         may_save.then(|| node.replica.storage().load() as Arc<dyn Storage>)
     })
 }
 
-pub fn expirer(config: &Config) -> Expirer {
+pub(crate) fn expirer(config: &Config) -> Expirer {
     let checkpoint_interval_ms =
         config.feature_gates.enabled("LeaseCheckpoint").then_some(lease::CHECKPOINT_INTERVAL_MS);
     Expirer::new(config.election_timeout_ms, request_timeout(config).as_millis() as u64, checkpoint_interval_ms)
@@ -340,7 +340,7 @@ fn request_timeout(config: &Config) -> Duration {
     Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout_ms)
 }
 
-pub fn node(
+pub(crate) fn node(
     config: &Config,
     actor_threads: &mut ActorThreads,
     handles: &Handles,
@@ -382,7 +382,7 @@ fn tracing(config: &Config) -> anyhow::Result<Option<Tracing>> {
 
 /// Creates the queues of the watch hubs, one hub for each runtime that serves clients. Returns the senders for the
 /// applier, the senders for the node, and the parts with which the runtimes start.
-pub fn hubs(
+pub(crate) fn hubs(
     config: &Config,
     ids: Ids,
     answer_receivers: Vec<AnswerReceiver>,
@@ -411,7 +411,7 @@ fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
     }
 }
 
-pub fn accounts(
+pub(crate) fn accounts(
     handles: &Handles,
     budgets: Arc<PublishedBudgets>,
     transport: Arc<Transport>,
@@ -428,7 +428,7 @@ pub fn accounts(
 }
 
 /// Returns the handler for requests that other members send to this one.
-pub fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
+pub(crate) fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
     let endpoints = MemberEndpoints { node: node.clone() };
     Arc::new(move |request| {
         let endpoints = endpoints.clone();
@@ -436,7 +436,7 @@ pub fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
     })
 }
 
-pub fn http_limits(config: &Config) -> runtime::Http2Limits {
+pub(crate) fn http_limits(config: &Config) -> runtime::Http2Limits {
     runtime::Http2Limits {
         max_concurrent_streams: config.max_concurrent_streams,
         pings: config.server_pings(),

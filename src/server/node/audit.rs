@@ -86,12 +86,12 @@ fn written_keys(txn: &TxnRequest) -> Vec<Keys> {
 
 impl Replica {
     /// Adds an administrative request that does not go into the log of the cluster to the audit log.
-    pub fn audit_administration(&self, caller: &Caller, request: &str) {
+    pub(crate) fn audit_administration(&self, caller: &Caller, request: &str) {
         self.audit(caller, || Some(Event::new(Kind::Administration, request.to_owned())), &Ok(()));
     }
 
     /// Adds a request to the audit log that was refused, because its caller lacks a permission or a valid token.
-    pub fn audit_denial(&self, caller: &Caller, request: &str, error: &str) {
+    pub(crate) fn audit_denial(&self, caller: &Caller, request: &str, error: &str) {
         if self.accounts.has_audit_log() {
             self.accounts
                 .audit(&with_caller(Event::new(Kind::Denied, request.to_owned()), caller), Some(error.to_owned()));

@@ -75,7 +75,7 @@ impl Replica {
     }
 
     /// Returns the authors of these changes, as far as this member knows them.
-    pub async fn authors_of(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
+    pub(crate) async fn authors_of(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
         let permit = self.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
         self.accounts.find_authors(revisions, permit).await
     }

@@ -74,7 +74,7 @@ impl Caller {
 
     /// Returns a caller with the permissions of a member, for requests that need no permission check. The
     /// result keeps the runtime, owner, connection, address and tracing span of `self`, but has no deadline.
-    pub fn as_member(&self) -> Self {
+    pub(crate) fn as_member(&self) -> Self {
         Self {
             runtime_number: self.runtime_number,
             owner: self.owner.clone(),
@@ -87,7 +87,7 @@ impl Caller {
 
     /// Returns the same caller for a call that must not wait behind those of greedy clients, such as the renewal of a lease
     /// or a health check.
-    pub fn ahead_of_clients(&self) -> Self {
+    pub(crate) fn ahead_of_clients(&self) -> Self {
         Self { is_ahead: true, ..self.clone() }
     }
 
@@ -97,7 +97,7 @@ impl Caller {
     }
 
     /// Returns the same caller with a new tracing span for one step of the call.
-    pub fn with_span(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Cow<'_, Self> {
+    pub(crate) fn with_span(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Cow<'_, Self> {
         if self.span.is_empty() {
             return Cow::Borrowed(self);
         }
@@ -133,21 +133,21 @@ impl Caller {
 
     /// Counts a request of `bytes` bytes towards the budget of its owner. If the owner exceeds its budget, returns a timer
     /// for which the request must wait, or an error if this would take too long.
-    pub fn take_budget(&self, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
+    pub(crate) fn take_budget(&self, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
         let Some(owner) = self.limited_owner().filter(|owner| owner.has_budget()) else { return Ok(None) };
         let wait = owner.take(bytes, Instant::now())?;
         Ok((!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait))))
     }
 
     /// Counts rows that were visited for this caller.
-    pub fn count_rows(&self, rows: usize) {
+    pub(crate) fn count_rows(&self, rows: usize) {
         if let Some(owner) = &self.owner {
             owner.usage.rows_read.fetch_add(rows as u64, Relaxed);
         }
     }
 
     /// Notes that this caller reads many rows of this range, so that operators learn which keys it lists.
-    pub fn note_list(&self, key: &[u8], range_end: &[u8]) {
+    pub(crate) fn note_list(&self, key: &[u8], range_end: &[u8]) {
         if let Some(owner) = &self.owner {
             owner.usage.listed_prefix.add(key, range_end);
         }

@@ -27,7 +27,7 @@ impl Traffic {
         Self { calls: AtomicU64::new(0), connection_counts: (0..runtimes).map(|_| Arc::default()).collect() }
     }
 
-    pub fn count_call(&self) {
+    pub(crate) fn count_call(&self) {
         self.calls.fetch_add(1, Relaxed);
     }
 
@@ -49,7 +49,7 @@ impl Node {
     }
 
     /// Returns the average number of gRPC calls per second, in the last seconds.
-    pub fn calls_per_second(&self) -> Option<f64> {
+    pub(crate) fn calls_per_second(&self) -> Option<f64> {
         let health = self.health();
         let earlier = health.load.earlier_counters()?;
         let calls = self.traffic.calls().saturating_sub(earlier.calls);
@@ -57,13 +57,13 @@ impl Node {
     }
 
     /// Returns the 99th percentile of the log's sync times in the last seconds. `None` if there were no syncs.
-    pub fn log_sync_p99(&self) -> Option<f64> {
+    pub(crate) fn log_sync_p99(&self) -> Option<f64> {
         let (health, sync_times) = (self.health(), self.replica.metrics.wal_sync_times.with(&[]));
         sync_times.quantile(0.99, &sync_times.counts().since(&health.load.earlier_counters()?.log_syncs))
     }
 
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
-    pub fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
+    pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
         let describe = |(prefix, owner): (String, String)| match shows_keys {
             true => format!("writes of {owner} below {prefix} are refused"),
             false => format!("writes of {owner} are refused"),
@@ -73,7 +73,7 @@ impl Node {
 
     /// Names the keys behind the current problems. While authentication is enabled, the texts of problems do not contain
     /// them, because everyone can read these texts.
-    pub fn keys_behind_problems(&self) -> Vec<String> {
+    pub(crate) fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
         let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
         found.extend(self.full_prefixes(true));

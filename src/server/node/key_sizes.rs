@@ -9,7 +9,7 @@ use super::{Caller, Error, Keys};
 impl Keys {
     /// Returns the totals of all keys that begin with `prefix`, and its children. Reads the newest view of this member.
     /// Fails if the caller lacks the permission to read all these keys.
-    pub async fn sizes_of_prefix(&self, caller: &Caller, prefix: Vec<u8>) -> Result<(Summary, Children), Error> {
+    pub(crate) async fn sizes_of_prefix(&self, caller: &Caller, prefix: Vec<u8>) -> Result<(Summary, Children), Error> {
         let first_key = if prefix.is_empty() { &[0][..] } else { &prefix };
         let may_read = |access: actd_store::auth::Access| access.check_read(first_key, &prefix_end(&prefix));
         let view = self.replica.checked_view(caller, true, may_read).await?;

@@ -37,7 +37,7 @@ const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of one attempt to renew a lease on this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RenewalOutcome {
+pub(crate) enum RenewalOutcome {
     /// The lease was renewed. Its time to live is this number of seconds.
     Ttl(i64),
     /// The lease actor has not received the lease or the change of leadership yet (H-38), or this member no longer
@@ -75,7 +75,7 @@ impl Leases {
     }
 
     /// Returns the committed entries that are not applied yet, if renewals cannot be answered without them.
-    pub fn backlog_of_renewals(&self) -> Option<Backlog> {
+    pub(crate) fn backlog_of_renewals(&self) -> Option<Backlog> {
         let (applied, commit) = (self.replica.view.load().applied_index, self.replica.raft_status.read().commit);
         let needs_applier =
             !self.replica.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
@@ -145,7 +145,7 @@ impl Leases {
 
     /// Renews a lease if this member leads. If the lease has expired, waits up to `revocation_wait` until it is
     /// revoked. Fails with [`request::Error::LeaseNotFound`] if the lease does not exist or was revoked.
-    pub async fn renew_lease_here(
+    pub(crate) async fn renew_lease_here(
         &self,
         caller: &Caller,
         id: i64,
@@ -306,7 +306,7 @@ impl Leases {
     /// Like [`Self::lease_time_to_live`], but only for the leader, and checks no permissions. Fails with
     /// [`request::Error::LeaseNotFound`] if the lease does not exist, and with [`request::Error::LeaderChanged`] if
     /// this member does not lead (L-23).
-    pub async fn time_to_live_here(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
+    pub(crate) async fn time_to_live_here(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
         self.wait_until_applied().await?;
         let deadline = Instant::now() + APPLY_TIMEOUT;
         loop {

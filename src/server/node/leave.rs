@@ -47,7 +47,7 @@ impl Drop for ClearOnDrop<'_> {
 
 impl Membership {
     /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).
-    pub async fn hand_over_leadership(&self) {
+    pub(crate) async fn hand_over_leadership(&self) {
         self.replica.is_stopping.store(true, Relaxed);
         self.hand_over_within(self.replica.settings.request_timeout).await;
     }

@@ -8,13 +8,13 @@ use super::proposal_window::ProposalWindow;
 
 /// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
 /// twice as high, so that new entries can still be written to the log in that case.
-pub const PROPOSALS_MAX: usize = 10_000;
+pub(crate) const PROPOSALS_MAX: usize = 10_000;
 /// Limit on the total size of unfinished proposals. It allows about 40 requests of the maximum size, or 10,000 requests
 /// of 6 KiB.
-pub const PROPOSAL_BYTES_MAX: usize = 64 << 20;
+pub(crate) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
 /// The limit is high, because each read needs little memory.
-pub const READS_MAX: usize = 20_000;
+pub(crate) const READS_MAX: usize = 20_000;
 /// Limit on the memory for responses that are sent in pieces. Each piece has up to 1 MiB.
 const ANSWER_PIECES_BYTES_MAX: usize = 64 << 20;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
@@ -57,7 +57,7 @@ pub struct Limits {
 }
 
 /// Returns the part of the memory for clients that long responses can use while they are read as a whole.
-pub fn whole_answers_bytes(client_memory_max: usize) -> usize {
+pub(crate) fn whole_answers_bytes(client_memory_max: usize) -> usize {
     WHOLE_ANSWERS_BYTES_MAX.min(client_memory_max / 4)
 }
 

@@ -201,7 +201,7 @@ impl Maintenance {
 
     /// Returns the hash of all data up to `revision`, and the view from which the hash was computed. Clients and other
     /// members compare these hashes. `threads` limits how many hashes are computed at once.
-    pub async fn hash_kv_at(&self, threads: &Gate, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
+    pub(crate) async fn hash_kv_at(&self, threads: &Gate, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
         let view = self.replica.view.load_full();
         if let Some(saved) = view.kv.hashes.find_by_revision(revision) {
             return Ok((view, saved));
@@ -220,7 +220,7 @@ impl Maintenance {
 
     /// Like [`Self::hash_kv_at`], but slowly, so that clients do not notice it. Never returns the saved hash of a
     /// compaction, because not all members have it, and a new hash of the same data can differ from it.
-    pub async fn hash_kv_slowly(&self, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
+    pub(crate) async fn hash_kv_slowly(&self, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
         let replica = self.replica.clone();
         let scan = move || {
             threads::lower_priority();

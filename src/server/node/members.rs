@@ -247,7 +247,7 @@ impl Membership {
     }
 
     /// Proposes a step of a replacement. Raft rejects the proposal if this member no longer leads in `term`.
-    pub async fn change_as_leader(&self, term: u64, change: Change) -> Result<(), Error> {
+    pub(crate) async fn change_as_leader(&self, term: u64, change: Change) -> Result<(), Error> {
         let is_promotion = matches!(change, Change::Promote(_));
         self.replica.change_members_as_leader(term, change).await?;
         self.replica.metrics.promotions.increment(u64::from(is_promotion));
@@ -255,13 +255,13 @@ impl Membership {
     }
 
     /// Promotes the learner `id`, at its own request. Fails if this member does not lead.
-    pub async fn promote_caller(&self, id: u64) -> Result<Members, Error> {
+    pub(crate) async fn promote_caller(&self, id: u64) -> Result<Members, Error> {
         self.promote_and_count(&Caller::MEMBER, id).await
     }
 
     /// Asks the other members how they are now. The result lacks those that do not respond. A connection proves less: it stays
     /// open for seconds after a machine has failed.
-    pub async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
+    pub(crate) async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
         let others: Vec<_> = others.collect();

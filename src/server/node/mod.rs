@@ -11,16 +11,16 @@
 //! `server`.
 
 mod audit;
-pub mod blame;
+pub(crate) mod blame;
 mod caller;
 mod error;
 mod health;
 mod key_sizes;
 mod kv;
 mod leader;
-pub mod lease;
+pub(crate) mod lease;
 mod leave;
-pub mod limits;
+pub(crate) mod limits;
 mod maintenance;
 mod members;
 mod pending_write;
@@ -30,12 +30,12 @@ mod propose;
 mod read;
 pub mod recipes;
 mod replica;
-pub mod span_attributes;
+pub(crate) mod span_attributes;
 #[cfg(test)]
-pub mod test_support;
+pub(crate) mod test_support;
 mod users;
-pub mod v2;
-pub mod validate;
+pub(crate) mod v2;
+pub(crate) mod validate;
 mod versions;
 mod watches;
 

@@ -34,34 +34,34 @@ struct Notes {
 }
 
 impl<'a> PendingWrite<'a> {
-    pub fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
+    pub(crate) fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
         let mut write = Self::with_event(replica, caller, || audit::describe(request));
         write.notes.revokes_keys = matches!(request, Request::LeaseRevoke(_)).then(Arc::default);
         write
     }
 
     /// `event` is called only if there is an audit log.
-    pub fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
+    pub(crate) fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
         let event = replica.accounts.has_audit_log().then(event).flatten();
         let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
         Self { replica, caller, notes: Notes { event, revokes_keys: None }, answer: None }
     }
 
     /// Creates the channel for the answer to the request.
-    pub fn reply_channel(&self, permit: Permit) -> (ReplySender, oneshot::Receiver<Outcome>) {
+    pub(crate) fn reply_channel(&self, permit: Permit) -> (ReplySender, oneshot::Receiver<Outcome>) {
         let (mut reply, answer) = self.caller.reply_channel(permit);
         reply.has_changed_keys.clone_from(&self.notes.revokes_keys);
         (reply, answer)
     }
 
     /// Waits for the answer to the request, which was proposed.
-    pub async fn wait(&mut self, answer: oneshot::Receiver<Outcome>) -> Outcome {
+    pub(crate) async fn wait(&mut self, answer: oneshot::Receiver<Outcome>) -> Outcome {
         let outcome = self.answer.insert(answer).await;
         self.answer = None;
         outcome.unwrap_or(Err(request::Error::Stopped))
     }
 
-    pub fn finish(self, outcome: &mut Result<Response, Error>) {
+    pub(crate) fn finish(self, outcome: &mut Result<Response, Error>) {
         self.notes.record(&self.replica.accounts, self.caller, outcome);
     }
 }

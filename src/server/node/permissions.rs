@@ -83,18 +83,18 @@ impl Replica {
     }
 
     /// Fails if authentication is enabled and the caller is anonymous. Used for calls that every user may make.
-    pub async fn require_user(&self, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn require_user(&self, caller: &Caller) -> Result<(), Error> {
         self.check_permission(caller, |access| access.check_logged_in()).await
     }
 
     /// Fails if authentication is enabled and the caller does not have the role `root`.
-    pub async fn require_root(&self, caller: &Caller) -> Result<(), Error> {
+    pub(crate) async fn require_root(&self, caller: &Caller) -> Result<(), Error> {
         self.check_permission(caller, |access| access.check_root()).await
     }
 
     /// Returns a function that checks whether the caller may watch a range. The function is called again whenever users
     /// or roles change. The watch keeps its user even if the token of the user expires.
-    pub async fn watch_permission(&self, caller: &Caller) -> MayRead {
+    pub(crate) async fn watch_permission(&self, caller: &Caller) -> MayRead {
         let named = |name| User::Named { name, revision: None };
         let user = match self.user(caller).await {
             Ok(User::Member) => User::Member,
@@ -106,7 +106,7 @@ impl Replica {
     }
 
     /// Fails if the caller lacks the permission to watch the range from `key` to `range_end`.
-    pub async fn check_watch(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+    pub(crate) async fn check_watch(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         self.check_permission(caller, |access| access.check_read(key, range_end)).await
     }
 
@@ -115,7 +115,7 @@ impl Replica {
     }
 
     /// Returns a view for a read, like [`Self::view_for`]. Fails if `check` finds that the caller lacks the permission.
-    pub async fn checked_view(
+    pub(crate) async fn checked_view(
         &self,
         caller: &Caller,
         serializable: bool,

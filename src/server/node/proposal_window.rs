@@ -55,7 +55,7 @@ impl ProposalWindow {
     }
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
-    pub fn note_request(&self, caller: &Caller) {
+    pub(crate) fn note_request(&self, caller: &Caller) {
         if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
             && self.last_owner.load(Relaxed) != owner
         {
@@ -65,13 +65,13 @@ impl ProposalWindow {
     }
 
     /// Notes that a proposal was answered this long after its admission.
-    pub fn note_answer(&self, time: Duration) {
+    pub(crate) fn note_answer(&self, time: Duration) {
         self.answered.fetch_add(1, Relaxed);
         self.answered_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
     }
 
     /// Adapts the window to the load. Must run about ten times a second while the member is busy.
-    pub fn adapt(&self) {
+    pub(crate) fn adapt(&self) {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
         let sample = Sample {
             is_full: self.gate.waiting() > 0,

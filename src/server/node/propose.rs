@@ -33,7 +33,7 @@ impl Replica {
 
     /// Proposes a request that this member has created as the leader of `term`. Raft rejects the proposal if this
     /// member no longer leads in that term (H-40).
-    pub async fn propose_as_leader<R: Replicated + Into<Request>>(
+    pub(crate) async fn propose_as_leader<R: Replicated + Into<Request>>(
         &self,
         term: u64,
         request: R,
@@ -44,7 +44,7 @@ impl Replica {
     /// Proposes a request in a format that all members can read. `oldest_release` is the oldest release that any member
     /// could be running now. If `required_leader_term` is set, raft rejects the proposal unless this member leads in
     /// that term.
-    pub async fn propose_readable_by<R: Replicated + Into<Request>>(
+    pub(crate) async fn propose_readable_by<R: Replicated + Into<Request>>(
         &self,
         oldest_release: Version,
         required_leader_term: Option<u64>,
@@ -57,7 +57,7 @@ impl Replica {
     /// Passes a proposal to raft and returns without waiting for the result. All later proposals follow this one in the
     /// log. Fails if too many proposals are in progress. Raft rejects the proposal if this member no longer leads in
     /// `term`.
-    pub fn propose_without_waiting(&self, term: u64, request: impl Into<Request>) -> Result<(), Error> {
+    pub(crate) fn propose_without_waiting(&self, term: u64, request: impl Into<Request>) -> Result<(), Error> {
         let logged = self.logged_request(&root_user(), request.into());
         let (id, data) = (logged.header.id, Bytes::from(logged.encode(Version::RELEASE_3_5)));
         let permit = self.limits.proposals.try_enter_ahead_of_queue(data.len());

@@ -22,7 +22,7 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 impl Replica {
     /// Returns the view for a range request. For a serializable request, this is the newest view of this member. For a
     /// linearizable request, the view contains all writes that were acknowledged before the call.
-    pub async fn view_for(&self, caller: &Caller, serializable: bool) -> Result<Arc<View>, Error> {
+    pub(crate) async fn view_for(&self, caller: &Caller, serializable: bool) -> Result<Arc<View>, Error> {
         if serializable {
             Ok(self.view.load_full())
         } else if self.raft_status.read().is_learner {
@@ -33,7 +33,7 @@ impl Replica {
     }
 
     /// Returns a view that contains all writes that were acknowledged before the call (D-8).
-    pub async fn linearizable_view(&self, caller: &Caller) -> Result<Arc<View>, Error> {
+    pub(crate) async fn linearizable_view(&self, caller: &Caller) -> Result<Arc<View>, Error> {
         let view = self.view.load_full();
         if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
             return Ok(view);
@@ -69,7 +69,7 @@ impl Replica {
 
     /// Returns whether this member applies all writes that were acknowledged before the call, within `timeout`. Unlike
     /// [`Self::linearizable_view`], this does not count as a read in the metrics.
-    pub async fn catches_up_within(&self, timeout: Duration) -> bool {
+    pub(crate) async fn catches_up_within(&self, timeout: Duration) -> bool {
         let view = self.view.load_full();
         if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
             return true;

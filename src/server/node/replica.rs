@@ -122,7 +122,7 @@ impl Replica {
         &self.backup
     }
 
-    pub fn member_connections(&self) -> &Arc<dyn MemberConnections> {
+    pub(crate) fn member_connections(&self) -> &Arc<dyn MemberConnections> {
         &self.member_connections
     }
 
@@ -139,19 +139,19 @@ impl Replica {
         &self.raft
     }
 
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.monitor.health().is_disk_full
     }
 
     /// Returns a copy of raft's state. Fails if raft has stopped.
-    pub async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
+    pub(crate) async fn inspect_raft(&self) -> Result<raft::Inspection, Error> {
         let (answer, inspected) = tokio::sync::oneshot::channel();
         self.raft.control(raft::Control::Inspect(answer));
         Ok(inspected.await.map_err(|_| request::Error::Stopped)?)
     }
 
     /// Returns false if raft still runs at `deadline`.
-    pub async fn stop_raft(&self, deadline: Instant) -> bool {
+    pub(crate) async fn stop_raft(&self, deadline: Instant) -> bool {
         stop_actor(&self.raft, raft::Control::Stop, deadline).await
     }
 
@@ -166,7 +166,7 @@ impl Replica {
         }
     }
 
-    pub fn header_of(&self, view: &View) -> ResponseHeader {
+    pub(crate) fn header_of(&self, view: &View) -> ResponseHeader {
         self.header(view.kv.revision, self.raft_status.read().term)
     }
 
@@ -201,7 +201,7 @@ impl Replica {
     }
 
     /// Returns whether writes of this member's clients are in progress.
-    pub fn has_proposals(&self) -> bool {
+    pub(crate) fn has_proposals(&self) -> bool {
         self.limits.proposals.slot_usage().0 > 0
     }
 

@@ -7,7 +7,7 @@ use opentelemetry::KeyValue;
 use crate::telemetry::spans::text_attribute;
 
 /// Returns the name and the attributes of the span for a request in the log. Returns `None` if it has no span.
-pub fn logged(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
+pub(crate) fn logged(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
     match request {
         Request::Put(put) => Some(("put", vec![text_attribute("key", &put.key)])),
         Request::Txn(request) => Some(("txn", txn(request))),
@@ -51,14 +51,14 @@ pub fn logged(request: &Request) -> Option<(&'static str, Vec<KeyValue>)> {
 }
 
 /// Returns the attributes of the span for a range request.
-pub fn range(request: &RangeRequest) -> Vec<KeyValue> {
+pub(crate) fn range(request: &RangeRequest) -> Vec<KeyValue> {
     let mut attributes = range_stream(request);
     attributes.push(KeyValue::new("keys_only", request.keys_only));
     attributes
 }
 
 /// Returns the attributes of the span for a range request whose response is a stream.
-pub fn range_stream(request: &RangeRequest) -> Vec<KeyValue> {
+pub(crate) fn range_stream(request: &RangeRequest) -> Vec<KeyValue> {
     vec![
         text_attribute("range_begin", &request.key),
         text_attribute("range_end", &request.range_end),
@@ -69,7 +69,7 @@ pub fn range_stream(request: &RangeRequest) -> Vec<KeyValue> {
 }
 
 /// Returns the attributes of the span for a transaction.
-pub fn txn(request: &TxnRequest) -> Vec<KeyValue> {
+pub(crate) fn txn(request: &TxnRequest) -> Vec<KeyValue> {
     let compare_key = request.compare.iter().map(|compare| &compare.key[..]).find(|key| !key.is_empty());
     let success_key = request.success.iter().map(key).find(|key| !key.is_empty());
     let lease = request.success.iter().find_map(|operation| match &operation.request {

@@ -34,7 +34,7 @@ impl MemberConnections for NoConnections {
 }
 
 /// Creates a node, and returns it with the inbox that receives its messages to raft.
-pub fn test_node(dir: &Path) -> (Node, RaftInbox) {
+pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
     let storage = Arc::new(CurrentStore::new(FjallStorage::create(dir, &Options::default()).unwrap()));
     let settings = apply::Settings {
         member_id: 1,

@@ -107,7 +107,7 @@ impl Users {
     }
 
     /// Checks name and password of a caller that has no token. Fails if the user does not have the role `root`.
-    pub async fn require_root_password(&self, caller: &Caller, name: &str, password: &str) -> Result<(), Error> {
+    pub(crate) async fn require_root_password(&self, caller: &Caller, name: &str, password: &str) -> Result<(), Error> {
         let view = self.replica.view.load_full();
         self.check_password(caller, &view.auth, name, password).await?;
         let user = User::Named { name: name.into(), revision: None };

@@ -22,7 +22,7 @@ const V2_SUPPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current time in Unix nanoseconds.
 #[allow(clippy::disallowed_methods)] // the applier does not read this clock, but uses the time in the log entry
-pub fn unix_nanos() -> i64 {
+pub(crate) fn unix_nanos() -> i64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
 }
@@ -41,13 +41,13 @@ pub struct Counts {
 }
 
 impl Counts {
-    pub fn count_get(&self, succeeded: bool, recursive: bool) {
+    pub(crate) fn count_get(&self, succeeded: bool, recursive: bool) {
         self.recursive_gets.fetch_add(u64::from(recursive), Relaxed);
         if succeeded { &self.gets } else { &self.gets_failed }.fetch_add(1, Relaxed);
     }
 
     /// Counts a watcher until the returned value is dropped.
-    pub fn count_watch(&self) -> impl Sized + Send + use<> {
+    pub(crate) fn count_watch(&self) -> impl Sized + Send + use<> {
         struct WatcherGuard(Arc<AtomicU64>);
         impl Drop for WatcherGuard {
             fn drop(&mut self) {
@@ -116,7 +116,7 @@ impl V2Keys {
     }
 
     /// Returns whether a member can apply requests for v2 keys, or `None` if it does not answer.
-    pub async fn is_supported_by(&self, member: &Member) -> Option<bool> {
+    pub(crate) async fn is_supported_by(&self, member: &Member) -> Option<bool> {
         let ask = |url| self.replica.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT);
         ask_member(&member.peer_urls, ask).await.ok()
     }

@@ -12,7 +12,7 @@ use actd_store::mvcc::{KeyRange, KeySet};
 use super::Invalid;
 
 /// Checks a range request (KV-10).
-pub fn range(req: &RangeRequest) -> Result<(), Invalid> {
+pub(crate) fn range(req: &RangeRequest) -> Result<(), Invalid> {
     if req.key.is_empty() {
         return Err(Invalid::EmptyKey);
     }
@@ -25,7 +25,7 @@ pub fn range(req: &RangeRequest) -> Result<(), Invalid> {
 
 /// Checks a range request whose response is a stream. Filters by revision are not allowed, and the only allowed order
 /// is by ascending key (KV-30). A sort target without a sort order is accepted (KV-38).
-pub fn range_stream(req: &RangeRequest) -> Result<(), Invalid> {
+pub(crate) fn range_stream(req: &RangeRequest) -> Result<(), Invalid> {
     if !matches!((req.sort_order(), req.sort_target()), (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key)) {
         return Err(Invalid::StreamOrder);
     }
@@ -37,7 +37,7 @@ pub fn range_stream(req: &RangeRequest) -> Result<(), Invalid> {
 }
 
 /// Checks a put (KV-41).
-pub fn put(req: &PutRequest) -> Result<(), Invalid> {
+pub(crate) fn put(req: &PutRequest) -> Result<(), Invalid> {
     if req.key.is_empty() {
         return Err(Invalid::EmptyKey);
     }
@@ -50,12 +50,12 @@ pub fn put(req: &PutRequest) -> Result<(), Invalid> {
     Ok(())
 }
 
-pub fn delete_range(req: &DeleteRangeRequest) -> Result<(), Invalid> {
+pub(crate) fn delete_range(req: &DeleteRangeRequest) -> Result<(), Invalid> {
     if req.key.is_empty() { Err(Invalid::EmptyKey) } else { Ok(()) }
 }
 
 /// Checks a transaction, including the keys of all its operations.
-pub fn txn(req: &TxnRequest, max_ops: usize) -> Result<(), Invalid> {
+pub(crate) fn txn(req: &TxnRequest, max_ops: usize) -> Result<(), Invalid> {
     txn_operations(req, max_ops)?;
     // Check for duplicate keys last, because other errors take precedence.
     WrittenKeys::of(&req.success)?;

@@ -21,7 +21,7 @@ impl Membership {
 
     /// Returns the release that each member reports, without its patch number. The list begins with this member. It
     /// contains `None` for a member that does not respond.
-    pub async fn reported_releases(&self) -> Vec<Option<Version>> {
+    pub(crate) async fn reported_releases(&self) -> Vec<Option<Version>> {
         self.request_releases(self.reported_release(), |versions| &versions.reported_release).await
     }
 
@@ -42,7 +42,7 @@ impl Membership {
     /// Returns the oldest release that any member could be running now. Requests are written into the log in a format
     /// that this release can read. From cluster version 3.5 on, returns the cluster version without asking the members,
     /// because all of them can read the current format.
-    pub async fn oldest_release(&self) -> Version {
+    pub(crate) async fn oldest_release(&self) -> Version {
         match self.replica.view.load().members.cluster_version() {
             Some(version) if version >= Version::RELEASE_3_5 => version,
             version => upgrade::lowest_possible_release(&self.reported_releases().await, version),
@@ -51,7 +51,7 @@ impl Membership {
 
     /// Sets the cluster version if it must change. Raft rejects the proposal if this member no longer leads in `term`
     /// (H-40).
-    pub async fn update_cluster_version(&self, term: u64) -> Result<(), Error> {
+    pub(crate) async fn update_cluster_version(&self, term: u64) -> Result<(), Error> {
         let releases = self.reported_releases().await;
         let target = self.replica.view.load().members.downgrade().target();
         self.set_cluster_version(&releases, target, Some(term)).await
@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// Proposes `version` in a format that `oldest_release` can read.
-    pub async fn propose_cluster_version(
+    pub(crate) async fn propose_cluster_version(
         &self,
         version: Version,
         oldest_release: Version,

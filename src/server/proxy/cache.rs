@@ -16,7 +16,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 const LIFETIME_SECONDS_MAX: u64 = 60;
 
 #[derive(Debug, Default)]
-pub struct Cache {
+pub(crate) struct Cache {
     /// The cached responses by their id, which is the encoded request.
     responses: HashMap<Bytes, CachedResponse>,
     /// Incremented by each use of the cache, to find the least recently used response.
@@ -53,13 +53,13 @@ fn ranges_overlap(a: (&[u8], &[u8]), b: (&[u8], &[u8])) -> bool {
 }
 
 impl Cache {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.responses.len()
     }
 
     /// Returns the cached response to a read. `id` is the encoded request. `now` is the time in seconds since the proxy
     /// started.
-    pub fn get(&mut self, id: &Bytes, now: u64) -> Option<RangeResponse> {
+    pub(crate) fn get(&mut self, id: &Bytes, now: u64) -> Option<RangeResponse> {
         self.use_counter += 1;
         let cached = self.responses.get_mut(id).filter(|cached| now < cached.read_at + LIFETIME_SECONDS_MAX)?;
         cached.last_use = self.use_counter;
@@ -68,7 +68,7 @@ impl Cache {
 
     /// Caches a response. `read_at` and `write_count` are the time and the number of writes when the read began. If
     /// there have been writes since, the response may be outdated, and is not cached.
-    pub fn insert(
+    pub(crate) fn insert(
         &mut self,
         id: Bytes,
         (read_at, write_count): (u64, u64),
@@ -91,20 +91,20 @@ impl Cache {
     }
 
     /// Removes all responses. Needed when users or permissions have changed, or when the changed keys are unknown.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.write_count += 1;
         self.responses.clear();
     }
 
     /// Removes the responses that are outdated after a write to this range.
-    pub fn on_write(&mut self, key: &[u8], end: &[u8]) {
+    pub(crate) fn on_write(&mut self, key: &[u8], end: &[u8]) {
         self.write_count += 1;
         self.responses
             .retain(|_, cached| cached.revision > 0 || !ranges_overlap((&cached.key, &cached.end), (key, end)));
     }
 
     /// Removes the responses to reads of revisions that no longer exist after a compaction.
-    pub fn on_compaction(&mut self, revision: i64) {
+    pub(crate) fn on_compaction(&mut self, revision: i64) {
         self.write_count += 1;
         self.responses.retain(|_, cached| cached.revision == 0 || cached.revision >= revision);
     }

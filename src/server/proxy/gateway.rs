@@ -27,7 +27,7 @@ use super::{CommonFlags, start_log};
 /// name, which takes long if a name server does not answer.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub static START: Command = Command::new("start", "Starts the gateway").local(|| Task::with_flags(start));
+pub(crate) static START: Command = Command::new("start", "Starts the gateway").local(|| Task::with_flags(start));
 
 #[derive(Args)]
 struct Flags {

@@ -51,7 +51,7 @@ use crate::{
     },
 };
 
-pub static START: Command = Command::new("start", "Starts the gRPC proxy").local(|| Task::with_flags(start));
+pub(crate) static START: Command = Command::new("start", "Starts the gRPC proxy").local(|| Task::with_flags(start));
 
 #[derive(Args)]
 struct Flags {
@@ -153,7 +153,7 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that all calls share.
 #[derive(Clone)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     client: Client,
     pub reads: Arc<ReadCache>,
     pub watch_groups: Arc<WatchGroups>,
@@ -166,7 +166,7 @@ pub struct Proxy {
 impl Proxy {
     /// Returns a client that sends the caller's auth token to the cluster. Also returns the token, which is empty if
     /// the caller has none.
-    pub fn client_for<T>(&self, request: &tonic::Request<T>) -> (Client, Vec<u8>) {
+    pub(crate) fn client_for<T>(&self, request: &tonic::Request<T>) -> (Client, Vec<u8>) {
         let found: Option<&AsciiMetadataValue> =
             ["token", "authorization"].into_iter().find_map(|name| request.metadata().get(name));
         let token = found.map(|token| token.as_bytes().to_vec()).unwrap_or_default();

@@ -26,7 +26,7 @@ use super::{cache::Cache, grpc::Proxy};
 /// The cached reads. They are protected by a mutex and not by an actor, because a message to an actor would take longer
 /// than the lookup.
 #[derive(Debug)]
-pub struct ReadCache {
+pub(crate) struct ReadCache {
     cache: Mutex<Cache>,
     started: Instant,
     pub hits: AtomicU64,
@@ -46,7 +46,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Executes a write, then calls `invalidate` to remove outdated reads from the cache. Calls `invalidate` even after an
 /// error, because the write may have been executed.
-pub async fn write_and_invalidate<T: Send + 'static, E: Into<Status> + Send + 'static>(
+pub(crate) async fn write_and_invalidate<T: Send + 'static, E: Into<Status> + Send + 'static>(
     reads: &Arc<ReadCache>,
     write: impl Future<Output = Result<T, E>> + Send + 'static,
     invalidate: impl FnOnce(&mut Cache) + Send + 'static,
@@ -64,7 +64,7 @@ pub async fn write_and_invalidate<T: Send + 'static, E: Into<Status> + Send + 's
 }
 
 /// Removes all cached reads when it is dropped: at the end of a call, or when the client disconnects.
-pub struct ClearOnDrop(pub Arc<ReadCache>);
+pub(crate) struct ClearOnDrop(pub Arc<ReadCache>);
 
 impl Drop for ClearOnDrop {
     fn drop(&mut self) {
@@ -77,7 +77,7 @@ impl ReadCache {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.cache().len()
     }
 

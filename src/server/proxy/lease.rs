@@ -29,7 +29,7 @@ type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
 /// A request to the actor that renews leases. Requests for the same lease are combined only if they have the same
 /// token, because the cluster checks the permissions of each user.
-pub struct Renewal {
+pub(crate) struct Renewal {
     client: Client,
     token: Vec<u8>,
     id: i64,
@@ -37,7 +37,7 @@ pub struct Renewal {
 }
 
 /// Starts the actor that renews leases. Returns the sender for its inbox.
-pub fn start_renewer() -> mpsc::Sender<Renewal> {
+pub(crate) fn start_renewer() -> mpsc::Sender<Renewal> {
     let (requests, mut queue) = mpsc::channel::<Renewal>(1024);
     spawn_task(async move {
         let mut pending_replies: HashMap<(i64, Vec<u8>), Vec<oneshot::Sender<RenewalResult>>> = HashMap::new();

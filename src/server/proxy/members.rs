@@ -22,7 +22,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The proxies that clients see in the member list.
 #[derive(Debug)]
-pub struct ListedProxies {
+pub(crate) struct ListedProxies {
     /// The address of this proxy in the member list. If it is empty, clients see the real members.
     pub advertised_address: String,
     /// The host name of this machine. It is the name of this proxy in the member list.
@@ -60,7 +60,7 @@ impl ListedProxies {
 
 /// Registers this proxy with a key below `prefix`. Registers it again after an error, and when the registration has
 /// expired.
-pub async fn register(client: Client, prefix: String, address: String, host: String, ttl: Duration) {
+pub(crate) async fn register(client: Client, prefix: String, address: String, host: String, ttl: Duration) {
     let metadata = json!({ "name": host }).to_string();
     let value = json!({ "Op": 0, "Addr": address, "Metadata": metadata }).to_string();
     loop {

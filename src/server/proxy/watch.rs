@@ -149,7 +149,7 @@ impl Drop for SharedWatch {
 
 /// The groups of all topics, and metrics about shared watches.
 #[derive(Debug, Default)]
-pub struct WatchGroups {
+pub(crate) struct WatchGroups {
     /// The inbox of each group.
     inboxes: Mutex<HashMap<Topic, mpsc::UnboundedSender<Message>>>,
     next_number: AtomicU64,

@@ -285,7 +285,7 @@ impl Metrics {
 
     /// Sorts the samples of the exporter's histograms into buckets. Call this every few seconds, because the exporter
     /// keeps all samples in memory until then.
-    pub fn run_upkeep(&self) {
+    pub(crate) fn run_upkeep(&self) {
         self.handles.run_upkeep();
         self.store.run_upkeep();
         self.replica.run_upkeep();

@@ -2,7 +2,7 @@
 
 mod metrics;
 mod rpcs;
-pub mod spans;
+pub(crate) mod spans;
 
 pub use metrics::{Metrics, Readings};
 pub use rpcs::{MethodMetrics, Traffic};

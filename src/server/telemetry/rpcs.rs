@@ -94,11 +94,11 @@ impl Rpcs {
     }
 
     /// Returns the index of the method with this path, for example `/etcdserverpb.KV/Put`.
-    pub fn method_index(&self, path: &str) -> Option<usize> {
+    pub(crate) fn method_index(&self, path: &str) -> Option<usize> {
         self.by_path.get(path).copied()
     }
 
-    pub fn method_metrics(&self, index: usize) -> &MethodMetrics {
+    pub(crate) fn method_metrics(&self, index: usize) -> &MethodMetrics {
         let (method, metrics) = &self.methods[index];
         metrics.get_or_init(|| {
             let labels =
@@ -128,11 +128,11 @@ impl Rpcs {
 }
 
 impl MethodMetrics {
-    pub fn is_stream(&self) -> bool {
+    pub(crate) fn is_stream(&self) -> bool {
         self.kind != "unary"
     }
 
-    pub fn record_completion(&self, code: tonic::Code, duration: Duration) {
+    pub(crate) fn record_completion(&self, code: tonic::Code, duration: Duration) {
         self.handled[code as usize].increment(1);
         if let Some(times) = &self.times {
             times.record(duration);
@@ -167,7 +167,7 @@ impl CallsByClientVersion {
         Self { requests: requests.clone(), counters: [const { OnceLock::new() }; LABEL_SETS_MAX] }
     }
 
-    pub fn count_call(&self, version: &str, is_stream: bool) {
+    pub(crate) fn count_call(&self, version: &str, is_stream: bool) {
         for (n, slot) in self.counters.iter().enumerate() {
             let (name, counts_streams, count) = slot.get_or_init(|| {
                 let kind = if is_stream { "stream" } else { "unary" };

@@ -94,7 +94,7 @@ impl Tracing {
 
     /// Begins the span of a call, or returns an empty span if the call is not traced. If `headers` identify a span of
     /// the client, the client's span becomes the parent.
-    pub fn begin_call(&self, path: &str, headers: &HeaderMap, server: Option<SocketAddr>) -> Span {
+    pub(crate) fn begin_call(&self, path: &str, headers: &HeaderMap, server: Option<SocketAddr>) -> Span {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(headers));
         let method = path.trim_start_matches('/').to_owned();
         let builder = SpanBuilder::from_name(method.clone()).with_kind(SpanKind::Server);
@@ -154,7 +154,7 @@ impl Span {
     }
 
     /// Ends the span of a call. The spans of its steps can end later.
-    pub fn end_call(&self, code: Code, message: &str) {
+    pub(crate) fn end_call(&self, code: Code, message: &str) {
         let Some((context, _)) = self.0.as_deref() else { return };
         let span = context.span();
         // These codes are failures of the server. All other codes mean success or an error of the client.
@@ -173,7 +173,7 @@ impl Span {
 }
 
 /// Creates an attribute from bytes that a client has sent. They can be long, and might not be valid UTF-8.
-pub fn text_attribute(name: &'static str, value: &[u8]) -> KeyValue {
+pub(crate) fn text_attribute(name: &'static str, value: &[u8]) -> KeyValue {
     KeyValue::new(name, String::from_utf8_lossy(&value[..value.len().min(TEXT_BYTES_MAX)]).into_owned())
 }
 

@@ -149,7 +149,7 @@ fn path_of(request: &v2::Request) -> Path {
     Path::new(request.path.strip_prefix(v2::CLIENT_KEYS_PREFIX).unwrap_or(&request.path))
 }
 
-pub fn error(e: &Error) -> Response {
+pub(crate) fn error(e: &Error) -> Response {
     let body = ErrorJson { code: e.code as u16, message: e.code.message(), cause: &e.cause, index: e.index };
     let mut response = web::ok("application/json", json_line(&body));
     *response.status_mut() = match e.code {
@@ -175,7 +175,7 @@ fn to_v2_error(e: node::Error) -> Error {
     }
 }
 
-pub async fn respond<B>(handler: &Handler, request: &Request<()>, key: &str, body: B) -> http::Response<Body>
+pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, key: &str, body: B) -> http::Response<Body>
 where
     B: http_body::Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,

@@ -54,14 +54,14 @@ fn json_response(status: StatusCode, value: &impl Serialize) -> Response {
     response
 }
 
-pub fn error(status: StatusCode, text: &str) -> Response {
+pub(crate) fn error(status: StatusCode, text: &str) -> Response {
     let mut response = web::ok("application/json", json::to_vec(&json!({ "message": text })));
     *response.status_mut() = status;
     response
 }
 
 /// Handles `/v2/machines`, which lists the client URLs of all members.
-pub fn machines(handler: &Handler, request: &Request<()>) -> Response {
+pub(crate) fn machines(handler: &Handler, request: &Request<()>) -> Response {
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         return web::method_not_allowed("GET,HEAD");
     }
@@ -72,7 +72,7 @@ pub fn machines(handler: &Handler, request: &Request<()>) -> Response {
 }
 
 /// Handles `/v2/members`. `id` is the part of the path after `/v2/members/`.
-pub async fn respond<B>(handler: &Handler, request: &Request<()>, id: &str, body: B) -> Response
+pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, id: &str, body: B) -> Response
 where
     B: http_body::Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,

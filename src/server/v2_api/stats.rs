@@ -15,7 +15,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use super::members::error;
 use crate::{api::Handler, node::Node};
 
-pub fn respond(handler: &Handler, request: &Request<()>, path: &str) -> Response {
+pub(crate) fn respond(handler: &Handler, request: &Request<()>, path: &str) -> Response {
     if request.method() != Method::GET {
         return web::method_not_allowed("GET");
     }

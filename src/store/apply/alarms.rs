@@ -28,7 +28,7 @@ impl Alarms {
     }
 
     /// Raises an alarm. Returns the alarm, even if it was already active.
-    pub fn activate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
+    pub(crate) fn activate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
         if kind == AlarmType::None as i32 {
             return Vec::new();
         }
@@ -39,7 +39,7 @@ impl Alarms {
     }
 
     /// Clears an alarm. Returns the alarm if it was active.
-    pub fn deactivate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
+    pub(crate) fn deactivate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
         if !Arc::make_mut(&mut self.0).remove(&(member, kind)) {
             return Vec::new();
         }

@@ -446,7 +446,7 @@ impl Core {
     }
 
     /// Copies the hashes of compactions from `old_core`. Must be called when this core replaces `old_core`.
-    pub fn inherit_hashes(&mut self, old_core: &Self) {
+    pub(crate) fn inherit_hashes(&mut self, old_core: &Self) {
         self.store.inherit_hashes(&old_core.store);
         if sim::has(Bug::SnapshotKeepsOldUsers) {
             self.auth = old_core.auth.clone();
@@ -455,12 +455,12 @@ impl Core {
 
     /// Returns the answers for all callers that still wait for a compaction. Must be called when another core replaces
     /// this one.
-    pub fn into_answers(self) -> impl Iterator<Item = (ReplySender, Outcome)> {
+    pub(crate) fn into_answers(self) -> impl Iterator<Item = (ReplySender, Outcome)> {
         self.compact_waiters.into_iter()
     }
 
     /// Returns how much of the clean-up after a compaction is done, see [`mvcc::Store::clean_up_progress`].
-    pub fn clean_up_progress(&self) -> f64 {
+    pub(crate) fn clean_up_progress(&self) -> f64 {
         self.store.clean_up_progress()
     }
 
@@ -476,12 +476,12 @@ impl Core {
 
     /// Returns the job that computes the hash of a new compaction. Call this function after [`Self::commit`] has stored
     /// the compaction, and before [`Self::delete_obsolete_rows`].
-    pub fn take_hash_job(&mut self) -> Option<CompactionHashJob> {
+    pub(crate) fn take_hash_job(&mut self) -> Option<CompactionHashJob> {
         self.store.take_hash_job()
     }
 
     /// Stores the hash of a compaction. `hash` is `None` if the job that computes it has failed.
-    pub fn finish_hash_job(&mut self, hash: Option<HashKv>) {
+    pub(crate) fn finish_hash_job(&mut self, hash: Option<HashKv>) {
         self.store.finish_hash_job(hash);
         self.has_new_hash = true;
     }
@@ -500,7 +500,7 @@ impl Core {
     }
 
     /// Like [`Self::commit`]. If `copies_batch` is set, the effects contain the written rows.
-    pub fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
+    pub(crate) fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
         let (mut batch, changes) = self.store.take_batch();
         assert!(
             changes.last().is_none_or(|newest| newest.revision.main == self.store.revision()),

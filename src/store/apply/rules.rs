@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// What a request needs before it may be executed.
-pub struct Needs {
+pub(crate) struct Needs {
     /// Whether the user has the permission. While authentication is disabled, everything is allowed.
     pub permission: Result<(), auth::Error>,
     /// Size that counts towards the quota. While a NOSPACE alarm is active, requests that need space are refused.
@@ -16,7 +16,7 @@ pub struct Needs {
     pub intact_data: bool,
 }
 
-pub fn needs(request: &Request, access: &Access) -> Needs {
+pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
     let data = |permission, bytes| Needs { permission, bytes, intact_data: true };
     let other = |permission| Needs { permission, bytes: 0, intact_data: false };
     match request {

@@ -158,7 +158,7 @@ pub struct PublishedView {
 
 impl PublishedView {
     /// Iterates over the changes in groups. Each group contains all changes of one revision.
-    pub fn changes_by_revision(&self) -> impl Iterator<Item = &[mvcc::change::Change]> {
+    pub(crate) fn changes_by_revision(&self) -> impl Iterator<Item = &[mvcc::change::Change]> {
         self.changes.chunk_by(|a, b| a.revision.main == b.revision.main)
     }
 }

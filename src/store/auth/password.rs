@@ -22,7 +22,7 @@ const BASE64: GeneralPurpose =
 /// Returns the hash to store for a user. Since etcd 3.5, the log contains only the hash, `hash_base64`. Up to etcd 3.4,
 /// the log contains the password itself, and every member hashes it. The salt is then derived from the unique
 /// `request_id`, so that all members get the same hash.
-pub fn stored_hash(password: &str, hash_base64: &str, request_id: u64) -> Result<Bytes, Error> {
+pub(crate) fn stored_hash(password: &str, hash_base64: &str, request_id: u64) -> Result<Bytes, Error> {
     if password.is_empty() || !hash_base64.is_empty() {
         // Like etcd, ignore line breaks.
         let digits: Vec<u8> = hash_base64.bytes().filter(|byte| !b"\r\n".contains(byte)).collect();

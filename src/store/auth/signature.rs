@@ -12,7 +12,7 @@ use aws_lc_rs::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 
 /// Signs and verifies messages with one algorithm and one key.
-pub enum Signer {
+pub(crate) enum Signer {
     Secret(hmac::Key),
     /// Without a private key, it can only verify.
     KeyPair {
@@ -21,7 +21,7 @@ pub enum Signer {
     },
 }
 
-pub enum PrivateKey {
+pub(crate) enum PrivateKey {
     Rsa(RsaKeyPair, &'static RsaSignatureEncoding),
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
@@ -31,7 +31,7 @@ impl Signer {
     /// Creates the signer for a signature algorithm, such as `RS256`. `public` and `private` are the contents of the
     /// key files. A private key alone can sign and verify, a public key alone can only verify. If both are given, they
     /// must belong together. For HMAC, the private key's file contains the secret itself.
-    pub fn new(method: &str, public: Option<&[u8]>, private: Option<&[u8]>) -> Result<Self, String> {
+    pub(crate) fn new(method: &str, public: Option<&[u8]>, private: Option<&[u8]>) -> Result<Self, String> {
         let hmac = |algorithm| {
             let secret = private.filter(|secret| !secret.is_empty());
             let secret = secret.ok_or_else(|| format!("{method} needs a priv-key with the shared secret"))?;
@@ -104,14 +104,14 @@ impl Signer {
     }
 
     /// Signs a message. Returns `None` if there is no private key.
-    pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Secret(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
             Self::KeyPair { private, .. } => private.as_ref()?.sign(message),
         }
     }
 
-    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
             Self::Secret(key) => hmac::verify(key, message, signature).is_ok(),
             Self::KeyPair { public, .. } => public.verify_sig(message, signature).is_ok(),

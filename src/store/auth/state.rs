@@ -89,7 +89,7 @@ impl Auth {
     }
 
     /// Sets the auth revision to 1 at the first start. Does nothing at later starts.
-    pub fn initialize(&mut self, batch: &mut WriteBatch) {
+    pub(crate) fn initialize(&mut self, batch: &mut WriteBatch) {
         if self.revision() == 0 {
             self.bump_revision(batch);
         }
@@ -172,7 +172,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn delete_user(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
+    pub(crate) fn delete_user(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidManagement);
         }
@@ -214,7 +214,11 @@ impl Auth {
         Ok(())
     }
 
-    pub fn revoke_role(&mut self, revoke: &AuthUserRevokeRoleRequest, batch: &mut WriteBatch) -> Result<(), Error> {
+    pub(crate) fn revoke_role(
+        &mut self,
+        revoke: &AuthUserRevokeRoleRequest,
+        batch: &mut WriteBatch,
+    ) -> Result<(), Error> {
         if self.is_enabled() && revoke.name == ROOT && revoke.role == ROOT {
             return Err(Error::InvalidManagement);
         }
@@ -228,7 +232,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn add_role(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
+    pub(crate) fn add_role(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
         check_name_length(name)?;
         if name.is_empty() {
             return Err(Error::RoleEmpty);
@@ -242,7 +246,7 @@ impl Auth {
     }
 
     /// Deletes a role, and revokes it from all users.
-    pub fn delete_role(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
+    pub(crate) fn delete_role(&mut self, name: &str, batch: &mut WriteBatch) -> Result<(), Error> {
         if self.is_enabled() && name == ROOT {
             return Err(Error::InvalidManagement);
         }
@@ -257,7 +261,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn grant_permission(
+    pub(crate) fn grant_permission(
         &mut self,
         grant: &AuthRoleGrantPermissionRequest,
         batch: &mut WriteBatch,
@@ -286,7 +290,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn revoke_permission(
+    pub(crate) fn revoke_permission(
         &mut self,
         revoke: &AuthRoleRevokePermissionRequest,
         batch: &mut WriteBatch,

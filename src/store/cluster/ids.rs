@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY as SHA1};
 
 /// Computes the id of an initial member of a new cluster. `token` is the value of `--initial-cluster-token`.
-pub fn member_id_for_bootstrap(peer_urls: &[String], token: &str) -> u64 {
+pub(crate) fn member_id_for_bootstrap(peer_urls: &[String], token: &str) -> u64 {
     member_id(peer_urls, token)
 }
 

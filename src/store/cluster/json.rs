@@ -26,6 +26,8 @@ pub(super) fn null_if_empty<S: Serializer>(list: &[String], serializer: S) -> Re
 }
 
 /// Deserializes a value. `null` becomes the default value, for example an empty list.
-pub fn empty_if_null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+pub(crate) fn empty_if_null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }

@@ -310,7 +310,7 @@ impl Members {
     }
 
     /// Stores the name and the client URLs that a member has published. Ignores them if the member was removed.
-    pub fn set_attributes(
+    pub(crate) fn set_attributes(
         &mut self,
         request: &membershippb::ClusterMemberAttrSetRequest,
         batch: &mut WriteBatch,

@@ -15,7 +15,7 @@
 //! Code that proposes changes, configures raft or communicates with other members is in other modules.
 
 pub mod bootstrap;
-pub mod conf_change;
+pub(crate) mod conf_change;
 pub mod discovery;
 pub mod first_start;
 pub mod identity;

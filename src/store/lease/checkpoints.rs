@@ -41,15 +41,15 @@ struct CheckpointSchedule {
 }
 
 impl Checkpoints {
-    pub fn new(interval_ms: Option<u64>) -> Self {
+    pub(crate) fn new(interval_ms: Option<u64>) -> Self {
         Self { interval_ms, ..Self::default() }
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::new(self.interval_ms);
     }
 
-    pub fn insert(&mut self, id: i64, ttl_ms: u64, has_checkpoint: bool, now: u64) {
+    pub(crate) fn insert(&mut self, id: i64, ttl_ms: u64, has_checkpoint: bool, now: u64) {
         self.remove(id);
         if has_checkpoint {
             self.checkpointed_leases.insert(id);
@@ -63,7 +63,7 @@ impl Checkpoints {
         }
     }
 
-    pub fn remove(&mut self, id: i64) {
+    pub(crate) fn remove(&mut self, id: i64) {
         self.checkpointed_leases.remove(&id);
         if let Some(schedule) = self.long_leases.remove(&id) {
             self.queue.remove(&(schedule.check_at, id));
@@ -71,12 +71,12 @@ impl Checkpoints {
     }
 
     /// Returns whether the lease `id` needs regular checkpoints.
-    pub fn has_schedule(&self, id: i64) -> bool {
+    pub(crate) fn has_schedule(&self, id: i64) -> bool {
         self.long_leases.contains_key(&id)
     }
 
     /// Must be called when a lease was renewed. Returns whether the lease has a checkpoint that must be cleared.
-    pub fn on_renewed(&mut self, id: i64, now: u64) -> bool {
+    pub(crate) fn on_renewed(&mut self, id: i64, now: u64) -> bool {
         if let Some(schedule) = self.long_leases.get_mut(&id) {
             schedule.last_update = now;
         }
@@ -84,7 +84,7 @@ impl Checkpoints {
     }
 
     /// Returns the time at which [`Self::next_batch`] must be called again.
-    pub fn next_tick_at(&self) -> Option<u64> {
+    pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let check_at = self.queue.first()?.0;
         let limit_reached = self.batches_in_second >= BATCHES_PER_SECOND_MAX && check_at / 1000 <= self.current_second;
         Some(if limit_reached { (self.current_second + 1) * 1000 } else { check_at })
@@ -93,7 +93,7 @@ impl Checkpoints {
     /// Returns the leases for the next checkpoint proposal, with their remaining seconds. The function `remaining`
     /// returns the remaining seconds of a lease. It returns `None` if the lease needs no checkpoint, because it has
     /// expired or still has its full TTL.
-    pub fn next_batch(&mut self, now: u64, remaining: impl Fn(i64) -> Option<i64>) -> Vec<(i64, i64)> {
+    pub(crate) fn next_batch(&mut self, now: u64, remaining: impl Fn(i64) -> Option<i64>) -> Vec<(i64, i64)> {
         let mut batch = Vec::new();
         if self.current_second != now / 1000 {
             (self.current_second, self.batches_in_second) = (now / 1000, 0);

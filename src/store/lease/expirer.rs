@@ -126,13 +126,13 @@ impl Expirer {
 
     /// Sets the maximum number of revocations in flight. The minimum is 1.
     #[cfg(test)]
-    pub fn set_revoking_max(&mut self, max: usize) {
+    pub(crate) fn set_revoking_max(&mut self, max: usize) {
         self.revoking_max = max.max(1);
     }
 
     /// Must be called when this member is the leader and has applied all entries of earlier terms. Gives each lease its
     /// full TTL again. But a lease with a checkpoint gets only the remaining time that the checkpoint contains.
-    pub fn on_became_leader(&mut self, now: u64, leases: &LeaseSet) {
+    pub(crate) fn on_became_leader(&mut self, now: u64, leases: &LeaseSet) {
         self.on_demoted();
         self.is_leader = true;
         let mut deadlines: Vec<(u64, i64)> = Vec::with_capacity(leases.len());
@@ -155,7 +155,7 @@ impl Expirer {
     }
 
     /// Must be called when this member is no longer the leader. Removes all deadlines.
-    pub fn on_demoted(&mut self) {
+    pub(crate) fn on_demoted(&mut self) {
         self.is_leader = false;
         self.timers = HashMap::default();
         self.queue.clear();
@@ -164,7 +164,7 @@ impl Expirer {
     }
 
     /// Must be called when the applier has granted a lease.
-    pub fn on_granted(&mut self, id: i64, ttl: i64, now: u64) {
+    pub(crate) fn on_granted(&mut self, id: i64, ttl: i64, now: u64) {
         // `on_became_leader` has already set a deadline for each lease that was in the view at that time. Keep that
         // deadline: it includes the election timeout, so a new one could be earlier.
         if !self.is_leader || self.timers.contains_key(&id) {
@@ -177,12 +177,12 @@ impl Expirer {
     }
 
     /// Must be called when a lease was revoked, or when its revocation has failed because the lease does not exist.
-    pub fn on_revoked(&mut self, id: i64) {
+    pub(crate) fn on_revoked(&mut self, id: i64) {
         self.remove(id);
     }
 
     /// Renews a lease for a client.
-    pub fn on_renew(&mut self, id: i64, now: u64) -> Renewal {
+    pub(crate) fn on_renew(&mut self, id: i64, now: u64) -> Renewal {
         if !self.is_leader {
             return Renewal::NotLeader;
         }
@@ -204,7 +204,7 @@ impl Expirer {
 
     /// Allows API handlers to renew a lease without calling the expirer. They change `shared_deadline`, which is part
     /// of the lease in the view.
-    pub fn let_handlers_renew(&mut self, id: i64, shared_deadline: Deadline) {
+    pub(crate) fn let_handlers_renew(&mut self, id: i64, shared_deadline: Deadline) {
         // Leases with a checkpoint schedule are excluded. Each renewal delays their next checkpoint, so the expirer
         // must handle their renewals.
         if let Some(timer) = self.timers.get_mut(&id).filter(|_| !self.checkpoints.has_schedule(id)) {
@@ -215,7 +215,7 @@ impl Expirer {
 
     /// Extends all leases that have not been revoked yet. Must be called when this leader could not answer renewals for
     /// `stalled_ms`, so that clients do not lose leases that they could not renew. No lease gets more than its full TTL.
-    pub fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
+    pub(crate) fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
         for timer in self.timers.values_mut().filter(|timer| matches!(timer.state, TimerState::Queued(_))) {
             let deadline = timer.deadline();
             let extended = deadline + stalled_ms;
@@ -228,12 +228,12 @@ impl Expirer {
 
     /// Returns the remaining time of a lease in milliseconds. It is 0 or negative if the lease has expired. Returns
     /// `None` if the lease is unknown or this member is not the leader.
-    pub fn remaining_ms(&self, id: i64, now: u64) -> Option<i64> {
+    pub(crate) fn remaining_ms(&self, id: i64, now: u64) -> Option<i64> {
         self.timers.get(&id).map(|timer| timer.deadline() as i64 - now as i64)
     }
 
     /// Returns the ids of all leases, sorted by remaining time. The list is empty if this member is not the leader.
-    pub fn ids_by_remaining_time(&self) -> Vec<i64> {
+    pub(crate) fn ids_by_remaining_time(&self) -> Vec<i64> {
         let mut leases: Vec<(u64, i64)> = self.timers.iter().map(|(id, timer)| (timer.deadline(), *id)).collect();
         leases.sort_unstable();
         leases.into_iter().map(|(_, id)| id).collect()
@@ -271,7 +271,7 @@ impl Expirer {
 
     /// Returns the checkpoints for the next proposal. Their remaining times are in seconds and rounded up. The list is
     /// empty if no checkpoints are due.
-    pub fn next_checkpoints(&mut self, now: u64) -> Vec<LeaseCheckpoint> {
+    pub(crate) fn next_checkpoints(&mut self, now: u64) -> Vec<LeaseCheckpoint> {
         let timers = &self.timers;
         let remaining = |id: i64| {
             let timer = timers.get(&id)?;
@@ -283,7 +283,7 @@ impl Expirer {
     }
 
     /// Returns the time at which [`Expirer::tick`] and [`Expirer::next_checkpoints`] must be called again.
-    pub fn next_tick_at(&self) -> Option<u64> {
+    pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let retry_at = self.revoking.first().map(|(proposed_at, _)| proposed_at + self.request_timeout_ms);
         let check_at = self.queue.first().map(|(check_at, _)| *check_at);
         let check_at = check_at.filter(|_| self.can_revoke());
@@ -296,7 +296,8 @@ impl Expirer {
     }
 
     /// Returns the number of revocations in flight.
-    pub fn revoking_count(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn revoking_count(&self) -> usize {
         self.revoking.len()
     }
 

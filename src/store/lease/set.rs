@@ -53,7 +53,7 @@ impl LeaseSet {
 
     /// Returns the remaining seconds of a lease at its last checkpoint, or 0 if it has no checkpoint. Returns `None` if
     /// the lease does not exist.
-    pub fn remaining_at_checkpoint(&self, id: i64) -> Option<i64> {
+    pub(crate) fn remaining_at_checkpoint(&self, id: i64) -> Option<i64> {
         self.leases.get(&id).map(|lease| lease.remaining_at_checkpoint)
     }
 

@@ -24,7 +24,7 @@ pub struct Backlog {
 }
 
 #[derive(Default)]
-pub struct Stalls {
+pub(crate) struct Stalls {
     /// The time up to which stalls are counted. 0 before the first check.
     checked_at: u64,
     /// The length of a stall that the actor has not taken yet.
@@ -39,7 +39,7 @@ pub struct Stalls {
 
 impl Stalls {
     /// Must be called regularly. A call that comes late shows a stall.
-    pub fn check(&mut self, now: u64, backlog: Option<Backlog>) {
+    pub(crate) fn check(&mut self, now: u64, backlog: Option<Backlog>) {
         self.count_late_check(now);
         self.expected_pause_ms = 0;
         if self.is_applier_late(now, backlog) {
@@ -50,7 +50,7 @@ impl Stalls {
     }
 
     /// Returns how long this member has stood still, or 0 if there was no stall since the last call.
-    pub fn take(&mut self, now: u64) -> u64 {
+    pub(crate) fn take(&mut self, now: u64) -> u64 {
         self.count_late_check(now);
         std::mem::take(&mut self.unreported_ms)
     }

@@ -56,7 +56,7 @@ impl Leases {
     }
 
     /// Returns the current leases. The applier publishes them as part of a view.
-    pub fn current_set(&self) -> &LeaseSet {
+    pub(crate) fn current_set(&self) -> &LeaseSet {
         &self.set
     }
 
@@ -66,7 +66,7 @@ impl Leases {
     }
 
     /// Like [`Self::grant`], but ignores the minimum TTL of this member.
-    pub fn grant_exactly(&mut self, id: i64, ttl: i64, batch: &mut WriteBatch) -> Result<i64, Error> {
+    pub(crate) fn grant_exactly(&mut self, id: i64, ttl: i64, batch: &mut WriteBatch) -> Result<i64, Error> {
         if ttl > TTL_MAX {
             return Err(Error::TtlTooLarge);
         }

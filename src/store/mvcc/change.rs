@@ -40,7 +40,7 @@ impl Change {
 
     /// Returns the watch event with the previous record of the key, which the function `load` reads. If `load` returns
     /// `None`, the event has no previous record.
-    pub fn event_with_prev<E>(
+    pub(crate) fn event_with_prev<E>(
         &self,
         load: impl FnOnce(Revision) -> Result<Option<RawKeyValue>, E>,
     ) -> Result<&RawEvent, E> {

@@ -46,7 +46,7 @@ impl Row {
 
     /// Returns the row of a new put. `newest` is the newest row of the key so far. If the key does not exist or was
     /// deleted, the put creates it.
-    pub fn put_after(newest: Option<Row>, revision: Revision, bytes: u32) -> Self {
+    pub(crate) fn put_after(newest: Option<Row>, revision: Revision, bytes: u32) -> Self {
         match newest {
             Some(row) if !row.tombstone => Self::put(revision, row.created, row.version + 1, bytes),
             _ => Self::put(revision, revision.main, 1, bytes),
@@ -111,7 +111,7 @@ impl History {
         }
     }
 
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         match &self.0 {
             StoredRows::One { .. } => true,
             StoredRows::Many(chunk) => !chunk.rows.last().expect(NOT_EMPTY).tombstone,
@@ -119,7 +119,7 @@ impl History {
     }
 
     /// Returns the newest row with a main revision up to `revision`.
-    pub fn row_at(&self, revision: i64) -> Option<Row> {
+    pub(crate) fn row_at(&self, revision: i64) -> Option<Row> {
         self.rows_up_to(revision).next()
     }
 
@@ -139,7 +139,7 @@ impl History {
     }
 
     /// Iterates over the rows with a main revision up to `revision`, newest first.
-    pub fn rows_up_to(&self, revision: i64) -> Rows<'_> {
+    pub(crate) fn rows_up_to(&self, revision: i64) -> Rows<'_> {
         match &self.0 {
             StoredRows::One { main, .. } => {
                 Rows { inline_row: (*main <= revision).then(|| self.newest()), chunk: None, rows_left: 0 }
@@ -178,7 +178,7 @@ impl History {
     }
 
     /// Returns whether a compaction at `compact_revision` makes any rows obsolete.
-    pub fn has_obsolete_rows(&self, compact_revision: i64) -> bool {
+    pub(crate) fn has_obsolete_rows(&self, compact_revision: i64) -> bool {
         self.obsolete_revisions(compact_revision).next().is_some()
     }
 
@@ -224,7 +224,7 @@ impl History {
     /// this revision. Also returns `None` if the write at this revision deleted the key and created it again.
     ///
     /// `Index::revisions_in_hash` describes the rule of etcd. The rule here is simpler, but selects the same rows.
-    pub fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
+    pub(crate) fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
         let row = self.row_at(revision).filter(|row| !row.tombstone)?;
         let was_deleted =
             self.rows_up_to(revision).take_while(|row| row.revision.main == revision).any(|row| row.tombstone);
@@ -232,7 +232,7 @@ impl History {
     }
 
     /// Creates a history from its rows in ascending order. There must be at least one row.
-    pub fn from_rows(rows: &[Row]) -> Self {
+    pub(crate) fn from_rows(rows: &[Row]) -> Self {
         debug_assert!(rows.is_sorted_by(|a, b| a.revision < b.revision), "rows must be in ascending order");
         if let [row] = rows {
             return Self::new(*row);

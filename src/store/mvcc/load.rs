@@ -44,12 +44,12 @@ pub(super) struct LoadedState {
 }
 
 impl LoadedState {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { index: Index::default(), sizes: Sizes::EMPTY, newest_revision: 0, lease_by_key: BTreeMap::new() }
     }
 
     /// Adds the size of a row to the total size of the store.
-    pub fn add_size(&mut self, row_bytes: u32) {
+    pub(crate) fn add_size(&mut self, row_bytes: u32) {
         let size = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
         self.sizes.total += size;
         self.sizes.in_use += size;
@@ -58,12 +58,12 @@ impl LoadedState {
 
 impl IndexLoader {
     /// Creates a loader that adds rows to `loaded`.
-    pub fn new(loaded: LoadedState) -> Self {
+    pub(crate) fn new(loaded: LoadedState) -> Self {
         Self { loaded, batch: Vec::new(), batch_keys: Vec::new() }
     }
 
     /// Adds a stored row. Rows must be added in ascending order of their revisions.
-    pub fn add_row(&mut self, row_key: &[u8], value: Bytes) -> Result<(), Error> {
+    pub(crate) fn add_row(&mut self, row_key: &[u8], value: Bytes) -> Result<(), Error> {
         let (rev, tombstone) = Revision::from_row_key(row_key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
         let bytes = row_bytes(row_key, &value);
         let record = decode_key_value(&RawKeyValue(value))?;
@@ -100,7 +100,7 @@ impl IndexLoader {
         self.batch_keys.clear();
     }
 
-    pub fn finish(mut self) -> LoadedState {
+    pub(crate) fn finish(mut self) -> LoadedState {
         self.flush();
         self.loaded
     }

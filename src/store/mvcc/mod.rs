@@ -17,8 +17,8 @@
 //!   for this hash only while nobody writes.
 
 pub mod auto_compaction;
-pub mod change;
-pub mod error;
+pub(crate) mod change;
+pub(crate) mod error;
 pub mod growth;
 pub mod hash;
 #[cfg(test)]
@@ -32,7 +32,7 @@ mod model_tests;
 pub mod prefix_sizes;
 pub mod range;
 pub mod replay;
-pub mod revision;
+pub(crate) mod revision;
 pub mod saved_index;
 pub mod store;
 #[cfg(test)]

@@ -116,7 +116,7 @@ pub(super) struct StorageRows<'a> {
 }
 
 impl<'a> StorageRows<'a> {
-    pub fn for_view(view: &View, storage: &'a dyn Storage) -> Self {
+    pub(crate) fn for_view(view: &View, storage: &'a dyn Storage) -> Self {
         Self { storage, compact_revision: view.compact_revision }
     }
 }
@@ -205,26 +205,26 @@ pub(super) struct KeySpaceState<'a> {
 }
 
 impl<'a> KeySpaceState<'a> {
-    pub fn new(index: &'a Index, rows: &'a dyn RowReader, revision: i64, compact_revision: i64) -> Self {
+    pub(crate) fn new(index: &'a Index, rows: &'a dyn RowReader, revision: i64, compact_revision: i64) -> Self {
         Self { index, rows, revision, compact_revision, remaining: None }
     }
 
-    pub fn for_view(view: &'a View, rows: &'a dyn RowReader) -> Self {
+    pub(crate) fn for_view(view: &'a View, rows: &'a dyn RowReader) -> Self {
         Self::new(&view.index, rows, view.revision, view.compact_revision)
     }
 
-    pub fn with_limits(self, limits: ReadLimits) -> Self {
+    pub(crate) fn with_limits(self, limits: ReadLimits) -> Self {
         Self { remaining: Some(Cell::new(limits)), ..self }
     }
 
     /// Returns the keys and bytes that the request may still read. `None` means that the request has no limits.
-    pub fn remaining_limits(&self) -> Option<ReadLimits> {
+    pub(crate) fn remaining_limits(&self) -> Option<ReadLimits> {
         self.remaining.as_ref().map(Cell::get)
     }
 
     /// Subtracts one key and `bytes` from the remaining limits. If they are too small, changes nothing and returns
     /// false.
-    pub fn admit_key(&self, bytes: usize) -> bool {
+    pub(crate) fn admit_key(&self, bytes: usize) -> bool {
         let Some(remaining) = &self.remaining else { return true };
         let ReadLimits { keys, bytes: free } = remaining.get();
         let (Some(keys), Some(free)) = (keys.checked_sub(1), free.checked_sub(bytes)) else { return false };
@@ -242,7 +242,7 @@ impl<'a> KeySpaceState<'a> {
         }
     }
 
-    pub fn range(&self, req: &RangeRequest) -> Result<RangeResponse, Error> {
+    pub(crate) fn range(&self, req: &RangeRequest) -> Result<RangeResponse, Error> {
         let revision = self.read_revision(req.revision)?;
         let range = KeyRange::new(&req.key, &req.range_end);
         let mut answer = RangeResponse { header: header(self.revision), ..Default::default() };

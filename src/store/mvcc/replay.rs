@@ -40,7 +40,7 @@ impl ReplayLimit {
 }
 
 /// Returns whether [`changes_of_keys`] is faster than [`scan`], because `range` has few changes since `first_revision`.
-pub fn has_few_changes(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
+pub(crate) fn has_few_changes(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
     /// Average number of changes that one search in the index returns.
     const CHANGES_PER_SEARCH: usize = 64;
     /// A search in the index visits this many keys in the time that a scan needs for one row.
@@ -119,7 +119,7 @@ fn change_of_row(view: &View, rev: Revision, tombstone: bool, row: RawKeyValue) 
 
 /// Returns the changes of `range` since `first_revision`. Stops at `last_revision`, at the revision of the view, or
 /// when `limit` is reached. Fails if `first_revision` is below the compact revision.
-pub fn changes_of_keys(
+pub(crate) fn changes_of_keys(
     view: &View,
     storage: &dyn Storage,
     range: KeyRange<'_>,

@@ -9,9 +9,9 @@ pub struct Revision {
 }
 
 /// Length of a row key. The row key of a tombstone is one byte longer.
-pub const ROW_KEY_LEN: usize = 17;
+pub(crate) const ROW_KEY_LEN: usize = 17;
 /// Last byte of the row key of a tombstone.
-pub const TOMBSTONE_MARK: u8 = b't';
+pub(crate) const TOMBSTONE_MARK: u8 = b't';
 
 impl Revision {
     pub fn new(main: i64, sub: i64) -> Self {

@@ -151,13 +151,13 @@ pub(super) struct UnfinishedWrite {
 }
 
 impl UnfinishedWrite {
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         self.change_count > 0
     }
 
     /// Returns the revision at which range requests inside this write are executed. They see the earlier changes of the
     /// same write.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         if self.has_changes() { self.main } else { self.main - 1 }
     }
 
@@ -282,7 +282,7 @@ impl Store {
     }
 
     /// Returns how many operations the store has executed since the last call.
-    pub fn take_counts(&mut self) -> OperationCounts {
+    pub(crate) fn take_counts(&mut self) -> OperationCounts {
         std::mem::take(&mut self.counts)
     }
 
@@ -313,7 +313,7 @@ impl Store {
     }
 
     /// Deletes `keys` in one revision, and returns how many of them existed. `keys` must be in ascending order.
-    pub fn delete_keys(&mut self, keys: &[Bytes], leases: &mut dyn Leases) -> usize {
+    pub(crate) fn delete_keys(&mut self, keys: &[Bytes], leases: &mut dyn Leases) -> usize {
         debug_assert!(keys.is_sorted(), "the order of deletions must be the same on all members");
         let mut write = self.begin_write(false);
         for key in keys {
@@ -356,7 +356,7 @@ impl Store {
 
     /// Returns the fraction of keys that the clean-up after a compaction has checked, from 0 to 1. Returns 1 if no
     /// clean-up is running.
-    pub fn clean_up_progress(&self) -> f64 {
+    pub(crate) fn clean_up_progress(&self) -> f64 {
         let Some(CleanUp { cursor: Some(cursor), .. }) = &self.clean_up else { return 1.0 };
         let checked_keys = KeyRange::new(&[], cursor);
         if cursor.is_empty() {
@@ -376,7 +376,7 @@ impl Store {
     ///
     /// Call this function after the batch of the compaction was committed, and before [`Self::delete_obsolete_rows`],
     /// which deletes rows that the job needs.
-    pub fn take_hash_job(&mut self) -> Option<CompactionHashJob> {
+    pub(crate) fn take_hash_job(&mut self) -> Option<CompactionHashJob> {
         let Some(HashJobState::Waiting { compaction_revision, previous_compaction_revision }) = self.hash_job else {
             return None;
         };
@@ -392,7 +392,7 @@ impl Store {
     }
 
     /// Stores the hash of a compaction. `hash` is `None` if the job that computes it has failed.
-    pub fn finish_hash_job(&mut self, hash: Option<HashKv>) {
+    pub(crate) fn finish_hash_job(&mut self, hash: Option<HashKv>) {
         assert!(self.hash_job == Some(HashJobState::Running), "a hash must belong to a running job");
         self.hash_job = None;
         if let Some(hash) = hash {
@@ -402,7 +402,7 @@ impl Store {
 
     /// Copies the hashes of compactions, and the state of the running hash job, from `old_store`. Must be called when
     /// this store replaces `old_store` after the installation of a snapshot.
-    pub fn inherit_hashes(&mut self, old_store: &Self) {
+    pub(crate) fn inherit_hashes(&mut self, old_store: &Self) {
         self.hashes = old_store.hashes.clone();
         self.hash_job = old_store.hash_job.filter(|job| *job == HashJobState::Running);
     }
@@ -670,7 +670,7 @@ fn key_in_record(record: &Bytes, key: &[u8]) -> Bytes {
 
 /// Returns the revision of the newest compaction in storage, or -1 if there was none. A compaction stores its revision
 /// before it deletes rows. So a reader that does not find a row can check whether its view is outdated.
-pub fn newest_compaction(storage: &dyn Storage) -> Result<i64, Error> {
+pub(crate) fn newest_compaction(storage: &dyn Storage) -> Result<i64, Error> {
     Ok(read_compaction_revision(storage, SCHEDULED_COMPACT_KEY)?.unwrap_or(-1))
 }
 

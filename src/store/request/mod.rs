@@ -13,7 +13,7 @@
 
 pub mod durations;
 mod error;
-pub mod kinds;
+pub(crate) mod kinds;
 pub mod log_format;
 mod reply;
 pub mod stages;

@@ -53,9 +53,9 @@ use crate::storage::fjall::{
 };
 
 mod bulk;
-pub mod deleted_rows;
-pub mod files;
-pub mod merge;
+pub(crate) mod deleted_rows;
+pub(crate) mod files;
+pub(crate) mod merge;
 mod reclaim;
 #[cfg(test)]
 mod trim_tests;
@@ -755,18 +755,18 @@ mod engine {
     static FIRST_ERROR: OnceLock<String> = OnceLock::new();
 
     /// Forwards errors of the storage engine to the log of this program, and remembers the first one.
-    pub fn capture_errors() {
+    pub(crate) fn capture_errors() {
         // This fails if a logger is already installed, for example by a store that was opened earlier.
         if log::set_logger(&ErrorLogger).is_ok() {
             log::set_max_level(log::LevelFilter::Error);
         }
     }
 
-    pub fn first_error() -> Option<&'static str> {
+    pub(crate) fn first_error() -> Option<&'static str> {
         FIRST_ERROR.get().map(String::as_str)
     }
 
-    pub struct ErrorLogger;
+    pub(crate) struct ErrorLogger;
 
     impl log::Log for ErrorLogger {
         fn enabled(&self, metadata: &log::Metadata) -> bool {

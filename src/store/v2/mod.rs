@@ -26,7 +26,7 @@ use prost::{
 
 use crate::text;
 
-pub mod event_filter;
+pub(crate) mod event_filter;
 pub mod form;
 mod path;
 mod store;
@@ -97,7 +97,7 @@ impl Request {
     }
 
     /// Decodes a request. Replaces invalid bytes in texts, because etcd 3.4 also writes texts that are not UTF-8.
-    pub fn decode_lossy(data: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode_lossy(data: &[u8]) -> Result<Self, DecodeError> {
         let (mut left, mut valid) = (Bytes::copy_from_slice(data), Vec::with_capacity(data.len()));
         while left.has_remaining() {
             let field = left.clone();

@@ -8,7 +8,7 @@ use std::{cmp::Ordering, sync::Arc};
 pub struct Path(Arc<str>);
 
 impl Path {
-    pub const SEPARATOR: char = '/';
+    pub(crate) const SEPARATOR: char = '/';
 
     /// Creates a path from any text. Removes empty components and `.`, and resolves `..`.
     pub fn new(text: &str) -> Self {
@@ -37,17 +37,17 @@ impl Path {
     }
 
     /// Returns whether the listing of a directory omits this path, because its name begins with `_`.
-    pub fn is_hidden(&self) -> bool {
+    pub(crate) fn is_hidden(&self) -> bool {
         self.0.rsplit(Self::SEPARATOR).next().is_some_and(|name| name.starts_with('_'))
     }
 
     /// Returns whether this path is inside the directory `dir`, at any depth.
-    pub fn is_below(&self, dir: &Path) -> bool {
+    pub(crate) fn is_below(&self, dir: &Path) -> bool {
         is_below(&self.0, &dir.0)
     }
 
     /// Returns the directories that contain this path, starting at the top. The root is not included.
-    pub fn parents(&self) -> impl Iterator<Item = Path> + '_ {
+    pub(crate) fn parents(&self) -> impl Iterator<Item = Path> + '_ {
         self.0.match_indices(Self::SEPARATOR).skip(1).map(|(end, _)| Self::from_normal_form(&self.0[..end]))
     }
 

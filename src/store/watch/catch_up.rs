@@ -97,16 +97,16 @@ impl StoreHistory {
     }
 
     /// Releases the view and all cached scans until the next [`Self::refresh`].
-    pub fn release_view(&mut self) {
+    pub(crate) fn release_view(&mut self) {
         self.view = None;
         self.clear_cache();
     }
 
-    pub fn cached_bytes(&self) -> usize {
+    pub(crate) fn cached_bytes(&self) -> usize {
         self.scans.iter().map(|scan| scan.bytes).sum()
     }
 
-    pub fn clear_cache(&mut self) {
+    pub(crate) fn clear_cache(&mut self) {
         self.scans.clear();
     }
 

@@ -190,7 +190,7 @@ impl Hub {
     }
 
     /// Whether a progress request is not answered yet.
-    pub fn has_progress_requests(&self) -> bool {
+    pub(crate) fn has_progress_requests(&self) -> bool {
         !self.progress_requests.is_empty()
     }
 
@@ -228,7 +228,7 @@ impl Hub {
     }
 
     /// Number of watchers of a stream, and their memory.
-    pub fn watchers_of(&self, id: StreamId) -> (usize, usize) {
+    pub(crate) fn watchers_of(&self, id: StreamId) -> (usize, usize) {
         self.streams.get(&id).map_or((0, 0), |stream| (stream.active_count, stream.watcher_bytes))
     }
 
@@ -346,7 +346,7 @@ impl Hub {
 
     /// Handles the changes of one revision. The shell can pass the revisions of a large message one by one, before the
     /// message itself, so that it can do other work between two revisions.
-    pub fn on_revision(
+    pub(crate) fn on_revision(
         &mut self,
         changes: &[Change],
         raft_term: u64,
@@ -534,7 +534,7 @@ impl Hub {
     }
 
     /// Whether a catch-up step is possible: a watcher is behind, and at least half of its stream's queue is free.
-    pub fn can_catch_up(&self) -> bool {
+    pub(crate) fn can_catch_up(&self) -> bool {
         !self.catch_up_streams.is_empty()
     }
 
@@ -672,7 +672,7 @@ impl Hub {
     }
 
     /// Cancels each watcher of a stream if `may_read` returns false for the watcher's range.
-    pub fn cancel_unauthorized(
+    pub(crate) fn cancel_unauthorized(
         &mut self,
         id: StreamId,
         may_read: impl Fn(KeyRange<'_>) -> bool,

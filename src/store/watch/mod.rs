@@ -50,7 +50,7 @@
 //! response with events, which may be large because revisions are not split. It can also exceed the limit by small
 //! responses: one per request, and one progress report per watcher and tick.
 
-pub mod catch_up;
+pub(crate) mod catch_up;
 mod hub;
 mod queues;
 mod responses;

@@ -20,14 +20,14 @@ use crate::mvcc::{
 };
 
 #[derive(Clone, Debug)]
-pub struct Row {
+pub(crate) struct Row {
     pub key: Vec<u8>,
     pub delete: bool,
     pub kv: KeyValue,
 }
 
 #[derive(Debug)]
-pub struct Model {
+pub(crate) struct Model {
     /// All changes, including those whose rows were deleted after a compaction.
     pub log: BTreeMap<Revision, Row>,
     /// The rows that still exist after all compactions.
@@ -37,13 +37,13 @@ pub struct Model {
     pub page_revisions_max: usize,
 }
 
-pub enum Op<'a> {
+pub(crate) enum Op<'a> {
     Put(&'a str, &'a str),
     Delete(&'a str),
 }
 
 impl Model {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             log: BTreeMap::new(),
             rows: BTreeMap::new(),
@@ -60,7 +60,7 @@ impl Model {
     }
 
     /// Executes `ops` in one transaction. The revision increases only if a key changes.
-    pub fn txn(&mut self, ops: &[Op<'_>]) {
+    pub(crate) fn txn(&mut self, ops: &[Op<'_>]) {
         let main = self.view.revision + 1;
         let mut sub = 0;
         for op in ops {
@@ -88,28 +88,28 @@ impl Model {
         }
     }
 
-    pub fn put(&mut self, key: &str, value: &str) {
+    pub(crate) fn put(&mut self, key: &str, value: &str) {
         self.txn(&[Op::Put(key, value)]);
     }
 
-    pub fn delete(&mut self, key: &str) {
+    pub(crate) fn delete(&mut self, key: &str) {
         self.txn(&[Op::Delete(key)]);
     }
 
     /// The newest row of `key` before the main revision `revision`, or `None` if the key did not exist.
-    pub fn newest_row_before(&self, key: &[u8], revision: i64) -> Option<(Revision, &Row)> {
+    pub(crate) fn newest_row_before(&self, key: &[u8], revision: i64) -> Option<(Revision, &Row)> {
         let newest = self.log.range(..Revision::new(revision, 0)).rev().find(|(_, row)| row.key == key);
         newest.map(|(rev, row)| (*rev, row)).filter(|(_, row)| !row.delete)
     }
 
-    pub fn compact(&mut self, revision: i64) {
+    pub(crate) fn compact(&mut self, revision: i64) {
         assert!(revision > self.view.compact_revision && revision <= self.view.revision);
         self.view.compact_revision = revision;
     }
 
     /// Deletes the rows that the compaction has made obsolete. For each key, keeps the newest row up to the compact
     /// revision, unless it is a tombstone below this revision.
-    pub fn delete_obsolete_rows(&mut self) {
+    pub(crate) fn delete_obsolete_rows(&mut self) {
         let compacted = self.view.compact_revision;
         let mut newest: BTreeMap<Vec<u8>, Revision> = BTreeMap::new();
         for (rev, row) in self.rows.range(..Revision::new(compacted + 1, 0)) {
@@ -126,12 +126,12 @@ impl Model {
     }
 
     /// The message that the applier would send to a hub at `hub_revision`. It contains all later changes.
-    pub fn published_view(&self, hub_revision: i64) -> PublishedView {
+    pub(crate) fn published_view(&self, hub_revision: i64) -> PublishedView {
         self.published_view_up_to(hub_revision, self.view.revision)
     }
 
     /// Like [`Self::published_view`], but contains only the changes up to `revision`.
-    pub fn published_view_up_to(&self, hub_revision: i64, revision: i64) -> PublishedView {
+    pub(crate) fn published_view_up_to(&self, hub_revision: i64, revision: i64) -> PublishedView {
         let rows = self.log.range(Revision::new(hub_revision + 1, 0)..Revision::new(revision + 1, 0));
         let changes = rows.map(|(rev, row)| self.change_of_row(*rev, row)).collect();
         PublishedView { view: Arc::new(View { revision, ..self.view.clone() }), changes, raft_term: 5 }
@@ -175,27 +175,27 @@ impl History for Model {
     }
 }
 
-pub fn create_watch_request(create: WatchCreateRequest) -> WatchRequest {
+pub(crate) fn create_watch_request(create: WatchCreateRequest) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-pub fn cancel_request(watch_id: i64) -> WatchRequest {
+pub(crate) fn cancel_request(watch_id: i64) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) }
 }
 
-pub fn progress_request() -> WatchRequest {
+pub(crate) fn progress_request() -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct DecodedEvent {
+pub(crate) struct DecodedEvent {
     pub delete: bool,
     pub kv: KeyValue,
     pub prev: Option<KeyValue>,
 }
 
 /// Decodes the events of a response.
-pub fn events(response: &WatchResponse) -> Vec<DecodedEvent> {
+pub(crate) fn events(response: &WatchResponse) -> Vec<DecodedEvent> {
     #[derive(Clone, PartialEq, prost::Message)]
     struct Event {
         #[prost(int32, tag = "1")]

@@ -35,7 +35,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub fn new(now_ms: u64, tick_interval_ms: u64) -> Self {
+    pub(crate) fn new(now_ms: u64, tick_interval_ms: u64) -> Self {
         Self {
             watchers: BTreeMap::new(),
             watcher_bytes: 0,
@@ -53,7 +53,7 @@ impl Stream {
 
     /// Returns the id for a new watcher. `requested` is 0 if the client accepts any id. Returns `None` if the requested
     /// id is in use.
-    pub fn claim_id(&mut self, requested: i64) -> Option<i64> {
+    pub(crate) fn claim_id(&mut self, requested: i64) -> Option<i64> {
         if requested != 0 {
             return (!self.watchers.contains_key(&requested)).then_some(requested);
         }
@@ -65,7 +65,7 @@ impl Stream {
     }
 
     /// The watcher for the next catch-up step. Watchers take turns.
-    pub fn next_catch_up_watcher(&mut self) -> Option<Slot> {
+    pub(crate) fn next_catch_up_watcher(&mut self) -> Option<Slot> {
         let next = self.watchers_behind.range(self.last_catch_up_watcher + 1..).next();
         let watcher = next.or_else(|| self.watchers_behind.first()).copied()?;
         self.last_catch_up_watcher = watcher;

@@ -23,12 +23,12 @@ pub(super) struct SharedRange {
 }
 
 impl SharedRange {
-    pub fn new(range: KeyRange<'_>) -> Self {
+    pub(crate) fn new(range: KeyRange<'_>) -> Self {
         let end = if range.end.is_empty() { Arc::default() } else { range.end.into() };
         Self { key: range.key.into(), end }
     }
 
-    pub fn as_range(&self) -> KeyRange<'_> {
+    pub(crate) fn as_range(&self) -> KeyRange<'_> {
         KeyRange::new(&self.key, &self.end)
     }
 }
@@ -56,7 +56,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub fn from_request(create: &WatchCreateRequest) -> Self {
+    pub(crate) fn from_request(create: &WatchCreateRequest) -> Self {
         Self {
             prev_kv: create.prev_kv,
             fragment: create.fragment,
@@ -93,17 +93,17 @@ const WATCHER_BYTES: usize = 200;
 
 impl Watcher {
     /// Memory that the watcher needs.
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         WATCHER_BYTES + self.range.key.len() + self.range.end.len()
     }
 
     /// Whether the watcher's filters let `change` pass.
-    pub fn passes_filters(&self, change: &Change) -> bool {
+    pub(crate) fn passes_filters(&self, change: &Change) -> bool {
         if change.is_delete { !self.options.no_delete } else { !self.options.no_put }
     }
 
     /// Whether the watcher receives `change` when it is published.
-    pub fn receives(&self, change: &Change) -> bool {
+    pub(crate) fn receives(&self, change: &Change) -> bool {
         let is_current = matches!(self.state, State::Live | State::Waiting);
         is_current && self.next_revision <= change.revision.main && self.passes_filters(change)
     }

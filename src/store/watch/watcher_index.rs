@@ -21,7 +21,7 @@ pub(super) struct WatcherIndex {
 
 impl WatcherIndex {
     /// Adds a watcher. Returns `range`, which now shares its bytes with other watchers of the same range.
-    pub fn insert(&mut self, range: SharedRange, slot: Slot) -> SharedRange {
+    pub(crate) fn insert(&mut self, range: SharedRange, slot: Slot) -> SharedRange {
         if !range.as_range().is_single() {
             return self.ranges.insert(range, slot);
         }
@@ -38,7 +38,7 @@ impl WatcherIndex {
         }
     }
 
-    pub fn remove(&mut self, range: &SharedRange, slot: Slot) {
+    pub(crate) fn remove(&mut self, range: &SharedRange, slot: Slot) {
         if !range.as_range().is_single() {
             return self.ranges.remove(range, slot);
         }
@@ -49,7 +49,7 @@ impl WatcherIndex {
     }
 
     /// Calls `visit` for each watcher whose range contains `key`.
-    pub fn for_each_watcher(&self, key: &[u8], mut visit: impl FnMut(Slot)) {
+    pub(crate) fn for_each_watcher(&self, key: &[u8], mut visit: impl FnMut(Slot)) {
         if let Some(slots) = self.single_keys.get(key) {
             slots.for_each_watcher(&mut visit);
         }
@@ -57,7 +57,7 @@ impl WatcherIndex {
     }
 
     #[cfg(test)]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.single_keys.is_empty() && self.ranges.root == NONE
     }
 }

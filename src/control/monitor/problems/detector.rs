@@ -150,7 +150,7 @@ impl DiskObservation {
     }
 
     /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
-    pub fn room_for_entries(&self) -> usize {
+    pub(crate) fn room_for_entries(&self) -> usize {
         /// Stays free for the next segment of the log and the next table of the store.
         const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
         /// An entry is written to the log, to the store's journal, and to tables, which are merged.
@@ -415,13 +415,13 @@ impl Observation {
     }
 
     /// Returns whether so many other members have free disk space that they form a quorum without this member.
-    pub fn others_have_space(&self) -> bool {
+    pub(crate) fn others_have_space(&self) -> bool {
         let (count, quorum) = self.count_voters(|member| member.id != self.own_id && !member.is_disk_full);
         count >= quorum
     }
 
     /// Returns whether a quorum is connected, but the disks of too many of these members are almost full.
-    pub fn lacks_space_quorum(&self) -> bool {
+    pub(crate) fn lacks_space_quorum(&self) -> bool {
         let (with_space, quorum) = self.count_voters(|member| !member.is_disk_full);
         self.has_quorum() && with_space < quorum
     }

@@ -11,10 +11,10 @@ const INDEXES_MAX: usize = 60;
 
 /// The log indexes at the last observations. Shows how old a log entry is.
 #[derive(Default)]
-pub struct IndexHistory(VecDeque<(Duration, u64)>);
+pub(crate) struct IndexHistory(VecDeque<(Duration, u64)>);
 
 impl IndexHistory {
-    pub fn add(&mut self, uptime: Duration, index: u64) {
+    pub(crate) fn add(&mut self, uptime: Duration, index: u64) {
         // Equal indexes are kept once, with the time at which the index was first seen.
         if self.0.back().is_none_or(|(_, last)| *last != index) {
             self.0.push_back((uptime, index));
@@ -25,7 +25,7 @@ impl IndexHistory {
     }
 
     /// Returns how long the first entry after `index` has been known. `None` if there is no such entry.
-    pub fn age_after(&self, now: Duration, index: u64) -> Option<Duration> {
+    pub(crate) fn age_after(&self, now: Duration, index: u64) -> Option<Duration> {
         self.0.iter().find(|(_, known)| *known > index).map(|(time, _)| now.saturating_sub(*time))
     }
 }
@@ -37,7 +37,7 @@ const UNSTABLE_CHANGES: usize = 3;
 
 /// The unplanned changes of the leader in the last hour. A change is planned if the old leader has chosen the new one.
 #[derive(Default)]
-pub struct LeaderChanges {
+pub(crate) struct LeaderChanges {
     /// Uptime and description of each change.
     changes: VecDeque<(Duration, String)>,
     /// The last known leader, or 0.
@@ -47,7 +47,7 @@ pub struct LeaderChanges {
 }
 
 impl LeaderChanges {
-    pub fn update(&mut self, now: &Observation) {
+    pub(crate) fn update(&mut self, now: &Observation) {
         while self.changes.front().is_some_and(|(time, _)| now.uptime - *time > PERIOD) {
             self.changes.pop_front();
         }
@@ -79,7 +79,7 @@ impl LeaderChanges {
         (self.leader, self.cause) = (now.leader, "");
     }
 
-    pub fn problem(&self) -> Option<(&'static ProblemKind, String)> {
+    pub(crate) fn problem(&self) -> Option<(&'static ProblemKind, String)> {
         let (_, last) = self.changes.back()?;
         Some(match self.changes.len() {
             1 => (&LEADER_CHANGED, last.clone()),

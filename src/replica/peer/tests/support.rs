@@ -26,17 +26,17 @@ use crate::{
     snapshot::{Database, DatabaseSnapshots},
 };
 
-pub const TEST_CLUSTER_ID: u64 = 0xc1;
+pub(crate) const TEST_CLUSTER_ID: u64 = 0xc1;
 
 /// Runs a test in an actix system. Without a system, no arbiter (an actix thread) can start.
-pub fn run_test(test: impl Future<Output = ()>) {
+pub(crate) fn run_test(test: impl Future<Output = ()>) {
     actix_rt::System::new().block_on(test);
 }
 
 /// Records the events that the transport reports and the databases that it receives. Tests also use this struct to set
 /// the removed members and the database to send, and to pause the receiving of databases.
 #[derive(Default)]
-pub struct RecordedEvents {
+pub(crate) struct RecordedEvents {
     pub messages: Mutex<Vec<Message>>,
     pub unreachable: Mutex<Vec<u64>>,
     /// The recipient of each database snapshot, and whether it was delivered.
@@ -94,14 +94,14 @@ impl PeerEvents for RecordedEvents {
 }
 
 /// Returns chunk number `n` of a test database.
-pub fn chunk(n: usize, size: usize) -> Bytes {
+pub(crate) fn chunk(n: usize, size: usize) -> Bytes {
     let mut bytes = vec![n as u8; size];
     bytes[..8].copy_from_slice(&(n as u64).to_be_bytes());
     bytes.into()
 }
 
 /// Provides the databases that the transport sends, and accepts those that it receives.
-pub struct TestDatabases(pub Arc<RecordedEvents>);
+pub(crate) struct TestDatabases(pub Arc<RecordedEvents>);
 
 impl DatabaseSnapshots for TestDatabases {
     fn open(&self, mut request: Message) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
@@ -145,7 +145,7 @@ impl DatabaseSnapshots for TestDatabases {
     }
 }
 
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub id: u64,
     pub url: String,
     pub events: Arc<RecordedEvents>,
@@ -171,15 +171,15 @@ fn other_paths(cluster_id: u64, events: &Arc<RecordedEvents>) -> OtherPathHandle
 }
 
 impl TestNode {
-    pub async fn start(id: u64) -> Self {
+    pub(crate) async fn start(id: u64) -> Self {
         Self::start_at(id, "http://127.0.0.1:0").await
     }
 
-    pub async fn start_at(id: u64, url: &str) -> Self {
+    pub(crate) async fn start_at(id: u64, url: &str) -> Self {
         Self::start_in_cluster(id, url, TEST_CLUSTER_ID).await
     }
 
-    pub async fn start_in_cluster(id: u64, url: &str, cluster_id: u64) -> Self {
+    pub(crate) async fn start_in_cluster(id: u64, url: &str, cluster_id: u64) -> Self {
         let bound = BoundSockets::bind(&[Url::parse(url).unwrap()], false).await.unwrap();
         let url = bound.addresses().first().map_or(url.to_owned(), |address| format!("http://{address}"));
         let events = Arc::new(RecordedEvents::default());
@@ -210,16 +210,16 @@ impl TestNode {
         Self { id, url, events, transport, registry, metrics, arbiter, listener_guard, other_paths }
     }
 
-    pub fn member(&self) -> Member {
+    pub(crate) fn member(&self) -> Member {
         Member { id: self.id, peer_urls: vec![self.url.clone()], ..Member::default() }
     }
 
     /// Closes the peer port and its connections.
-    pub fn stop_listening(&mut self) {
+    pub(crate) fn stop_listening(&mut self) {
         self.listener_guard = None;
     }
 
-    pub async fn listen_again(&mut self) {
+    pub(crate) async fn listen_again(&mut self) {
         let url = Url::parse(&self.url).unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
         let bound = loop {
@@ -233,14 +233,14 @@ impl TestNode {
     }
 
     /// Returns the inbox statistics of the peer actor that sends to the member `id`.
-    pub fn stats_of(&self, id: u64) -> actd_kit::actor::stats::Snapshot {
+    pub(crate) fn stats_of(&self, id: u64) -> actd_kit::actor::stats::Snapshot {
         let name = format!("peer-{id:x}");
         let found = self.registry.actors().into_iter().find(|a| a.name == name).unwrap();
         found.snapshot(Instant::now())
     }
 
     /// Returns the value of a metric. `sample` is its name with labels, for example `name{To="2"}`.
-    pub fn metric(&self, sample: &str) -> f64 {
+    pub(crate) fn metric(&self, sample: &str) -> f64 {
         let text = self.metrics.render();
         let line = text.lines().find(|line| line.starts_with(sample)).unwrap_or_else(|| panic!("{sample} in {text}"));
         line.rsplit_once(' ').unwrap().1.parse().unwrap()
@@ -256,13 +256,13 @@ impl Drop for TestNode {
 }
 
 /// Starts two nodes and connects them.
-pub async fn connected_pair() -> (TestNode, TestNode) {
+pub(crate) async fn connected_pair() -> (TestNode, TestNode) {
     let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
     connect(&a, &b).await;
     (a, b)
 }
 
-pub async fn connect(a: &TestNode, b: &TestNode) {
+pub(crate) async fn connect(a: &TestNode, b: &TestNode) {
     let members = [a.member(), b.member()];
     a.transport.set_members(&members);
     b.transport.set_members(&members);
@@ -270,7 +270,7 @@ pub async fn connect(a: &TestNode, b: &TestNode) {
 }
 
 /// Waits until both streams deliver messages in both directions.
-pub async fn wait_connected(a: &TestNode, b: &TestNode) {
+pub(crate) async fn wait_connected(a: &TestNode, b: &TestNode) {
     for (from, to) in [(a, b), (b, a)] {
         for kind in [MessageType::MsgApp, MessageType::MsgTimeoutNow] {
             let test_message = Message { commit: Some(u64::MAX), ..message(kind, from.id, to.id) };
@@ -293,11 +293,11 @@ pub async fn wait_connected(a: &TestNode, b: &TestNode) {
     }
 }
 
-pub fn message(kind: MessageType, from: u64, to: u64) -> Message {
+pub(crate) fn message(kind: MessageType, from: u64, to: u64) -> Message {
     Message { r#type: Some(kind as i32), from: Some(from), to: Some(to), term: Some(1), ..Message::default() }
 }
 
-pub fn append(from: u64, to: u64, previous_index: u64, data: Bytes) -> Message {
+pub(crate) fn append(from: u64, to: u64, previous_index: u64, data: Bytes) -> Message {
     let entry = Entry { term: Some(1), index: Some(previous_index + 1), data: Some(data), ..Entry::default() };
     Message {
         log_term: Some(1),
@@ -309,7 +309,7 @@ pub fn append(from: u64, to: u64, previous_index: u64, data: Bytes) -> Message {
 }
 
 /// Waits up to 20 s for a condition.
-pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
@@ -319,7 +319,7 @@ pub async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Sends `request` and `body` without changes. Returns everything received until the connection closes or no data
 /// arrives for `idle_timeout`.
-pub async fn send_raw(url: &str, request: &str, body: &[u8], idle_timeout: Duration) -> String {
+pub(crate) async fn send_raw(url: &str, request: &str, body: &[u8], idle_timeout: Duration) -> String {
     let mut socket = TcpStream::connect(url.trim_start_matches("http://")).await.unwrap();
     socket.write_all(request.as_bytes()).await.unwrap();
     socket.write_all(body).await.unwrap();

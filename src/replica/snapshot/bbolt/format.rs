@@ -9,34 +9,34 @@ use crate::snapshot::checksum::Checksum;
 pub const PAGE_SIZE: usize = 4096;
 /// Maximum length of a key. Empty keys are not allowed.
 pub const KEY_BYTES_MAX: usize = 32_768;
-pub const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
+pub(crate) const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// Maximum number of elements in a page.
-pub const ELEMENTS_MAX: usize = 65_534;
+pub(crate) const ELEMENTS_MAX: usize = 65_534;
 
 /// The kinds of pages, as stored in the field `flags` of a page header.
-pub const BRANCH: u16 = 0x01;
-pub const LEAF: u16 = 0x02;
-pub const META: u16 = 0x04;
-pub const FREELIST: u16 = 0x10;
+pub(crate) const BRANCH: u16 = 0x01;
+pub(crate) const LEAF: u16 = 0x02;
+pub(crate) const META: u16 = 0x04;
+pub(crate) const FREELIST: u16 = 0x10;
 
 /// Marks a leaf element whose value is the header of a bucket. All other leaf elements are rows.
-pub const BUCKET_ELEMENT: u32 = 1;
+pub(crate) const BUCKET_ELEMENT: u32 = 1;
 
-pub const PAGE_HEADER_BYTES: usize = 16;
+pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 /// Size of the header of each element in a leaf or branch.
-pub const ELEMENT_HEADER_BYTES: usize = 16;
-pub const BUCKET_HEADER_BYTES: usize = 16;
+pub(crate) const ELEMENT_HEADER_BYTES: usize = 16;
+pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Size of the content of a meta page, without the page header.
-pub const META_BODY_BYTES: usize = 64;
+pub(crate) const META_BODY_BYTES: usize = 64;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// In a file without a list of free pages, the meta page contains this value instead of the list's page number. In such
 /// a file, all pages that no tree uses are free.
-pub const NO_FREELIST: u64 = u64::MAX;
+pub(crate) const NO_FREELIST: u64 = u64::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PageHeader {
+pub(crate) struct PageHeader {
     /// The page number.
     pub id: u64,
     /// The kind of the page: [`BRANCH`], [`LEAF`], [`META`] or [`FREELIST`].
@@ -49,7 +49,7 @@ pub struct PageHeader {
 
 impl PageHeader {
     /// Appends the encoded page header to `out`.
-    pub fn encode(self, out: &mut impl BufMut) {
+    pub(crate) fn encode(self, out: &mut impl BufMut) {
         out.put_u64_le(self.id);
         out.put_u16_le(self.flags);
         out.put_u16_le(self.count);
@@ -57,7 +57,7 @@ impl PageHeader {
     }
 
     /// Parses a page header. Returns `None` if `bytes` is shorter than a header.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             id: u64_at(bytes, 0)?,
             flags: u16::from_le_bytes(bytes.get(8..10)?.try_into().ok()?),
@@ -67,16 +67,16 @@ impl PageHeader {
     }
 }
 
-pub fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(offset..offset.checked_add(4)?)?.try_into().ok()?))
 }
 
-pub fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(offset..offset.checked_add(8)?)?.try_into().ok()?))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meta {
+pub(crate) struct Meta {
     pub page_size: u32,
     /// Page number of the root of the tree that contains all buckets.
     pub root: u64,
@@ -91,7 +91,7 @@ pub struct Meta {
 
 impl Meta {
     /// Appends the encoded content of a meta page to `out`.
-    pub fn encode(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(self, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_u32_le(MAGIC);
         out.put_u32_le(VERSION);
@@ -107,7 +107,7 @@ impl Meta {
     }
 
     /// Parses the content of a meta page, without the page header. Returns `None` if the content is invalid.
-    pub fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let body = body.get(..META_BODY_BYTES)?;
         let is_valid =
             u32_at(body, 0)? == MAGIC && u32_at(body, 4)? == VERSION && u64_at(body, 56)? == fnv1a(&body[..56]);
@@ -145,7 +145,7 @@ impl Layout {
     }
 
     /// Returns the meta pages 0 and 1. They differ only in their page number and transaction number.
-    pub fn meta_pages(&self) -> Vec<u8> {
+    pub(crate) fn meta_pages(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(2 * PAGE_SIZE);
         for txid in 0..2 {
             PageHeader { id: txid, flags: META, count: 0, overflow: 0 }.encode(&mut out);

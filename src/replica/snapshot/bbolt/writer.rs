@@ -23,7 +23,7 @@ use crate::snapshot::{Error, checksum::Checksum};
 pub const CHUNK_BYTES: usize = 32 << 10;
 
 /// A callback that receives the chunks of a database file.
-pub type Sink<'a> = &'a mut dyn FnMut(Bytes) -> Result<(), Error>;
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(Bytes) -> Result<(), Error>;
 
 /// Writes a database file. Buckets must be added in ascending order of their names, and rows in ascending order of
 /// their keys.

@@ -42,12 +42,12 @@ fn script(path: &str) -> Option<&'static str> {
 }
 
 /// Returns whether `path` is the path of a script.
-pub fn is_script(path: &str) -> bool {
+pub(crate) fn is_script(path: &str) -> bool {
     script(path).is_some()
 }
 
 /// Serves the script with this path, or else the page.
-pub fn respond(path: &str) -> Response {
+pub(crate) fn respond(path: &str) -> Response {
     let mut response = match script(path) {
         Some(text) => web::ok("text/javascript; charset=utf-8", text),
         None => web::ok("text/html; charset=utf-8", PAGE),

@@ -18,7 +18,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(900);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Effects {
+pub(crate) struct Effects {
     pub node: Arc<Node>,
     pub identity: OwnIdentity,
     /// The directory `member`.

@@ -1,6 +1,6 @@
 //! Starts the actor `membership`, and learns from it when the member must end.
 
-pub mod effects;
+pub(crate) mod effects;
 
 use std::{sync::Arc, time::Instant};
 
@@ -19,13 +19,13 @@ use crate::{
     node::{Handles, Node},
 };
 
-pub struct RunningMembership {
+pub(crate) struct RunningMembership {
     sender: MembershipSender,
     final_state: Arc<SetOnce<State>>,
 }
 
 impl RunningMembership {
-    pub fn start(
+    pub(crate) fn start(
         actor_threads: &mut ActorThreads,
         (sender, inbox): (MembershipSender, MembershipInbox),
         config: &Config,
@@ -63,17 +63,17 @@ impl RunningMembership {
         Self { sender, final_state }
     }
 
-    pub fn on_joined(&self) {
+    pub(crate) fn on_joined(&self) {
         self.sender.control(Control::Joined);
     }
 
     /// Waits until the member must end. After [`End::Removed`], `standby::after_removal` may still find that it was replaced.
-    pub async fn end(&self) -> End {
+    pub(crate) async fn end(&self) -> End {
         if *self.final_state.wait().await == State::Removed { End::Removed } else { End::Restart }
     }
 
     /// A member that stops must no longer accept or follow a recovery.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.sender.control(Control::Stop);
     }
 }

@@ -64,7 +64,11 @@ impl Recipes {
     }
 
     /// Returns the current leader of an election and its value.
-    pub async fn election_leader(&self, caller: &Caller, request: LeaderRequest) -> Result<LeaderResponse, Error> {
+    pub(crate) async fn election_leader(
+        &self,
+        caller: &Caller,
+        request: LeaderRequest,
+    ) -> Result<LeaderResponse, Error> {
         let response = self.range_with_retry(caller, oldest_key_request(&request.name)).await?;
         let kv = response.kvs.into_iter().next().ok_or(Error::NoLeader)?;
         Ok(LeaderResponse { header: response.header, kv: Some(kv) })

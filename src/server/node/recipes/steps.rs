@@ -120,7 +120,7 @@ pub fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequest {
 }
 
 /// Creates a transaction that deletes `key` only if the key was created at this revision.
-pub fn conditional_delete_request(key: Bytes, create_revision: i64) -> TxnRequest {
+pub(crate) fn conditional_delete_request(key: Bytes, create_revision: i64) -> TxnRequest {
     let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
     conditional_request(key, create_revision, Request::RequestDeleteRange(delete))
 }
@@ -139,7 +139,7 @@ fn key_of(name: &[u8], lease: i64) -> Bytes {
 }
 
 /// Creates the read of the oldest key with the prefix `name/`.
-pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
+pub(crate) fn oldest_key_request(name: &[u8]) -> RangeRequest {
     RangeRequest {
         key: [name, b"/"].concat().into(),
         // '0' is the byte after '/', so the range contains all keys with the prefix `name/`.

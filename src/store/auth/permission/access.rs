@@ -52,7 +52,7 @@ impl Auth {
     }
 
     /// Returns the permissions for a request in the log.
-    pub fn access_for_entry<'a>(&'a self, header: &'a RequestHeader, leases: &'a LeaseSet) -> Access<'a> {
+    pub(crate) fn access_for_entry<'a>(&'a self, header: &'a RequestHeader, leases: &'a LeaseSet) -> Access<'a> {
         let caller = || Caller::new(self, leases, &header.username, header.auth_revision);
         Access(self.is_enabled().then(caller))
     }
@@ -93,7 +93,7 @@ impl<'a> Access<'a> {
         self.check(|caller| caller.check_put(put))
     }
 
-    pub fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
+    pub(crate) fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
         self.check(|caller| caller.check_delete(&delete.key, &delete.range_end, delete.prev_kv))
     }
 
@@ -102,7 +102,7 @@ impl<'a> Access<'a> {
     }
 
     /// Checks the revocation of a lease.
-    pub fn check_lease(&self, lease: i64) -> Result<(), Error> {
+    pub(crate) fn check_lease(&self, lease: i64) -> Result<(), Error> {
         self.check(|caller| caller.check_lease(lease))
     }
 

@@ -6,13 +6,13 @@ use actd_client::pb::authpb::{Permission, permission::Type};
 use bytes::Bytes;
 
 /// Returns whether a permission can be granted for this range.
-pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
+pub(crate) fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
 }
 
 /// What a user may do.
 #[derive(Debug)]
-pub struct Permissions {
+pub(crate) struct Permissions {
     /// Whether the user has the role `root`, and so all permissions.
     pub is_root: bool,
     read: GrantedRanges,
@@ -21,7 +21,7 @@ pub struct Permissions {
 
 impl Permissions {
     /// `granted` contains the permissions of all roles of the user.
-    pub fn new<'a>(is_root: bool, granted: impl Iterator<Item = &'a Permission> + Clone) -> Self {
+    pub(crate) fn new<'a>(is_root: bool, granted: impl Iterator<Item = &'a Permission> + Clone) -> Self {
         let ranges = |access: Type| {
             let kinds = [access as i32, Type::Readwrite as i32];
             GrantedRanges::new(granted.clone().filter(|permission| kinds.contains(&permission.perm_type)))
@@ -30,7 +30,7 @@ impl Permissions {
     }
 
     /// Returns the ranges that the user may read or write.
-    pub fn ranges(&self, access: Type) -> &GrantedRanges {
+    pub(crate) fn ranges(&self, access: Type) -> &GrantedRanges {
         if access == Type::Read { &self.read } else { &self.write }
     }
 }
@@ -64,7 +64,7 @@ impl RangeEnd {
 
 /// A set of granted ranges. Every check takes O(log n), because a small request can need a hundred thousand checks.
 #[derive(Debug)]
-pub struct GrantedRanges(Vec<GrantedRange>);
+pub(crate) struct GrantedRanges(Vec<GrantedRange>);
 
 /// Invariant: the ranges of a set are sorted by their start, and each range ends later than the one before it.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl GrantedRanges {
 
     /// Returns whether the ranges together contain all keys from `key` to `range_end`, which have the same meaning as
     /// in requests.
-    pub fn contain(&self, key: &[u8], range_end: &[u8]) -> bool {
+    pub(crate) fn contain(&self, key: &[u8], range_end: &[u8]) -> bool {
         match range_end {
             [] => self.next_gap(key).is_some(),
             [0] => self.next_gap(key) == Some(&RangeEnd::Open),
@@ -112,7 +112,7 @@ impl GrantedRanges {
     /// Returns whether the ranges contain all keys of a sorted set. `next_key` returns the first key of the set that is
     /// not lower than its argument. It is called only once for each gap between the ranges, so the set can have many
     /// keys.
-    pub fn contain_all<'k>(&self, next_key: impl Fn(&[u8]) -> Option<&'k [u8]>) -> bool {
+    pub(crate) fn contain_all<'k>(&self, next_key: impl Fn(&[u8]) -> Option<&'k [u8]>) -> bool {
         let mut checked_end: &[u8] = &[];
         while let Some(key) = next_key(checked_end) {
             match self.next_gap(key) {

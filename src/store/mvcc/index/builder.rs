@@ -29,7 +29,7 @@ pub struct IndexBuilder {
 
 impl IndexBuilder {
     /// Adds a key. It must be greater than all keys that were added before.
-    pub fn add_key(&mut self, key: &[u8], history: History) {
+    pub(crate) fn add_key(&mut self, key: &[u8], history: History) {
         if let Some(previous) = self.keys.last() {
             debug_assert!(previous[..] < *key, "keys must be in ascending order");
             if self.keys.len() == keys_per_leaf() || self.key_bytes + key.len() > leaf_key_bytes_max() {

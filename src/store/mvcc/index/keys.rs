@@ -26,7 +26,7 @@ pub(super) const SLOT_BYTES: usize = size_of::<KeySlot>();
 
 impl KeyBuffer {
     /// Creates a buffer with `keys`, which must be in ascending order.
-    pub fn new<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn new<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut new = Self::default();
         for key in keys {
             new.bytes.extend_from_slice(key);
@@ -38,25 +38,25 @@ impl KeyBuffer {
         new
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
     /// Total length of all keys.
-    pub fn byte_len(&self) -> usize {
+    pub(crate) fn byte_len(&self) -> usize {
         self.bytes.len()
     }
 
-    pub fn get(&self, i: usize) -> &[u8] {
+    pub(crate) fn get(&self, i: usize) -> &[u8] {
         &self.bytes[self.key_start(i)..self.slots[i].end as usize]
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         (0..self.len()).map(|i| self.get(i))
     }
 
     /// Returns the position of `key`. If the key does not exist, the error is the position where it would be inserted.
-    pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
+    pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let prefix = &self.bytes[..self.shared_prefix_len];
         match key[..key.len().min(self.shared_prefix_len)].cmp(prefix) {
             Ordering::Less => return Err(0),
@@ -76,17 +76,17 @@ impl KeyBuffer {
     }
 
     /// Number of keys less than `key`.
-    pub fn count_below(&self, key: &[u8]) -> usize {
+    pub(crate) fn count_below(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|i| i)
     }
 
     /// Number of keys less than or equal to `key`.
-    pub fn count_at_or_below(&self, key: &[u8]) -> usize {
+    pub(crate) fn count_at_or_below(&self, key: &[u8]) -> usize {
         self.search(key).map_or_else(|i| i, |i| i + 1)
     }
 
     /// Inserts `key` at position `i`. The caller must choose `i` so that the keys stay in ascending order.
-    pub fn insert(&mut self, i: usize, key: &[u8]) {
+    pub(crate) fn insert(&mut self, i: usize, key: &[u8]) {
         debug_assert!(i == 0 || self.get(i - 1) < key, "keys must be in ascending order");
         debug_assert!(i == self.len() || key < self.get(i), "keys must be in ascending order");
         let (key_start, old_len) = (self.key_start(i), self.bytes.len());
@@ -109,7 +109,7 @@ impl KeyBuffer {
         }
     }
 
-    pub fn remove(&mut self, i: usize) {
+    pub(crate) fn remove(&mut self, i: usize) {
         let (key_start, len) = (self.key_start(i), self.get(i).len());
         self.bytes.drain(key_start..key_start + len);
         self.slots.remove(i);
@@ -120,7 +120,7 @@ impl KeyBuffer {
     }
 
     /// Removes and returns the keys from position `i` on.
-    pub fn split_off(&mut self, i: usize) -> KeyBuffer {
+    pub(crate) fn split_off(&mut self, i: usize) -> KeyBuffer {
         let right = Self::new((i..self.len()).map(|i| self.get(i)));
         self.bytes.truncate(self.key_start(i));
         self.slots.truncate(i);

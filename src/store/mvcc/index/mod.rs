@@ -90,7 +90,7 @@ impl Index {
 
     /// Imagines that the rows of all keys are stored one after another, in the order of the keys. Returns the key whose
     /// rows contain the byte at `position`.
-    pub fn key_at_byte(&self, position: u64) -> Option<&[u8]> {
+    pub(crate) fn key_at_byte(&self, position: u64) -> Option<&[u8]> {
         self.root.key_at_byte(position)
     }
 

@@ -159,12 +159,12 @@ impl Default for SubTree {
 }
 
 impl SubTree {
-    pub fn new(node: Node) -> Self {
+    pub(crate) fn new(node: Node) -> Self {
         let sum = node.summary();
         Self { node: Arc::new(node), sum }
     }
 
-    pub fn find(&self, key: &[u8]) -> Option<&History> {
+    pub(crate) fn find(&self, key: &[u8]) -> Option<&History> {
         let mut node = &*self.node;
         loop {
             match node {
@@ -174,7 +174,7 @@ impl SubTree {
         }
     }
 
-    pub fn count(&self, span: KeySpan<'_>, revision: i64) -> usize {
+    pub(crate) fn count(&self, span: KeySpan<'_>, revision: i64) -> usize {
         if span.is_unbounded() && self.sum.newest_revision <= revision {
             return self.sum.live_keys;
         }
@@ -186,7 +186,7 @@ impl SubTree {
         }
     }
 
-    pub fn summary(&self, span: KeySpan<'_>) -> Summary {
+    pub(crate) fn summary(&self, span: KeySpan<'_>) -> Summary {
         if span.is_unbounded() {
             return self.sum;
         }
@@ -200,21 +200,21 @@ impl SubTree {
         sum
     }
 
-    pub fn first_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+    pub(crate) fn first_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
         match &*self.node {
             Node::Leaf(leaf) => leaf.positions(span).next().map(|i| leaf.keys.get(i)),
             Node::Inner(inner) => inner.children_in(span).find_map(|(child, span)| child.first_key(span)),
         }
     }
 
-    pub fn last_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+    pub(crate) fn last_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
         match &*self.node {
             Node::Leaf(leaf) => leaf.positions(span).next_back().map(|i| leaf.keys.get(i)),
             Node::Inner(inner) => inner.children_in(span).rev().find_map(|(child, span)| child.last_key(span)),
         }
     }
 
-    pub fn key_at_byte(&self, mut position: u64) -> Option<&[u8]> {
+    pub(crate) fn key_at_byte(&self, mut position: u64) -> Option<&[u8]> {
         let mut contains_position = |sum: Summary| {
             let is_inside = position < sum.stored_bytes();
             position -= if is_inside { 0 } else { sum.stored_bytes() };
@@ -236,7 +236,7 @@ impl SubTree {
 
     /// Calls `visit` for each key in `span` that existed at `revision`, until `visit` returns false. Returns false if
     /// `visit` has stopped the search.
-    pub fn visit(&self, span: KeySpan<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], Row) -> bool) -> bool {
+    pub(crate) fn visit(&self, span: KeySpan<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], Row) -> bool) -> bool {
         if self.sum.live_keys == 0 && self.sum.newest_revision <= revision {
             return true;
         }
@@ -250,7 +250,7 @@ impl SubTree {
     }
 
     /// Adds to `found` all changes in `span` with a main revision from `first_revision` to `last_revision`.
-    pub fn changes(
+    pub(crate) fn changes(
         &self,
         span: KeySpan<'_>,
         first_revision: i64,
@@ -280,7 +280,7 @@ impl SubTree {
         }
     }
 
-    pub fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
+    pub(crate) fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
         match &*self.node {
             Node::Leaf(leaf) => leaf.keys.iter().zip(&leaf.histories).for_each(|(key, history)| visit(key, history)),
             Node::Inner(inner) => inner.children.iter().for_each(|child| child.for_each(visit)),
@@ -288,7 +288,11 @@ impl SubTree {
     }
 
     /// Adds a row to `key`. The function `new_row` creates the new row from the newest row of the key.
-    pub fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+    pub(crate) fn add_row(
+        &mut self,
+        key: &[u8],
+        new_row: impl FnOnce(Option<Row>) -> Row,
+    ) -> (RowChange, Option<Split>) {
         let node = Arc::make_mut(&mut self.node);
         let (row_change, split) = match node {
             Node::Leaf(leaf) => leaf.add_row(key, new_row),
@@ -312,14 +316,14 @@ impl SubTree {
     }
 
     /// Adds a new root above the old one, which was split into two nodes.
-    pub fn add_level(&mut self, split: Split) {
+    pub(crate) fn add_level(&mut self, split: Split) {
         let bounds = KeyBuffer::new([&split.bound[..]]);
         let children = vec![std::mem::take(self), split.right];
         *self = Self::new(Node::Inner(Inner { bounds, children }));
     }
 
     /// Removes inner nodes at the top that have only one child. Such nodes remain when keys are removed.
-    pub fn remove_unneeded_levels(&mut self) {
+    pub(crate) fn remove_unneeded_levels(&mut self) {
         if self.sum.keys == 0 {
             *self = Self::default();
         }
@@ -332,7 +336,7 @@ impl SubTree {
 
     /// Adds to `found` the revisions of the rows up to `last_revision` that a compaction at `compact_revision` makes
     /// obsolete.
-    pub fn obsolete_revisions(&self, compact_revision: i64, last_revision: i64, found: &mut Vec<Revision>) {
+    pub(crate) fn obsolete_revisions(&self, compact_revision: i64, last_revision: i64, found: &mut Vec<Revision>) {
         if self.sum.has_only_current_rows() {
             return;
         }
@@ -352,7 +356,7 @@ impl SubTree {
     }
 
     /// Searches for a key with obsolete rows, starting at the key `start`. Visits at most `visits_left` keys.
-    pub fn find_obsolete_key(
+    pub(crate) fn find_obsolete_key(
         &self,
         start: Option<&[u8]>,
         compact_revision: i64,
@@ -389,7 +393,7 @@ impl SubTree {
 
     /// Removes obsolete rows from the keys of one leaf, starting at `key`, until the limit of `slice` is reached.
     /// Returns the next key to visit, or `None` if this was the last leaf of the sub-tree.
-    pub fn compact_leaf(&mut self, key: &[u8], slice: &mut CompactionSlice<'_>) -> Option<Vec<u8>> {
+    pub(crate) fn compact_leaf(&mut self, key: &[u8], slice: &mut CompactionSlice<'_>) -> Option<Vec<u8>> {
         let node = Arc::make_mut(&mut self.node);
         let next = match node {
             Node::Leaf(leaf) => leaf.compact(key, slice),
@@ -407,7 +411,7 @@ impl SubTree {
 }
 
 impl Node {
-    pub fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> Summary {
         let mut sum = Summary::default();
         match self {
             Node::Leaf(leaf) => {

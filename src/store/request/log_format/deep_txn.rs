@@ -21,7 +21,7 @@ const OP_TXN_FIELD: u32 = 4;
 /// by default, they have at most 128 operations, and each level needs at least one.
 const DEPTH_MAX: usize = 160;
 
-pub fn decode(data: &Bytes) -> Result<TxnRequest, DecodeError> {
+pub(crate) fn decode(data: &Bytes) -> Result<TxnRequest, DecodeError> {
     decode_txn(data, DEPTH_MAX)
 }
 
@@ -49,10 +49,10 @@ fn decode_op(data: &Bytes, levels_left: usize) -> Result<RequestOp, DecodeError>
 
 /// The result of [`split_fields`]: the encoded fields that were not selected, and a list of the selected fields. The
 /// list contains the number and the content of each field.
-pub type SplitFields = (Bytes, Vec<(u32, Bytes)>);
+pub(crate) type SplitFields = (Bytes, Vec<(u32, Bytes)>);
 
 /// Separates the length-delimited fields with the numbers `fields` from all other fields of a message.
-pub fn split_fields(data: &Bytes, fields: &[u32]) -> Result<SplitFields, DecodeError> {
+pub(crate) fn split_fields(data: &Bytes, fields: &[u32]) -> Result<SplitFields, DecodeError> {
     let (mut unread, mut rest, mut found) = (data.clone(), Vec::new(), Vec::new());
     while unread.has_remaining() {
         let field = unread.clone();

@@ -35,14 +35,14 @@ struct AttributesJson {
 }
 
 /// Encodes a write to v2 keys.
-pub fn encode_keys_request(id: u64, request: &v2::Request) -> Vec<u8> {
+pub(crate) fn encode_keys_request(id: u64, request: &v2::Request) -> Vec<u8> {
     v2::Request { id, ..request.clone() }.encode_to_vec()
 }
 
 /// Encodes a request in the v2 format if the member with the `oldest_release` needs it. Returns `None` if this member can
 /// read the current format, or if the request has no v2 format. Members that run etcd 3.7 cannot read v2 requests: their
 /// process ends.
-pub fn encode_for_old_members(logged: &LoggedRequest, oldest_release: Version) -> Option<Vec<u8>> {
+pub(crate) fn encode_for_old_members(logged: &LoggedRequest, oldest_release: Version) -> Option<Vec<u8>> {
     if oldest_release >= Version::RELEASE_3_5 {
         return None;
     }
@@ -60,7 +60,7 @@ pub fn encode_for_old_members(logged: &LoggedRequest, oldest_release: Version) -
 }
 
 /// Decodes a v2 request from the log.
-pub fn decode(data: &Bytes) -> Result<LoggedRequest, Error> {
+pub(crate) fn decode(data: &Bytes) -> Result<LoggedRequest, Error> {
     let request = v2::Request::decode_lossy(data).map_err(|e| Error::Invalid(e.to_string()))?;
     let header = RequestHeader { id: request.id, ..Default::default() };
     Ok(LoggedRequest { header, request: current_form(request)?, mark: None })

@@ -43,7 +43,7 @@ fn split(number: u64) -> (u64, u32) {
 
 impl DeletedRows {
     /// Returns the keys of all lists on disk.
-    pub fn list_keys(&self) -> impl Iterator<Item = [u8; 9]> {
+    pub(crate) fn list_keys(&self) -> impl Iterator<Item = [u8; 9]> {
         self.lists.clone().map(Self::list_key)
     }
 
@@ -54,7 +54,7 @@ impl DeletedRows {
     }
 
     /// Adds a list that was read from disk.
-    pub fn load_list(&mut self, key: &[u8], list: &[u8]) -> io::Result<()> {
+    pub(crate) fn load_list(&mut self, key: &[u8], list: &[u8]) -> io::Result<()> {
         let number = key.last_chunk::<8>().ok_or(io::ErrorKind::InvalidData)?;
         let number = u64::from_be_bytes(*number);
         self.add(&RoaringTreemap::deserialize_from(list)?);
@@ -65,13 +65,13 @@ impl DeletedRows {
 
     /// Returns the key and value of the list that stores the deletion of `rows`. Call [`Self::add_list`] after the list
     /// is committed.
-    pub fn new_list(&self, rows: &RoaringTreemap) -> ([u8; 9], Vec<u8>) {
+    pub(crate) fn new_list(&self, rows: &RoaringTreemap) -> ([u8; 9], Vec<u8>) {
         let mut list = Vec::with_capacity(rows.serialized_size());
         rows.serialize_into(&mut list).expect("writing to memory cannot fail");
         (Self::list_key(self.lists.end), list)
     }
 
-    pub fn add_list(&mut self, rows: &RoaringTreemap) {
+    pub(crate) fn add_list(&mut self, rows: &RoaringTreemap) {
         self.add(rows);
         self.lists.end += 1;
     }
@@ -92,7 +92,7 @@ impl DeletedRows {
     }
 
     /// Removes the rows and lists of `merged`, an earlier clone of this set. These rows are not in the tables anymore.
-    pub fn remove(&mut self, merged: &Self) {
+    pub(crate) fn remove(&mut self, merged: &Self) {
         assert!(self.lists.start == merged.lists.start, "lists must be deleted in the order in which they were added");
         self.lists.start = merged.lists.end;
         for (key, merged_part) in &merged.parts {
@@ -105,7 +105,7 @@ impl DeletedRows {
         }
     }
 
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.len > 0
             && row_number(key).is_some_and(|number| {
                 let (part, row) = split(number);
@@ -113,7 +113,7 @@ impl DeletedRows {
             })
     }
 
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len
     }
 }

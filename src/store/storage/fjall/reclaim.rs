@@ -51,7 +51,7 @@ impl FjallStorage {
 
     /// Merges new tables of `Bucket::Key` that overlap, and rewrites all of its tables if this frees much disk space.
     /// Call this function about once per second, from a thread for slow work. Does not block reads and commits.
-    pub fn reclaim_space(&self) -> Result<(), Error> {
+    pub(crate) fn reclaim_space(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         let mut state = self.lock_reclaim_state()?;
         merge::merge_new_tables(&self.key, self.oldest_snapshot_seqno()).map_err(merge_error)?;

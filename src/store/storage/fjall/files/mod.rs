@@ -11,7 +11,7 @@
 //! the tables and creates an empty keyspace. But a store gets its final name only when all keyspaces are complete
 //! (`layout.rs`). So a missing file always means that data was lost.
 
-pub mod journal;
+pub(crate) mod journal;
 
 use std::{
     fs::{self, File},

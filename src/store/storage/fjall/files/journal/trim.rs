@@ -31,7 +31,7 @@ const NEW_JOURNAL: &str = "trimmed.tmp";
 
 /// Trims the journals if this removes at least half of their bytes, and at least `removed_bytes_min`. Updates `recorded`.
 /// Returns true if the journals may have changed. The caller must then check them again.
-pub fn trim_all(
+pub(crate) fn trim_all(
     rows_dir: &Path,
     checked: &CheckedJournals,
     removed_bytes_min: u64,
