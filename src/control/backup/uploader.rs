@@ -603,7 +603,7 @@ mod tests {
         let object = Object { from_index: 8, to: at(9), to_second: 22, ..previous };
         let mut uploader = Uploader::new(member.clone());
         let (object, writer) = uploader.begin_changes(object, &previous, last_change).unwrap();
-        uploader.finish_changes(object, writer).unwrap();
+        let object = Object { bytes: writer.finish().unwrap(), ..object };
 
         let mut download = member.target.download(&[object], drop);
         let mut reader = Reader::new(&member.target, &mut download, &object).unwrap();

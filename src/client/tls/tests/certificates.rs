@@ -195,9 +195,9 @@ fn revocation_list(serials: &[&[u8]]) -> Vec<u8> {
     let date = der(0x17, &[b"210228105243Z"]);
     let entries: Vec<_> = serials.iter().map(|serial| der(0x30, &[&der(0x02, &[serial]), &date])).collect();
     let entries: Vec<_> = entries.iter().map(Vec::as_slice).collect();
-    let empty = der(0x30, &[]);
-    let list = der(0x30, &[&empty, &empty, &date, &der(0x30, &entries)]);
-    der(0x30, &[&list, &empty, &der(0x03, &[&[0]])])
+    let ecdsa_with_sha256 = der(0x30, &[&der(0x06, &[&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]])]);
+    let list = der(0x30, &[&ecdsa_with_sha256, &der(0x30, &[]), &date, &der(0x30, &entries)]);
+    der(0x30, &[&list, &ecdsa_with_sha256, &der(0x03, &[&[0]])])
 }
 
 #[tokio::test]
