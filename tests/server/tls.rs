@@ -164,3 +164,19 @@ fn members_connect_to_each_other_over_tls() {
     let response = common::http_get(members[0].peer_port, "/version");
     assert_eq!(response, None);
 }
+
+/// A named pipe stands for a file system that hangs. The server reads the file once a minute, to see when it expires.
+#[test]
+#[ignore = "slow"]
+fn a_read_of_a_certificate_that_hangs_does_not_hold_up_the_stop() {
+    use rustix::fs::{CWD, FileType, Mode, OFlags};
+    let authority = Authority::generate();
+    let file = authority.file("ca", "crt");
+    let mut server = Server::start(common::actd(), &[&format!("--trusted-ca-file={}", file.display())]);
+    std::fs::remove_file(&file).unwrap();
+    rustix::fs::mknodat(CWD, &file, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let open_for_writing = || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty());
+    let _silent_writer = common::eventually("the server reads the file", open_for_writing);
+    server.terminate();
+    assert!(!server.log().contains("thread does not respond"), "{}", server.stderr_tail());
+}

@@ -49,8 +49,7 @@ pub(crate) fn start(
         HistoryFile::open(&config.member_path().join("history"), unix_time().as_secs() as i64);
     let (files, history_file) = (Arc::new(watched_files(config)), Arc::new(history_file));
     let monitor = Monitor::new(wiring, history, files.read_disks(), Instant::now());
-    let effects =
-        Effects { node: node.clone(), files, history_file: history_file.clone(), workers: Workers::default() };
+    let effects = Effects { node: node.clone(), files, history_file: history_file.clone(), workers: Workers::new() };
     let (_, inbox) = Inbox::new("monitor", 1, usize::MAX);
     actor_threads.start(inbox, effects, move || monitor);
     history_file
@@ -79,13 +78,25 @@ struct Effects {
 }
 
 /// One for each thing that can hang, so that it holds up no other.
-#[derive(Default)]
 struct Workers {
     disks: Worker,
     certificates: Worker,
     history: Worker,
     /// For computations that can take milliseconds.
     computing: Worker,
+}
+
+impl Workers {
+    fn new() -> Self {
+        // The stop of the member must not wait for a read from a file system that hangs.
+        let reader = |name| Worker::with_thread(name).unwrap_or_default();
+        Self {
+            disks: reader("read-disks"),
+            certificates: reader("read-certs"),
+            history: Worker::default(),
+            computing: Worker::default(),
+        }
+    }
 }
 
 impl Environment<Monitor> for Effects {
