@@ -129,6 +129,7 @@ impl Status {
         let changed = self.leader.load(Relaxed) != state.leader
             || self.term.load(Relaxed) != state.term
             || self.is_leader.load(Relaxed) != state.is_leader
+            || self.is_learner.load(Relaxed) != state.is_learner
             || self.is_only_member.load(Relaxed) != state.is_only_member;
         if self.leader.load(Relaxed) != state.leader && state.leader != 0 {
             self.leader_changes.fetch_add(1, Relaxed);
@@ -225,6 +226,17 @@ mod tests {
     use super::*;
 
     const TICK: Duration = Duration::from_millis(100);
+
+    /// A new member learns its leader from the first message, and its role only from the log.
+    #[test]
+    fn becoming_a_learner_ends_a_wait() {
+        use futures_util::FutureExt;
+        let status = Status::new(TICK);
+        let mut learner = pin!(status.until(|now| now.is_learner));
+        assert!(learner.as_mut().now_or_never().is_none());
+        status.update(&CurrentState { is_learner: true, ..status.read() }, Instant::now());
+        assert!(learner.now_or_never().is_some());
+    }
 
     #[test]
     fn pauses_are_counted_after_ticks_resume() {
