@@ -9,7 +9,7 @@ use std::{
 
 /// Commands that this test replaces, with the body of the script that runs instead of each. The script gets the
 /// arguments of the command.
-const REPLACED: [(&str, &str); 6] = [
+const REPLACED: [(&str, &str); 7] = [
     ("docker", r#"note "docker $*" "nothing: tests/packages/image.rs starts the images""#),
     ("apt", r#"note "apt $*" "nothing: tests/packages/debian.rs installs the package""#),
     ("helm", r#"note "helm $*" "nothing: tests/packages/chart.rs installs the chart""#),
@@ -23,6 +23,7 @@ else
     note "cargo $*" "nothing: the programs are built, and the tests run already"
 fi"#,
     ),
+    (".ci/test-all", r#"note "$0" "nothing: it runs this test""#),
     (".ci/run", r#"note "$0" "nothing: it runs this test""#),
     (
         "actdctl",

@@ -326,6 +326,7 @@ async fn a_call_with_wrong_settings_fails_long_before_its_timeout() {
         let client = Client::new([endpoint]).expect("the endpoint is valid");
         let patient = client.with_timeout(Some(10 * TIMEOUT));
         let status = expect_in_time(reason, patient.put("k", "v")).await.expect_err("wrong settings");
-        assert!(status.message().ends_with(reason), "{status}");
+        // If the server closes the connection before it has read all bytes, the system's error follows the reason.
+        assert!(status.message().contains(reason), "{status}");
     }
 }
