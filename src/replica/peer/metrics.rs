@@ -15,7 +15,7 @@ use metrics::{Counter, Gauge, Histogram};
 
 use super::{
     MemberReport,
-    probe::report_in,
+    probe::{PeerClock, report_in},
     status::{ConnectionStatus, WrongAddress},
 };
 use crate::metrics::Metrics;
@@ -30,24 +30,15 @@ pub struct Latency {
     pub sum_of_squares: f64,
     pub minimum: f64,
     pub maximum: f64,
-    /// The clock of the member differed from the local one by at least this, at the last measurement.
-    pub clock_difference: Option<Duration>,
+    /// `None` if the last probe has failed.
+    pub clock: Option<PeerClock>,
 }
 
 impl Default for Latency {
     fn default() -> Self {
         // Until there is a measurement, etcd shows this value as the minimum.
         let minimum = 2_f64.powi(63);
-        Self {
-            count: 0,
-            failures: 0,
-            last: 0.0,
-            sum: 0.0,
-            sum_of_squares: 0.0,
-            minimum,
-            maximum: 0.0,
-            clock_difference: None,
-        }
+        Self { count: 0, failures: 0, last: 0.0, sum: 0.0, sum_of_squares: 0.0, minimum, maximum: 0.0, clock: None }
     }
 }
 

@@ -66,6 +66,7 @@ use actd_store::{
 use bytes::Bytes;
 pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
 pub use metrics::Latency;
+pub use probe::PeerClock;
 use serde::{Deserialize, Serialize};
 pub use transport::{Transport, Wiring};
 

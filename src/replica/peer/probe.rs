@@ -68,6 +68,30 @@ struct ProbeResponse {
     now: String,
 }
 
+/// The time of another member, from its last response to a probe.
+///
+/// It is compared with the local clock at each use. A stored difference would hide a step of the local clock for as long as the
+/// next probe hangs.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerClock {
+    /// Seconds since 1970, by the member's clock at `read_at`.
+    seconds: f64,
+    read_at: Instant,
+    /// `read_at` can be wrong by this much.
+    tolerance: Duration,
+}
+
+impl PeerClock {
+    /// Returns by how much the member's clock differs from the local one, at least.
+    pub fn difference(self) -> Duration {
+        Duration::from_secs_f64(self.seconds_ahead(Instant::now(), now()).abs()).saturating_sub(self.tolerance)
+    }
+
+    fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
+        self.seconds + now.saturating_duration_since(self.read_at).as_secs_f64() - unix_time.as_secs_f64()
+    }
+}
+
 pub(crate) struct Prober {
     pub shared: Arc<TransportState>,
     pub metrics: Arc<PeerMetrics>,
@@ -124,7 +148,7 @@ impl Prober {
                     failed => {
                         let mut latency = self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner);
                         // Either clock may change before the next probe succeeds.
-                        (latency.failures, latency.clock_difference) = (latency.failures + 1, None);
+                        (latency.failures, latency.clock) = (latency.failures + 1, None);
                         let reason = failed.map_or("no answer".to_owned(), |result| result.err().unwrap_or_default());
                         tracing::debug!(peer = hex(self.id), "probe failed: {reason}");
                     }
@@ -160,7 +184,6 @@ impl Prober {
         let began = Instant::now();
         let response = connection.send_request(request).await.map_err(|e| dial::error_chain(&e))?;
         let round_trip = began.elapsed();
-        let response_time = now();
         if response.status() != StatusCode::OK {
             return Err(response.status().to_string());
         }
@@ -175,10 +198,9 @@ impl Prober {
         self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).add(round_trip);
         let their_time = parse_time(&probe_response.now).ok_or("invalid time in the response")?;
         // The other member read its clock about half a round trip before the response arrived.
-        let our_time = response_time.as_secs_f64() - round_trip.as_secs_f64() / 2.0;
-        let at_least = Duration::from_secs_f64((their_time - our_time).abs()).saturating_sub(round_trip / 2);
-        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).clock_difference = Some(at_least);
-        Ok((connection, their_time - our_time, settings))
+        let clock = PeerClock { seconds: their_time, read_at: began + round_trip / 2, tolerance: round_trip / 2 };
+        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).clock = Some(clock);
+        Ok((connection, clock.seconds_ahead(Instant::now(), now()), settings))
     }
 }
 
@@ -196,6 +218,14 @@ fn parse_time(text: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_step_of_the_local_clock_shows_without_another_probe() {
+        let (read_at, secs) = (Instant::now(), Duration::from_secs);
+        let clock = PeerClock { seconds: 1000.0, read_at, tolerance: Duration::ZERO };
+        assert_eq!(clock.seconds_ahead(read_at + secs(7), secs(1007)), 0.0);
+        assert_eq!(clock.seconds_ahead(read_at + secs(7), secs(4607)), -3600.0);
+    }
 
     #[test]
     fn rfc_3339_times_are_parsed() {

@@ -234,7 +234,7 @@ impl Host for ReplicaHost {
     fn clock_state(&self) -> ClockState {
         let difference = |id| match id == self.0.settings().member_id {
             true => Some(Duration::ZERO),
-            false => self.0.connected_since(id).and(self.0.member_connections().latency(id).clock_difference),
+            false => Some(self.0.connected_since(id).and(self.0.member_connections().latency(id).clock)?.difference()),
         };
         let view = self.0.view().load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
