@@ -64,6 +64,12 @@ impl Quorums {
         member_id.map(|id| self.down_since.entry(id).or_insert(now()));
     }
 
+    /// Returns whether some log of the cluster has an entry that no member has applied yet.
+    pub fn has_unapplied_entry(&self, identity: u64) -> bool {
+        let cluster = self.clusters.get(&identity);
+        cluster.is_some_and(|cluster| cluster.appended_at.range(cluster.applied_index + 1..).next().is_some())
+    }
+
     pub fn observe(&mut self, node: &Node) {
         let (cluster, view) = (self.clusters.entry(identity(node)).or_default(), node.replica.view().load());
         cluster.appended_at.entry(node.replica.raft_status().read().last_index).or_insert(now());

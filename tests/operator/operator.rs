@@ -213,6 +213,10 @@ impl World {
     fn choose_dispensable(&mut self) -> Option<usize> {
         // A change of the members may be on its way that counts on the votes of all.
         let is_settled = self.find(|machine| machine.is_enabled && machine.disk.member_id.is_none()).is_empty();
+        // With a standby, an entry that is on its way may remove another voter.
+        let newest = self.newest_member()?;
+        let has_standby = newest.replica.view().load().members.iter().any(|member| member.is_learner);
+        let is_settled = is_settled && !(has_standby && self.quorums.has_unapplied_entry(identity(newest)));
         self.voters().filter(|voters| voters.len() >= 3 && is_settled)?.choose(&mut self.rng).copied()
     }
 
