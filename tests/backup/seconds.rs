@@ -53,10 +53,10 @@ fn replace_shipper(servers: &mut [Server], is_killed: bool) {
         false => _ = servers[shipper].terminate(),
     }
     let ended_at = current_second() as f64;
-    let is_shipping = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(ended_at);
+    let has_uploaded = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(ended_at);
     eventually("another member ships", || {
         block_on(async { write_something(&client(&servers[(shipper + 1) % 3..][..1])).await });
-        servers.iter().any(is_shipping)
+        servers.iter().any(has_uploaded)
     });
     servers[shipper].restart();
 }

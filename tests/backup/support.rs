@@ -217,10 +217,22 @@ pub fn all_keys(server: &Server) -> (i64, BTreeMap<String, KeyValue>) {
     (response.header.expect("a header").revision, keys.collect())
 }
 
-/// Returns the position of the member that has uploaded the newest changes.
+/// Returns the position of the member with the best rank, once it ships. After a start, another one may ship for some seconds.
 pub fn shipping_member(servers: &[Server]) -> usize {
-    let newest = |i: &usize| servers[*i].metric("actd_backup_newest_timestamp_seconds").unwrap_or(0.0) as u64;
-    (0..servers.len()).max_by_key(newest).expect("there are members")
+    let rank = |i: &usize| {
+        let response: Value = serde_json::from_str(&run_on(&servers[*i], "endpoint status -w json")).expect("JSON");
+        let status = &response[0]["Status"];
+        let id = status["header"]["member_id"].as_u64().expect("an id");
+        (status["leader"] == id, id)
+    };
+    eventually("the member with the best rank ships", || {
+        (0..servers.len()).min_by_key(rank).filter(|best| is_shipping(&servers[*best]))
+    })
+}
+
+pub fn is_shipping(server: &Server) -> bool {
+    let log = server.log();
+    log.rfind("this member ships the backup") > log.rfind("another member ships the backup")
 }
 
 #[cfg(feature = "cloud")]

@@ -215,10 +215,12 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     servers[damaged].terminate();
     let files = files_below(&servers[damaged].data_dir()).into_iter();
     let tables = files.filter(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")));
-    let table = tables.max_by_key(|file| file.metadata().expect("read the size").len()).expect("a table");
-    let mut content = fs::read(&table).expect("read the table");
-    content[200_000] ^= 1;
-    fs::write(table, content).expect("write the table");
+    // A table that was replaced just before the stop may still be there. Only the store knows which one is in use.
+    for table in tables.filter(|file| file.metadata().expect("read the size").len() > 200_000) {
+        let mut content = fs::read(&table).expect("read the table");
+        content[200_000] ^= 1;
+        fs::write(table, content).expect("write the table");
+    }
     servers[damaged].restart();
 
     let writer = &servers[(damaged + 1) % 3];
@@ -232,9 +234,7 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     eventually("another member writes a base, and this one stops shipping", || {
         put(writer, "clock", "tick");
         let bases = place.series()[0]["bases"].as_array().cloned().unwrap_or_default();
-        let log = servers[damaged].log();
-        bases.iter().any(|base| base["revision"].as_i64() > Some(revision))
-            && log.rfind("another member ships the backup") > log.rfind("this member ships the backup")
+        bases.iter().any(|base| base["revision"].as_i64() > Some(revision)) && !is_shipping(&servers[damaged])
     });
 }
 
