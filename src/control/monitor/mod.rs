@@ -17,6 +17,8 @@
 //!   worker of their own. So the disk guard and the search for problems go on, with the last known values.
 //! - **A pause** is refused, because it would switch off the disk guard.
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
+//! - **The log's output blocks**, like a pipe that nobody reads. Each thread then hangs at its next line, also this one and the
+//!   watchdog.
 //! - **A panic** ends the process.
 
 mod core;
