@@ -95,8 +95,9 @@ fn run(steps: &[Step]) -> Result<(), String> {
         if !is_expected {
             let logs = Command::new("sh").args(["-c", "tail -n 8 *.log | cut -c -300"]).current_dir(&work_dir).output();
             let logs = String::from_utf8_lossy(&logs.expect("read the logs").stdout).into_owned();
+            // The step comes last, because long outputs are often cut at their beginning.
             let shell = String::from_utf8_lossy(&ended.stderr);
-            return Err(format!("$ {}\n{printed}--- exit code: {status:?} {shell}\n{logs}", step.command));
+            return Err(format!("{logs}$ {}\n{printed}--- exit code: {status:?} {shell}", step.command));
         }
     }
     Ok(())
@@ -123,7 +124,7 @@ fn all_commands_for_disasters_print_what_the_page_says() {
             scope.spawn(|| {
                 while let Some(entry) = next() {
                     let steps: Vec<Step> = steps(cluster).into_iter().chain(steps(entry)).collect();
-                    let failure = run(&steps).err().map(|failure| format!("## {}\n{failure}", title(entry)));
+                    let failure = run(&steps).err().map(|failure| format!("{failure}\nin: {}", title(entry)));
                     failures.lock().expect("no panic while locked").extend(failure);
                 }
             });
