@@ -183,6 +183,9 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
         log.notice(&Notice::fatal("cannot install signal handlers"));
         return ProcessEnd::Exit(ExitCode::FAILURE);
     };
+    // SIGHUP reloads the limits from the configuration file. Without such a file, SIGHUP ends the process, as in etcd.
+    // A SIGHUP during the start takes effect after it.
+    let mut hangup = (!config.config_file.is_empty()).then(|| signal(SignalKind::hangup()).ok()).flatten();
     // The start can take long, because it waits for other members. A signal can safely interrupt the start, because no
     // write has been acknowledged yet.
     let started = tokio::select! {
@@ -202,8 +205,6 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
     };
     lifecycle::ready::notify_systemd();
     log.hint(&lifecycle::ready::first_steps(config));
-    // SIGHUP reloads the limits from the configuration file. Without such a file, SIGHUP ends the process, as in etcd.
-    let mut hangup = (!config.config_file.is_empty()).then(|| signal(SignalKind::hangup()).ok()).flatten();
     let reload_limits = async {
         while let Some(hangup) = &mut hangup
             && hangup.recv().await.is_some()
