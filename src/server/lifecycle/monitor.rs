@@ -206,6 +206,7 @@ fn observe(node: &Node) -> Observation {
             is_learner: member.is_learner,
             is_standby: replica.is_standby(member),
             is_connected: is_self || replica.connected_since(member.id).is_some(),
+            connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
             matched: None,
             wrong_urls: replica
                 .member_connections()

@@ -119,6 +119,8 @@ pub struct MemberObservation {
     pub is_standby: bool,
     /// Always true for this member.
     pub is_connected: bool,
+    /// The age of the connection to the member, if there is one.
+    pub connected_for: Option<Duration>,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
     /// The member's peer URLs, if it runs but they do not lead to its process.

@@ -44,6 +44,8 @@ pub(crate) struct LeaderChanges {
     leader: u64,
     /// The likely cause if the last known leader loses its leadership now.
     cause: &'static str,
+    /// Uptime of the last observation.
+    observed_at: Duration,
 }
 
 impl LeaderChanges {
@@ -58,7 +60,9 @@ impl LeaderChanges {
             self.cause = "";
         }
         let old = now.members.iter().find(|member| member.id == self.leader);
-        if old.is_some_and(|old| !old.is_connected) {
+        // It can also have crashed and returned between two observations.
+        let interval = now.uptime.saturating_sub(std::mem::replace(&mut self.observed_at, now.uptime));
+        if old.is_some_and(|old| !old.is_connected || old.connected_for.is_some_and(|age| age < interval)) {
             self.cause = "was not connected";
         } else if self.leader == now.own_id && self.cause.is_empty() && !now.has_quorum() {
             self.cause = "had no connection to more than half of the members";

@@ -215,6 +215,16 @@ fn changes_of_the_leader_and_their_cause() {
 }
 
 #[test]
+fn a_leader_that_restarts_between_two_observations_is_not_called_overloaded() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    now.leader = 2;
+    run.observe(10, &now);
+    (now.leader, now.members[1].connected_for) = (3, Some(Duration::from_millis(200)));
+    let problems = run.observe(1, &now);
+    assert!(problems[0].text.ends_with("because b was not connected"), "{problems:?}");
+}
+
+#[test]
 fn refused_requests_of_the_last_minute() {
     let mut run = Run::default();
     let mut now = healthy();
