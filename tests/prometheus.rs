@@ -135,20 +135,21 @@ fn every_panel_has_data_and_no_alert_fires() {
         .expect("Prometheus starts");
     let dashboard_queries = dashboard_queries();
     let deadline = Instant::now() + TIMEOUT;
-    let missing = loop {
+    let (missing, alerts) = loop {
         block_on(async { tokio::join!(send_various_requests(&server), send_various_requests(&second)) });
         let without_data = |(_, query): &&(String, String)| {
             let query = query.replace("$__rate_interval", "20s").replace("$instance", ".*");
             !matches!(query_prometheus(port, &query), Ok(found) if !found.is_empty())
         };
         let missing: Vec<_> = dashboard_queries.iter().filter(without_data).cloned().collect();
-        if missing.is_empty() || Instant::now() > deadline {
-            break missing;
+        // An alert is pending for some time before it fires, so pending alerts count, too. With few samples, one stall
+        // of a busy machine makes an alert about delays pending, until more samples have arrived.
+        let alerts = query_prometheus(port, "ALERTS");
+        if (missing.is_empty() && alerts.as_ref().is_ok_and(Vec::is_empty)) || Instant::now() > deadline {
+            break (missing, alerts);
         }
         common::pause();
     };
-    // An alert is pending for some time before it fires, so pending alerts count, too.
-    let alerts = query_prometheus(port, "ALERTS");
     let rules = common::http_get(port, "/api/v1/rules").expect("a response");
     prometheus.kill().expect("Prometheus runs");
     prometheus.wait().expect("it has ended");

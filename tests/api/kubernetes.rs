@@ -444,11 +444,14 @@ fn objects_of_an_expired_lease_are_deleted_together() {
         let lease =
             c.lease.lease_grant(LeaseGrantRequest { ttl: 6, id: 0 }).await.expect("the lease is granted").into_inner();
         assert!(lease.id > 0 && lease.ttl == 6);
-        for n in 0..50 {
+        // Concurrent writes share their syncs, so they end before the lease expires, even on a busy disk.
+        let writes = (0..50).map(|n| {
             let key = format!("/registry/events/e{n:02}");
             let leased = PutRequest { lease: lease.id, ..put(key.clone(), "v") };
-            commit(&mut c, write_txn(&key, 0, leased.op(), None)).await;
-        }
+            let (mut c, request) = (c.clone(), write_txn(&key, 0, leased.op(), None));
+            async move { commit(&mut c, request).await }
+        });
+        futures_util::future::join_all(writes).await;
         commit(&mut c, create_txn(&pod_key("a"), "v")).await;
         let create = WatchCreateRequest {
             key: "/registry/events/".into(),

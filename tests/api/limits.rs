@@ -280,6 +280,7 @@ fn a_second_server_on_the_same_data_directory_fails_to_start() {
     let output = std::process::Command::new(common::server_under_test())
         .args(["--data-dir", &data.display().to_string()])
         .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
+        .arg(format!("--listen-peer-urls=http://127.0.0.1:{}", common::free_ports::<1>()[0]))
         .output()
         .expect("the program starts");
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));

@@ -453,8 +453,9 @@ fn an_interrupted_defragmentation_loses_no_data() {
 fn reads_and_writes_succeed_during_a_compaction() {
     // Reference: semantics.md KV-83
     // The compaction deletes five keys at a time, with pauses, so that it takes longer than the reads and writes.
+    // Without syncs, this also holds on a busy disk.
     const KEYS: i64 = 1_000;
-    let flags = ["--compaction-batch-limit=5", "--compaction-sleep-interval=10ms"];
+    let flags = ["--compaction-batch-limit=5", "--compaction-sleep-interval=10ms", "--unsafe-no-fsync"];
     with_client(&flags, |mut c| async move {
         for n in 0..2 * KEYS {
             c.set(format!("k{:04}", n % KEYS), "v").await;

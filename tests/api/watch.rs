@@ -90,7 +90,10 @@ fn watch_ids_are_assigned_from_zero_or_chosen_by_the_client() {
         watching.create(id(3));
         assert_eq!(watching.next().await.watch_id, 3);
         watching.cancel(4711);
-        assert_no_pending_response(&mut watching).await;
+        // Only one progress request: the response to a repeated one would arrive among the events below.
+        watching.request_progress();
+        let progress = watching.next().await;
+        assert_eq!((progress.watch_id, progress.events.len()), (-1, 0), "{progress:?}");
         // Every watcher receives the event.
         c.set("k", "w").await;
         let mut ids = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use actd_replica::backup::current_second;
+use actd_replica::backup::{current_second, format_second};
 use common::{Server, eventually};
 #[cfg(feature = "cloud")]
 use rand::RngExt;
@@ -138,9 +138,14 @@ fn old_objects_are_deleted() {
     put(&server, "key", "kept");
     let (first_base, first_changes) = (place.files("/bases/")[0].clone(), place.files("/changes/")[0].clone());
     let first_second = next_second();
+    // Deletions have a low priority, so the time alone does not tell how far they have come.
+    let is_thinned = || {
+        let oldest = place.series().first().and_then(|series| series["bases"][0]["time"].as_str().map(str::to_owned));
+        oldest > Some(format_second(first_second))
+    };
     eventually("the first objects are deleted", || {
         put(&server, "clock", &current_second().to_string());
-        !first_base.exists() && !first_changes.exists() && current_second() > first_second + 9
+        !first_base.exists() && !first_changes.exists() && current_second() > first_second + 9 && is_thinned()
     });
     drop(server);
     let text =
@@ -246,6 +251,8 @@ fn a_paused_member_gives_no_wrong_times() {
         }
         values.len() > 2 && (0..3).any(is_shipping)
     });
+    // The last second has only just begun, and the paused member will know nothing about it.
+    place.wait_for_second(values.last().expect("a second").0);
     kill_process(pid, Signal::CONT).expect("continue the member");
     let newest = put(&servers[paused], "key", "last");
     place.wait_for_revision(newest);

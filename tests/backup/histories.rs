@@ -30,6 +30,10 @@ fn start_with_copy(place: &Place) -> (Server, Server) {
     copy_dir(&original.data_dir(), &copy.data_dir());
     original.restart();
     copy.restart();
+    // One of them may begin a new series, which has no second before its base.
+    let has_uploaded = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(0.0);
+    eventually("both have uploaded", || has_uploaded(&original) && has_uploaded(&copy));
+    eventually("each series has a base", || place.series().iter().all(|series| series["bases"][0].is_object()));
     (original, copy)
 }
 
@@ -175,8 +179,11 @@ fn another_cluster_at_the_client_url_of_a_member_does_not_decide_what_a_time_mea
 /// Keeps a server with a short `--backup-keep` busy until it has deleted one of its own bases.
 fn write_until_thinned(server: &Server, place: &Place) {
     let earlier = place.files("/bases/");
-    write_until_bases(server, 1);
-    let own_base = place.files("/bases/").into_iter().find(|base| !earlier.contains(base)).expect("a new base");
+    // The log cannot tell: a base that is already in `earlier` may still get its line.
+    let own_base = eventually("the member writes a new base", || {
+        put(server, "clock", "tick");
+        place.files("/bases/").into_iter().find(|base| !earlier.contains(base))
+    });
     eventually("the member deletes its own old objects", || {
         put(server, "clock", "tick");
         !own_base.exists()

@@ -19,7 +19,8 @@ const WRITERS: usize = 4;
 type Acknowledged = BTreeMap<String, (i64, Instant)>;
 
 /// Writes new keys until `signal` has ended all members, at a random moment. Returns the time of the signal.
-fn write_until_signal(servers: &mut [Server], prefix: &str, signal: Signal) -> (Acknowledged, Instant) {
+fn write_until_signal(place: &Place, servers: &mut [Server], prefix: &str, signal: Signal) -> (Acknowledged, Instant) {
+    let revision = all_keys(&servers[0]).0;
     let (is_over, pids) = (AtomicBool::new(false), servers.iter().map(Server::pid).collect::<Vec<_>>());
     let result = thread::scope(|scope| {
         let write = |writer: usize| {
@@ -42,6 +43,8 @@ fn write_until_signal(servers: &mut [Server], prefix: &str, signal: Signal) -> (
         };
         let writers: Vec<_> = (0..WRITERS).map(write).collect();
         let end = Instant::now() + Duration::from_millis(random().random_range(1500..3000));
+        // On a busy machine, the first upload can take longer. A panic in this thread would leave the writers running.
+        let upload = scope.spawn(move || place.wait_for_revision(revision + 2 * WRITERS as i64)).join();
         while Instant::now() < end {
             common::pause();
         }
@@ -50,6 +53,7 @@ fn write_until_signal(servers: &mut [Server], prefix: &str, signal: Signal) -> (
             kill_process(Pid::from_raw(pid as i32).expect("a process ID"), signal).expect("send the signal");
         }
         is_over.store(true, Relaxed);
+        upload.expect("the backup gets writes of this round");
         (writers.into_iter().flat_map(|writer| writer.join().expect("the writer ends")).collect(), ended_at)
     });
     // A second SIGTERM could end a member at once.
@@ -83,7 +87,7 @@ fn lose_all_members(place: &Place, signal: Signal, rounds: usize) {
         let has_base = |series: &&serde_json::Value| series["bases"][0].is_object();
         eventually("a base of this cluster", || place.series().iter().filter(has_base).count() > round);
         place.wait_for_revision(all_keys(&servers[0]).0);
-        let (acknowledged, ended_at) = write_until_signal(&mut servers, &format!("round{round}"), signal);
+        let (acknowledged, ended_at) = write_until_signal(place, &mut servers, &format!("round{round}"), signal);
         wipe_and_restore(place, &mut servers);
 
         let (revision, keys) = all_keys(&servers[0]);

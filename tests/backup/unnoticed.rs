@@ -233,8 +233,10 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     let revision = put(writer, "key", "last");
     eventually("another member writes a base, and this one stops shipping", || {
         put(writer, "clock", "tick");
-        let bases = place.series()[0]["bases"].as_array().cloned().unwrap_or_default();
-        bases.iter().any(|base| base["revision"].as_i64() > Some(revision)) && !is_shipping(&servers[damaged])
+        // At the start, two members may each have begun a series.
+        let series = place.series();
+        let mut bases = series.iter().filter_map(|series| series["bases"].as_array()).flatten();
+        bases.any(|base| base["revision"].as_i64() > Some(revision)) && !is_shipping(&servers[damaged])
     });
 }
 
@@ -250,6 +252,8 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
     run_on(&servers[hung], "actors set backup state=paused");
     let other = &servers[(hung + 1) % 3];
     run_on(other, "user delete ann");
+    // The third member may take over, so it must also have applied the deletion before the next second.
+    value(&servers[(hung + 2) % 3], "key");
     let second = next_second();
     run_on(other, "role add reader");
     servers[hung].kill();

@@ -437,7 +437,8 @@ async fn the_go_client_and_ours_share_locks_and_elections() {
     build.args(["build", "-buildvcs=false", "-o", "competitor", "."]);
     let dir = install_packages("go", &["go.mod", "go.sum", "main.go"], "main.go", &mut build);
     for program in [common::server_under_test(), common::tool("etcd")] {
-        let server = Server::start(&program, &[]);
+        // On a busy disk, the syncs of all turns can take longer than the timeout of the other process.
+        let server = Server::start(&program, &["--unsafe-no-fsync"]);
         let client = Client::new([server.endpoint()]).expect("the address is valid");
         let session = Session::new(&client, Duration::from_secs(10)).await.expect("a session");
         let mut election = Election::new(&session, "both/election");

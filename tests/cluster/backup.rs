@@ -51,7 +51,9 @@ async fn disturb_the_shipper(link: Link) {
     eventually_async(async || {
         let listed = site.actdctl(0, &["backup", "list", "-w", "json", &flags[0]], "")?;
         let listed: Value = serde_json::from_str(&listed).expect("JSON");
-        let last = listed["series"][0]["spans"].as_array().and_then(|spans| spans.last()?["last"].as_str());
+        // At the start, two members may each have begun a series.
+        let series = listed["series"].as_array().expect("a list");
+        let last = series.iter().filter_map(|series| series["spans"].as_array()?.last()?["last"].as_str()).max();
         (last >= Some(&actd_replica::backup::format_second(second))).then_some(()).ok_or(listed.to_string())
     })
     .await;

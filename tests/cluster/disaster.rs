@@ -92,6 +92,8 @@ fn a_cluster_can_be_rebuilt_from_one_member() {
             cluster.wait_for_leader().await;
             cluster.wait_until_equal().await;
             assert_eq!(cluster_and_member_ids(&cluster, new).await.1.len(), size);
+            // The first member refuses the next addition until it has applied that the new one has started.
+            assert_eq!(cluster_and_member_ids(&cluster, 0).await.1.len(), size);
         }
         // These puts use the lease, so they would fail at a member that does not know the lease.
         for member in 0..3 {

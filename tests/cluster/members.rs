@@ -256,7 +256,7 @@ impl Drop for Member {
 }
 
 impl Cluster {
-    /// Starts a new cluster of `n` members and waits for a leader.
+    /// Starts a new cluster of `n` members and waits until all of them serve.
     pub async fn start(n: usize, flags: &[&str]) -> Self {
         Self::start_program(common::server_under_test(), n, flags).await
     }
@@ -286,7 +286,8 @@ impl Cluster {
             member.initial_cluster = urls.join(",");
             member.start();
         }
-        cluster.wait_for_leader().await;
+        // A majority can elect a leader before the other members listen.
+        cluster.wait_for_agreement().await;
         cluster
     }
 

@@ -5,6 +5,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    ops::Range,
     time::Duration,
 };
 
@@ -62,6 +63,17 @@ async fn write_bulk(site: &Site, count: usize, bytes: usize) {
     for n in 0..count {
         eventually_async(async || site.members[0].client().put(put(format!("bulk/{n}"), value.clone())).await).await;
     }
+}
+
+/// Waits until the size of the log entries that m0 has in memory is in this range. The size is 0 while it is unknown.
+async fn wait_for_log_bytes(site: &Site, wanted: Range<f64>) {
+    eventually_async(async || {
+        let metrics = common::http_get(site.members[0].client_port, "/metrics").unwrap_or_default();
+        let value = metrics.lines().find_map(|line| line.strip_prefix(r#"actd_memory_bytes{part="raft_log"} "#));
+        let bytes = value.and_then(|value| value.parse::<f64>().ok());
+        bytes.filter(|bytes| wanted.contains(bytes)).ok_or_else(|| format!("the log has {bytes:?} bytes"))
+    })
+    .await;
 }
 
 #[test]
@@ -224,10 +236,14 @@ fn a_voter_that_receives_a_slow_snapshot_is_not_replaced() {
         let mut site = start_with_standby(&[REPLACE_SOON, SHORT_LOG_FLAGS[0], SHORT_LOG_FLAGS[1]]).await;
         let id = site.id_of(2).await;
         write_bulk(&site, 8, 500_000).await;
+        wait_for_log_bytes(&site, 4e6..f64::MAX).await;
         // Without the standby, m2 stays a member however long the next steps take.
         restart(&mut site, 3, &[&format!("--disk-reserve-bytes={}", i64::MAX)]).await;
         site.members[2].kill();
+        // The leader truncates its log in the background. When this large entry is gone, m2 needs a snapshot.
+        write_bulk(&site, 1, 100_000).await;
         site.write(0, 100).await;
+        wait_for_log_bytes(&site, 1.0..1e5).await;
         site.wait_for_log(3, "The disk is almost full").await;
         site.network.set_link(0, 2, Link { is_cut: false, delay: Duration::from_millis(100), reset_probability: 0.0 });
         site.members[2].start();

@@ -341,8 +341,10 @@ fn a_second_snapshot_can_arrive_during_the_first() {
             let (log_start, old_store) = (member.log().len(), Stores::of(member).current);
             cluster.restart(follower);
             let stage = if round % 2 == 0 { InstallStage::Building } else { InstallStage::Receiving };
+            let member = &mut cluster.members[follower];
+            // The stage can pass between two checks. Only a snapshot replaces the store.
             assert!(
-                wait_for_stage(&mut cluster.members[follower], stage, log_start, &old_store).await,
+                wait_for_stage(member, stage, log_start, &old_store).await || Stores::of(member).current != old_store,
                 "the follower caught up without a snapshot"
             );
             // Only the old leader has kept its log for this follower. So the new leader may have to send a second

@@ -312,7 +312,8 @@ fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
         servers.push(standby("s", &servers[0], &[]));
         servers[3].spawn();
         let all = client(&servers);
-        wait_for_members(&all, "n0 n1 n2 s?").await;
+        // Later, n0 must find the standby without the help of the other voters.
+        wait_until_applied(&servers[..3], "n0 n1 n2 s?").await;
         // Of the members that will be left, only the standby has this write.
         servers[0].kill();
         eventually_async(async || all.put("k", "v").await).await;

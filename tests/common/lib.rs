@@ -12,16 +12,17 @@ pub mod tls;
 mod wait;
 
 use std::{
+    cell::RefCell,
     env,
     ffi::OsString,
     fs::File,
     hash::{BuildHasher, RandomState},
     io::{Read, Write},
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
-        LazyLock,
+        LazyLock, Once,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -144,6 +145,7 @@ impl Server {
 
     /// Like `start_in`, but does not start the process, so that the test can prepare the data directory.
     pub fn prepare_in(parent: &Path, program: &Path, flags: &[&str]) -> Self {
+        record_panics();
         let dir = tempfile::Builder::new().prefix("server-").tempdir_in(parent).expect("create a directory");
         let [client_port, peer_port] = free_ports();
         let client = format!("http://127.0.0.1:{client_port}");
@@ -399,9 +401,27 @@ impl Drop for Server {
     fn drop(&mut self) {
         if std::thread::panicking() && self.child.is_some() {
             eprintln!("--- last log lines of {} ---\n{}", self.program.display(), self.stderr_tail());
+            // The logs are long, and often only the end of the output is kept.
+            LAST_PANIC.with_borrow(|panic| eprintln!("--- the failure was: {panic}"));
         }
         self.kill();
     }
+}
+
+thread_local! {
+    /// The place and the first line of this thread's last panic.
+    static LAST_PANIC: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+fn record_panics() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            LAST_PANIC.set(panic.to_string().lines().take(2).collect::<Vec<_>>().join(" "));
+            print(panic);
+        }));
+    });
 }
 
 /// Starts a cluster whose members have the names n0, n1 and so on.
@@ -433,8 +453,16 @@ pub fn free_ports<const N: usize>() -> [u16; N] {
     static NEXT_PORT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(RandomState::new().hash_one(0) >> 1));
     std::array::from_fn(|_| {
         let mut ports = (0..1_000).map(|_| 10_000 + (NEXT_PORT.fetch_add(1, Ordering::Relaxed) % 22_000) as u16);
-        ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).expect("a free port on loopback")
+        ports.find(|port| try_bind(*port).is_ok()).expect("a free port on loopback")
     })
+}
+
+/// Fails if the port is in use. Does not listen: a child process that another test starts at this moment has a copy
+/// of the socket for a while, and a listening one would block the port.
+fn try_bind(port: u16) -> std::io::Result<()> {
+    let socket = tokio::net::TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
 /// Sends a plain HTTP request. Returns the body if the status is 200.

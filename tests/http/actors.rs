@@ -96,13 +96,13 @@ fn every_thread_is_listed_and_has_a_metric() {
             .filter_map(|task| Some(std::fs::read_to_string(task.path().join("comm")).ok()?.trim().to_owned()))
             .collect()
     };
+    // A new thread sets its name only when it first runs.
+    let expected = ["audit-log", "backup-changes", "defragmenter"];
+    eventually("the threads have their names", || expected.iter().all(|name| names().contains(*name)));
     let (before, listed) = (names(), get(&server, "/actors")["thread_cpu_seconds"].clone());
     let metrics = common::http_get(server.client_port, "/metrics").expect("a response");
     let long_lived = &before & &names();
-    assert!(
-        ["audit-log", "backup-changes", "defragmenter"].iter().all(|name| long_lived.contains(*name)),
-        "{long_lived:?}"
-    );
+    assert!(expected.iter().all(|name| long_lived.contains(*name)), "{long_lived:?}");
     for name in long_lived {
         assert!(listed[&name].is_number(), "{name}: {listed}");
         assert!(metrics.contains(&format!("actd_thread_cpu_seconds_total{{thread=\"{name}\"}}")), "{name}");
@@ -152,7 +152,8 @@ fn the_main_thread_is_measured_like_the_others() {
 
 #[test]
 fn changed_settings_take_effect_without_losing_requests() {
-    let server = start(&[]);
+    // On a busy disk, 100 syncs in a row can take longer than the timeout of the last request.
+    let server = start(&["--unsafe-no-fsync"]);
     block_on(async {
         let mut client = Client::connect(&server).await;
         client.kv.put(put("before")).await.expect("a put");
@@ -305,6 +306,34 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
     wait_for("/actors/wal", "batch", 6);
     server.kill().expect("the process runs");
     server.wait().expect("it has ended");
+}
+
+#[test]
+fn a_sighup_during_the_start_does_not_end_the_server() {
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+    let mut other = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+    let [peer, other_peer] = [server.peer_port, other.peer_port].map(|port| format!("http://127.0.0.1:{port}"));
+    let (client, cluster) = (server.endpoint(), format!("default={peer},m0={other_peer}"));
+    let settings = format!(
+        "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n\
+         initial-advertise-peer-urls: {peer}\ninitial-cluster: {cluster}\n",
+        server.data_dir().display()
+    );
+    let file = server.dir().join("actd.yml");
+    std::fs::write(&file, &settings).expect("write the file");
+    server.add_flags(&[format!("--config-file={}", file.display())]);
+    server.spawn();
+    // The start does not end before the other member runs.
+    eventually("the server listens", || std::net::TcpStream::connect(("127.0.0.1", server.peer_port)));
+    std::fs::write(&file, settings + "actors:\n  wal: {batch: 6}\n").expect("write the file");
+    let pid = rustix::process::Pid::from_raw(server.pid() as i32).expect("a process id");
+    rustix::process::kill_process(pid, rustix::process::Signal::HUP).expect("the process runs");
+    other.add_flags(&[format!("--initial-cluster={cluster}")]);
+    other.restart();
+    eventually("the new limit", || {
+        let row: Value = serde_json::from_str(&common::http_get(server.client_port, "/actors/wal")?).expect("JSON");
+        (row["settings"]["batch"] == 6).then_some(())
+    });
 }
 
 /// Waits until `/actors`, `/metrics` and the web page report `actor` as the bottleneck.

@@ -61,9 +61,13 @@ fn a_healthy_member_responds_like_etcd() {
     assert!(headers.contains("content-type: application/json") && headers.contains("\r\ndate: "), "{headers}");
     assert_eq!(request(&server, "GET", "/livez").2, "ok\n");
     assert_eq!(request(&server, "GET", "/readyz/non_learner").2, "ok\n");
-    let verbose = request(&server, "GET", "/readyz?verbose").2;
+    // Lines about problems follow those of etcd. A busy disk is such a problem.
+    let checks = |path: &str| -> String {
+        request(&server, "GET", path).2.split_inclusive('\n').take_while(|line| !line.starts_with("[!]")).collect()
+    };
+    let verbose = checks("/readyz?verbose");
     assert!(verbose.ends_with("ok\n") && verbose.contains("[+]linearizable_read ok\n"), "{verbose}");
-    assert_eq!(request(&server, "GET", "/livez?verbose").2, "[+]serializable_read ok\nok\n");
+    assert_eq!(checks("/livez?verbose"), "[+]serializable_read ok\nok\n");
 }
 
 #[test]

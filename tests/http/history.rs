@@ -34,7 +34,8 @@ fn points(server: &Server) -> BTreeMap<i64, Value> {
 
 #[test]
 fn the_history_shows_a_bottleneck_and_survives_restarts() {
-    let mut server = start(&[]);
+    // Without syncs, a busy disk cannot make the log writer the bottleneck.
+    let mut server = start(&["--unsafe-no-fsync"]);
     block_on(async {
         let mut client = Client::connect(&server).await;
         client.kv.put(put("k")).await.expect("a put");

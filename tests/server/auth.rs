@@ -844,8 +844,9 @@ fn waiting_logins_do_not_delay_other_requests() {
         return println!("skipped: etcd checks the password at every login, on the threads that serve all requests");
     }
     block_on(async {
-        // With the default cost of password hashes, each password check takes long.
-        let mut w = ServerWithUsers::start(&["--bcrypt-cost=10"]).await;
+        // With the default cost of password hashes, each password check takes long. With syncs on a slow disk, the
+        // other requests would take longer than all checks.
+        let mut w = ServerWithUsers::start(&["--bcrypt-cost=10", "--unsafe-no-fsync"]).await;
         let attempts: Vec<_> = (0..WRONG_LOGINS)
             .map(|n| {
                 let mut auth = w.auth.clone();

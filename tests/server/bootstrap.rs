@@ -20,7 +20,10 @@ use actd_replica::{
     wal::{self, Wal},
 };
 use actd_store::{
-    cluster::{Refusal, bootstrap::InitialCluster},
+    cluster::{
+        Refusal,
+        bootstrap::{FIRST_TERM, InitialCluster},
+    },
     request,
 };
 use common::{Client, Server, tls::Authority};
@@ -232,7 +235,8 @@ fn a_joining_member_gets_its_ids_from_the_running_cluster() {
     drop(member);
     let log = read_wal(&data);
     assert_eq!((log.metadata.node_id, log.metadata.cluster_id), (Some(id), Some(cluster_id)));
-    assert!(log.entries.is_empty());
+    // The leader may have sent its log before the kill. Entries that the member made up would all have the first term.
+    assert!(log.entries.last().is_none_or(|entry| entry.term() > FIRST_TERM), "{:?}", log.entries);
 }
 
 #[test]
@@ -382,6 +386,8 @@ fn the_log_contains_the_lines_that_scripts_wait_for() {
         client.maintenance.status(StatusRequest {}).await
     });
     status.expect("the status request succeeds");
+    // The server logs this line a moment after it has become healthy.
+    common::eventually("the last line of the start", || server.log().contains("serving client traffic"));
     let log = server.log();
     let authority = format!("header field \":authority\" = \"127.0.0.1:{}\"", server.client_port);
     assert!(log.lines().any(|line| line.ends_with(&authority)), "{log}");

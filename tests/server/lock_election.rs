@@ -220,23 +220,29 @@ fn canceled_calls_delete_their_key() {
         let mut c = Clients::connect(&server).await;
         let (holder, waiter) = (c.client.grant(60).await, c.client.grant(60).await);
         c.lock("x", holder).await.expect("a free lock");
+        // A call that is canceled before it has heard of its key leaves the key, as in etcd. The key is visible a moment
+        // before that, but a later write is answered after it.
+        let wait_until_second_waits = async |c: &Clients| {
+            c.wait_for_competitors("x", 2).await;
+            c.client.clone().put(put("k", "")).await.expect("a put");
+        };
         // The client cancels the calls, which deletes their keys (LE-10, LE-17).
         let lock = c.spawn(|c| async move { c.lock("x", waiter).await });
-        c.wait_for_competitors("x", 2).await;
+        wait_until_second_waits(&c).await;
         lock.abort();
         c.wait_for_competitors("x", 1).await;
         let campaign = c.spawn(|c| async move { c.campaign("x", waiter, "").await });
-        c.wait_for_competitors("x", 2).await;
+        wait_until_second_waits(&c).await;
         campaign.abort();
         c.wait_for_competitors("x", 1).await;
         // The deadline of the call expires.
         let mut request = Request::new(LockRequest { name: "x".into(), lease: waiter });
-        request.set_timeout(Duration::from_millis(300));
+        request.set_timeout(Duration::from_secs(2));
         c.lock.lock(request).await.expect_err("the lock is held");
         c.wait_for_competitors("x", 1).await;
         // The client closes the connection.
         let connection = lock_over_new_connection(&server, LockRequest { name: "x".into(), lease: waiter }).await;
-        c.wait_for_competitors("x", 2).await;
+        wait_until_second_waits(&c).await;
         connection.abort();
         c.wait_for_competitors("x", 1).await;
         // None of these calls has revoked the lease of the client (LE-3).

@@ -162,7 +162,9 @@ async fn calls_are_counted_as_in_etcd() {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
     let text = loop {
         let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
-        if sample_value(&text, HANDLED, &["Watch", "Canceled"]) == Some(1) {
+        // The two directions of the stream end one after the other.
+        let received = sample_value(&text, "grpc_server_msg_received_total", &["Watch", "bidi_stream"]);
+        if sample_value(&text, HANDLED, &["Watch", "Canceled"]) == Some(1) && received >= Some(2) {
             break text;
         }
         assert!(std::time::Instant::now() < deadline, "timed out waiting for the end of the stream");
@@ -212,8 +214,12 @@ async fn compaction_respects_its_batch_limit_and_sleep_interval() {
         let began = std::time::Instant::now();
         client.kv.compact(CompactionRequest { revision: 201, physical: true }).await.expect("the compaction succeeds");
         let took = began.elapsed().as_millis();
-        let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
-        let slice_count = sample_value(&text, SLICES, &[]).expect("the value is a number");
+        // The last slice is counted after the response.
+        let (slice_count, text) = common::eventually("the last slice", || {
+            let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
+            let count = sample_value(&text, SLICES, &[]).expect("the value is a number");
+            if count >= *slices.start() { Ok((count, text)) } else { Err(count) }
+        });
         assert!(slices.contains(&slice_count) && took >= min_ms, "{slice_count} slices in {took} ms");
         assert_eq!(sample_value(&text, "etcd_debugging_mvcc_db_compaction_keys_total", &[]), Some(100));
     }

@@ -180,8 +180,11 @@ fn refused_clients() {
             client.put(put("k", "v")).await.expect_err("the client has not logged in");
         }
     });
-    let text = expect_problem(&server, "requests_refused");
-    assert_eq!(text, "Requests of clients are refused: etcdserver: user name is empty (10 in the last minute)");
+    // The first report may have counted only some of the refusals.
+    let text = "Requests of clients are refused: etcdserver: user name is empty (10 in the last minute)";
+    wait_for_problems(&server, text, |found| {
+        found.iter().any(|problem| problem.id == "requests_refused" && problem.text == text)
+    });
 }
 
 #[test]

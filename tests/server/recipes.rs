@@ -240,7 +240,8 @@ async fn namespaces_hide_their_prefix() {
 /// has a higher fencing token, and that a session has expired if another one got its lock.
 async fn work_with_lock(client: Client, newest_token: Arc<AtomicI64>, end: Instant) -> u32 {
     let mut turns = 0;
-    while Instant::now() < end {
+    // The cluster may have had no leader for most of the time.
+    while Instant::now() < end || turns == 0 {
         // The TTL is short, so that some sessions expire while there is no leader.
         let Ok(session) = Session::new(&client, Duration::from_secs(2)).await else { continue };
         let mut mutex = Mutex::new(&session, "shared");
@@ -266,7 +267,8 @@ async fn work_with_lock(client: Client, newest_token: Arc<AtomicI64>, end: Insta
 async fn transfer_money(client: Client, account: usize, end: Instant) -> u32 {
     let (from, to) = (format!("account/{account}"), format!("account/{}", (account + 1) % 4));
     let mut transfers = 0;
-    while Instant::now() < end {
+    // The cluster may have had no leader for most of the time.
+    while Instant::now() < end || transfers < 3 {
         let mut txn = client.transaction(Isolation::Serializable);
         let attempt = async {
             loop {
@@ -312,10 +314,10 @@ async fn check_locks_while_leaders_die(program: &Path) {
         }
     }
     let (mut turns, mut transfers) = (0, 0);
-    while let Some(task) = lockers.join_next().await {
+    while let Some(task) = timeout(TIMEOUT, lockers.join_next()).await.expect("a turn with the lock") {
         turns += task.expect("a task");
     }
-    while let Some(task) = payers.join_next().await {
+    while let Some(task) = timeout(TIMEOUT, payers.join_next()).await.expect("some transfers") {
         transfers += task.expect("a task");
     }
     println!("{}: {turns} turns with the lock, {transfers} transfers", program.display());

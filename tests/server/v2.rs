@@ -401,12 +401,17 @@ fn a_lock_belongs_to_the_first_client_and_expires() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/locks/job", server.client_port);
     let take =
-        |name: &str| value_or_error_code(&curl(&format!("{url}?prevExist=false -XPUT -d value={name} -d ttl=2")));
+        |name: &str| value_or_error_code(&curl(&format!("{url}?prevExist=false -XPUT -d value={name} -d ttl=60")));
     assert_eq!((take("a"), take("b")), ("a".to_owned(), "105".to_owned()));
-    // The holder can extend the lock. Another client cannot release it, because the value contains the holder's name.
-    assert_eq!(value_or_error_code(&curl(&format!("{url}?prevValue=a -XPUT -d value=a -d ttl=1"))), "a");
+    // Another client cannot release the lock, because the value contains the holder's name. The holder can set a
+    // new TTL.
     assert_eq!(value_or_error_code(&curl(&format!("{url}?prevValue=b -XDELETE"))), "101");
-    let expired = curl(&format!("{url}?wait=true"));
+    let changed = curl(&format!("{url}?prevValue=a -XPUT -d value=a -d ttl=1"));
+    assert_eq!(value_or_error_code(&changed), "a");
+    // With the index, the request also finds an expiry that has already happened.
+    let changed: Value = serde_json::from_str(&changed).expect("JSON");
+    let next_index = changed["node"]["modifiedIndex"].as_u64().expect("an index") + 1;
+    let expired = curl(&format!("{url}?wait=true&waitIndex={next_index}"));
     assert!(expired.contains(r#""action":"expire""#), "{expired}");
     assert_eq!(take("b"), "b");
     assert!(curl(&format!("{url}?prevValue=b -XDELETE")).contains("compareAndDelete"));
@@ -438,13 +443,17 @@ fn a_queue_keeps_the_order_of_its_requests() {
 fn a_service_disappears_when_its_directory_expires() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/services/web", server.client_port);
-    curl(&format!("{url}/a -XPUT -d dir=true -d ttl=1"));
+    curl(&format!("{url}/a -XPUT -d dir=true -d ttl=60"));
     curl(&format!("{url}/a/address -XPUT -d value=10.0.0.1:80"));
     curl(&format!("{url}/b -XPUT -d dir=true -d ttl=60"));
     // The service instance `b` is still running and extends the TTL of its directory.
     let refreshed = curl(&format!("{url}/b -XPUT -d dir=true -d ttl=60 -d prevExist=true -d refresh=true"));
     let refreshed: Value = serde_json::from_str(&refreshed).expect("JSON");
-    let next_index = refreshed["node"]["modifiedIndex"].as_u64().expect("an index") + 1;
+    assert!(refreshed["node"]["modifiedIndex"].is_u64(), "{refreshed}");
+    // `a` gets its short TTL only now, so that its expiry is the next change.
+    let shortened = curl(&format!("{url}/a -XPUT -d dir=true -d ttl=1 -d prevExist=true"));
+    let shortened: Value = serde_json::from_str(&shortened).expect("JSON");
+    let next_index = shortened["node"]["modifiedIndex"].as_u64().expect("an index") + 1;
     let gone = curl(&format!("{url}?wait=true&recursive=true&waitIndex={next_index}"));
     assert!(gone.contains(r#""action":"expire","node":{"key":"/services/web/a","dir":true"#), "{gone}");
     let left = curl(&url);

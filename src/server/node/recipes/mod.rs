@@ -75,6 +75,9 @@ impl Recipes {
     }
 
     /// Puts the key `name/<lease id>`, unless it exists.
+    ///
+    /// If the call is canceled meanwhile, the key stays, as in etcd. Deleting it later would not be safe: the client may have
+    /// called again with the same lease, and hold the lock by this key.
     async fn compete(&self, caller: &Caller, name: &[u8], lease: i64, value: Bytes) -> Result<Candidate, Error> {
         Candidate::from_response(self.keys.txn(caller, steps::compete_request(name, lease, value)).await?)
     }
