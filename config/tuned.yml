@@ -21,8 +21,9 @@ initial-cluster-state: new
 initial-cluster-token: node-1
 
 # Milliseconds. The election timeout is at least five heartbeats; values above the round trip between members are enough.
-heartbeat-interval: 100
-election-timeout: 1000
+# Without these two, the members measure their delays, and replace a silent leader after 400 to 1000 ms.
+# heartbeat-interval: 100
+# election-timeout: 1000
 
 # 4 GiB. A store that reaches its quota refuses writes until space is freed, so leave room to react.
 quota-backend-bytes: 4294967296

@@ -114,6 +114,14 @@ pub enum Bug {
     ReplacementWithoutQuorum,
     /// A member that was replaced joins like any new member, so it votes again although no voter is missing.
     ReturnedMemberVotes,
+    /// A proposal is repeated in a new term before all committed entries of the old term are known.
+    ProposalRepeatedTooEarly,
+    /// A former leader passes a proposal on, although its sender repeats it.
+    FormerLeaderPassesOn,
+    /// A former leader repeats its lost revocation of a lease, which the new leader may have renewed.
+    RevocationRepeated,
+    /// A new leader extends leases by only one election timeout, although it may have been elected early.
+    ShortLeaseExtension,
 
     // The following bugs need an operator, so `tests/operator` looks for them.
     /// A member without data takes its initial id in a restored cluster.
@@ -144,7 +152,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that `tests/simulation` must find.
-    pub const ALL: [Bug; 28] = [
+    pub const ALL: [Bug; 32] = [
         Bug::AppliedIndexBeforeData,
         Bug::AckBeforeSync,
         Bug::SnapshotKeepsOldUsers,
@@ -173,6 +181,10 @@ impl Bug {
         Bug::NoSync,
         Bug::ReplacementWithoutQuorum,
         Bug::ReturnedMemberVotes,
+        Bug::ProposalRepeatedTooEarly,
+        Bug::FormerLeaderPassesOn,
+        Bug::RevocationRepeated,
+        Bug::ShortLeaseExtension,
     ];
 }
 

@@ -156,12 +156,14 @@ fn slow_syncs_of_the_leader_neither_extend_leases_nor_starve_renewals() {
     const SHORT_TTL: i64 = 5;
     let strace = common::tool("strace");
     run(|| async {
-        // With this timeout, the leader does not hand over because of its disk.
+        // With this timeout and a follower that is slow, too, the leader does not hand over because of its disk.
         let cluster = Cluster::start(3, &["--election-timeout=3000"]).await;
         let (leader, term) = cluster.wait_for_agreement().await;
         let mut client = cluster.members[(leader + 1) % 3].client();
         let slow_syncs = ("fdatasync", "delay_enter=570ms");
         let fault = DiskFault::start(&strace, cluster.members[leader].pid(), slow_syncs);
+        let follower = cluster.members[(leader + 2) % 3].pid();
+        let follower_fault = DiskFault::start(&strace, follower, ("fdatasync", "delay_enter=200ms"));
         let renewed = join_all((0..30).map(async |_| client.clone().grant(TTL).await)).await;
         let (abandoned, began) = (client.grant(SHORT_TTL).await, Instant::now());
         let (sender, requests) = tokio::sync::mpsc::channel(renewed.len());
@@ -193,7 +195,7 @@ fn slow_syncs_of_the_leader_neither_extend_leases_nor_starve_renewals() {
         }
         assert!(!writes.is_finished(), "a write has failed");
         writes.abort();
-        drop(fault);
+        drop((fault, follower_fault));
         assert_eq!(cluster.wait_for_agreement().await, (leader, term), "the leader or the term changed");
         cluster.wait_until_equal().await;
     });

@@ -34,6 +34,8 @@ pub struct Member {
     /// The peer port of the process. Other members connect to `relay_port`, and the relay forwards to this port.
     pub peer_port: u16,
     relay_port: u16,
+    /// Aborting the relay closes the connections to this member, and lets the kernel refuse new ones.
+    pub relay: tokio::task::AbortHandle,
     child: Option<Child>,
     initial_cluster: String,
     initial_cluster_state: &'static str,
@@ -58,7 +60,7 @@ impl Member {
         let relay_port = relay.local_addr().expect("a bound socket").port();
         let [client_port, peer_port] = common::free_ports();
         let (id_sender, id) = watch::channel(0);
-        network.relay(relay, id, peer_port);
+        let relay = network.relay(relay, id, peer_port);
         let dir = tempfile::Builder::new().prefix("member-").tempdir().expect("create a directory");
         Self {
             name,
@@ -69,6 +71,7 @@ impl Member {
             client_port,
             peer_port,
             relay_port,
+            relay,
             child: None,
             initial_cluster: String::new(),
             initial_cluster_state: "new",
@@ -258,6 +261,8 @@ impl Drop for Member {
 impl Cluster {
     /// Starts a new cluster of `n` members and waits until all of them serve.
     pub async fn start(n: usize, flags: &[&str]) -> Self {
+        // If the test's process stalls, the relay silences the leader. With this flag, that takes a second instead of 400 ms.
+        let flags = &[&["--heartbeat-interval=100"], flags].concat();
         Self::start_program(common::server_under_test(), n, flags).await
     }
 

@@ -8,6 +8,7 @@ mod bulk;
 mod corruption;
 mod disaster;
 mod disk_errors;
+mod failover;
 mod first_start;
 mod five_members;
 mod history;

@@ -32,7 +32,11 @@ fn problems(member: &Member) -> Vec<Problem> {
 
 fn ids(problems: &[Problem]) -> BTreeSet<&str> {
     // A change of the leader is reported for an hour, so it would be part of all later results.
-    problems.iter().map(|problem| problem.id.as_str()).filter(|id| *id != "leader_changed").collect()
+    problems
+        .iter()
+        .map(|problem| problem.id.as_str())
+        .filter(|id| !["leader_changed", "leader_was_slow"].contains(id))
+        .collect()
 }
 
 /// Waits until `member` reports exactly the problems `expected`, and until all other tools say the same. Returns the

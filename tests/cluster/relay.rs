@@ -18,6 +18,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::watch,
+    task::{AbortHandle, JoinSet},
 };
 
 use crate::cluster::sockets::{self, Owner};
@@ -108,17 +109,21 @@ impl Network {
     }
 
     /// Forwards connections on `listener` to `port`, the peer port of the member `to_id`.
-    pub fn relay(&self, listener: std::net::TcpListener, to_id: watch::Receiver<u64>, port: u16) {
+    pub fn relay(&self, listener: std::net::TcpListener, to_id: watch::Receiver<u64>, port: u16) -> AbortHandle {
         let network = self.clone();
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
+            // Declared first, so that the listener closes before the connections.
+            let mut connections = JoinSet::new();
             let listener = TcpListener::from_std(listener).expect("create the listener");
             while let Ok((socket, _)) = listener.accept().await {
                 let (network, to_id) = (network.clone(), to_id.clone());
-                tokio::spawn(async move {
+                while connections.try_join_next().is_some() {}
+                connections.spawn(async move {
                     let _ = network.forward_connection(socket, &to_id, port).await;
                 });
             }
         });
+        task.abort_handle()
     }
 
     async fn forward_connection(&self, incoming: TcpStream, to_id: &watch::Receiver<u64>, port: u16) -> io::Result<()> {

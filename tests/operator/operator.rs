@@ -105,7 +105,10 @@ impl World {
         };
         self.flags.insert("initial-cluster", list_members(0..initial));
         self.flags.insert("initial-cluster-state", "auto".to_owned());
-        self.flags.insert("heartbeat-interval", "200".to_owned());
+        // Fewer heartbeats make a run faster, but switch off early elections after a silence.
+        if self.chance(75) {
+            self.flags.insert("heartbeat-interval", "200".to_owned());
+        }
         self.flags.insert("replace-after", "10s".to_owned());
         if self.chance(70) {
             self.flags.insert("backup-url", BACKUP_URL.to_owned());

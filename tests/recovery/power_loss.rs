@@ -110,7 +110,8 @@ fn start_member(world: &World, dir: &Path) -> Member {
     let options = raft::Options {
         id,
         election_ticks: 10,
-        heartbeat_ticks: 1,
+        election_timeout: std::time::Duration::from_secs(1),
+        adapts_timeout: true,
         pre_vote: true,
         apply_lag_max: 5_000,
         revoke_lag_max: 5_000,

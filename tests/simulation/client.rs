@@ -410,6 +410,7 @@ impl World {
         if let (Operation::MembershipChange(Change::Promote(_)), true) = (&kind, self.ops[op].is_ok) {
             self.count_branch("learner promoted");
         }
+        self.check_failover_is_unnoticed(op, &answer);
         // A grant is not repeated, because lease ids must not be reused.
         let is_grant = matches!(&kind, Operation::Write(Request::LeaseGrant(_)));
         if let Some(client) = client.filter(|_| !self.ops[op].is_ok && !is_grant)
@@ -477,7 +478,11 @@ impl World {
                         self.checker.check_membership_change(id, completed_before, Err(*refusal));
                     }
                     Err(
-                        Error::DeadlineExceeded | Error::NotLeader | Error::ProposalDropped | Error::TooManyRequests,
+                        Error::DeadlineExceeded
+                        | Error::NotLeader
+                        | Error::LeaderChanged
+                        | Error::ProposalDropped
+                        | Error::TooManyRequests,
                     ) => self.record_refusal(id),
                     Err(Error::Timeout | Error::Stopped) => {}
                     other => panic!("unexpected result of a membership change: {other:?}"),
@@ -493,7 +498,6 @@ impl World {
                     Error::Compacted
                         | Error::FutureRev
                         | Error::Timeout
-                        | Error::LeaderChanged
                         | Error::NotLeader
                         | Error::Stopped
                         | Error::Auth(_)

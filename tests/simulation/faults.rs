@@ -37,7 +37,7 @@ impl World {
     }
 
     /// Executes a fault. Returns whether it has an effect.
-    fn inject_fault(&mut self, fault: Fault) -> bool {
+    pub fn inject_fault(&mut self, fault: Fault) -> bool {
         let now = self.now;
         let fault = fault.with_valid_member(self.members.len());
         match fault {
@@ -51,7 +51,14 @@ impl World {
                 crashed.contains(&true)
             }
             Fault::Pause { member, duration } => self.pause_member(member, duration),
-            Fault::Partition { links, duration } => self.block_links(&links, now + duration),
+            Fault::LoseLeader { how, duration } => self.lose_leader(how, duration),
+            Fault::Partition { links, duration } => {
+                // A firewall drops packets, or rejects them.
+                if self.rng.random_bool(0.3) {
+                    links.iter().for_each(|(from, to)| self.refuse_connection(*from, *to));
+                }
+                self.block_links(&links, now + duration)
+            }
             Fault::LossyNetwork { message_loss, duration } => {
                 self.message_loss = (message_loss, now + duration);
                 self.members.len() > 1
@@ -99,7 +106,7 @@ impl World {
                 };
                 let leader = (0..self.members.len()).find(|m| leads(self, *m) && *m != to);
                 leader.is_some_and(|m| {
-                    (self.transfer_requested_at, self.transfer_target) = (now, Some(to));
+                    self.transfer_target = Some(to);
                     self.process(m).raft_tx.control(raft::Control::TransferLeadership { to: id });
                     self.process_effects(m);
                     true
@@ -111,7 +118,7 @@ impl World {
                 }
                 // If the member is the leader, it transfers its leadership first.
                 if self.process(member).raft_state().is_leader {
-                    (self.transfer_requested_at, self.transfer_target) = (now, None);
+                    self.transfer_target = None;
                 }
                 self.process(member).raft_tx.control(raft::Control::TransferLeadership { to: 0 });
                 self.process_effects(member);

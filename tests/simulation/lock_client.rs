@@ -13,7 +13,7 @@ use actd_server::node::{
     recipes,
     recipes::{steps, steps::Candidate},
 };
-use actd_store::apply::{Error, Response};
+use actd_store::apply::Response;
 use bytes::Bytes;
 use rand::{RngExt, seq::IndexedRandom};
 
@@ -266,10 +266,6 @@ impl World {
                     }
                     Err(e) => panic!("unexpected error of a wait: {e}"),
                 }
-            }
-            (Phase::Confirming, Answer::Range(Err(Error::LeaderChanged))) => {
-                let own_key = own_key.expect("a waiting client has a key");
-                self.start_lock_client_call(c, Phase::Confirming, Operation::Read(own_key.own_key_request()));
             }
             (Phase::Looking | Phase::Confirming, _) => {
                 let own_key = own_key.expect("a waiting client has a key");

@@ -7,6 +7,7 @@
 mod checker;
 mod client;
 mod data_check;
+mod failover;
 mod faults;
 mod lock_client;
 mod member;
@@ -141,7 +142,11 @@ fn no_seed_violates_a_guarantee() {
 
 /// Effects that the injected faults must have if the test simulates at least 100 seeds. Each effect is recorded where
 /// it happens, so the test detects faults that have no effect.
-const REQUIRED_EFFECTS: [&str; 31] = [
+const REQUIRED_EFFECTS: [&str; 35] = [
+    "the leader refuses connections",
+    "the leader is silent",
+    "a lost proposal is repeated",
+    "a call outlasts a failover",
     "a member compares its data with others",
     "a client repeats a request",
     "a partition blocks a message",
@@ -176,7 +181,9 @@ const REQUIRED_EFFECTS: [&str; 31] = [
 ];
 
 /// Rare situations that must occur at least once if the test simulates [`SEEDS_IN_FULL_RUN`] seeds or more.
-const RARE_BRANCHES: [&str; 44] = [
+const RARE_BRANCHES: [&str; 46] = [
+    "the leader was removed",
+    "an election was needless",
     "a partition blocks a snapshot",
     "a sync of the log fails",
     "the log's disk is full",
@@ -273,7 +280,10 @@ const SEEDS_PER_BUG_MAX: u64 = 1_500;
 
 /// Known bugs that appear only in rare situations, each with the focus that makes its situation more likely. Builds
 /// without optimisation skip these bugs, because finding them takes too long.
-const RARE_BUGS: [(Bug, Focus); 12] = [
+const RARE_BUGS: [(Bug, Focus); 15] = [
+    (Bug::ProposalRepeatedTooEarly, Focus::Failover),
+    (Bug::FormerLeaderPassesOn, Focus::Failover),
+    (Bug::RevocationRepeated, Focus::Leases),
     (Bug::ReusedReadRoundId, Focus::Reads),
     (Bug::EntriesAppliedTwice, Focus::Snapshots),
     (Bug::LogDroppedTooEarly, Focus::Balanced),
@@ -311,7 +321,9 @@ fn failure_texts(bug: Bug) -> &'static [&'static str] {
         Bug::DifferentDeletionOrder => &["differ in state", "a watch of", "the order of deletions"],
         Bug::MemberChangeAnsweredTooEarly => &["before it is in force"],
         Bug::IgnoredLeaseCheckpoint => &["but its time was over"],
-        Bug::RenewalKeepsCheckpoint | Bug::RevocationByFormerLeader => &["ran out at"],
+        Bug::RenewalKeepsCheckpoint | Bug::RevocationByFormerLeader | Bug::RevocationRepeated => &["ran out at"],
+        Bug::ProposalRepeatedTooEarly | Bug::FormerLeaderPassesOn => &["is in the log twice"],
+        Bug::ShortLeaseExtension => &["ran out at", "but it must live until"],
         Bug::LockWithoutLease => &["but has no key"],
         Bug::FailedReadRefusesWrite => &["differ in", "which differs from", "request ", "a watch of"],
         Bug::NoSync => &["log is damaged", "the log ends at"],

@@ -316,7 +316,8 @@ impl Member {
         let options = raft::Options {
             id: self.id,
             election_ticks: ELECTION_TICKS,
-            heartbeat_ticks: 1,
+            election_timeout: Duration::from_micros(ELECTION_TIMEOUT),
+            adapts_timeout: true,
             pre_vote: config.pre_vote,
             apply_lag_max: 5_000,
             revoke_lag_max: 5_000,
@@ -558,6 +559,10 @@ impl Host for LeaseHost {
 
     fn leading_term(&self) -> Option<u64> {
         self.status.leading_term(&self.view)
+    }
+
+    fn has_other_voters(&self) -> bool {
+        self.view.load().members.conf_state().voters.len() > 1
     }
 
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {

@@ -29,6 +29,7 @@ pub struct Plan {
     pub faults: Vec<TimedFault>,
     /// The time after which there are no more faults.
     pub faults_end: u64,
+    pub focus: Focus,
 }
 
 #[derive(Clone, Debug)]
@@ -192,6 +193,11 @@ pub enum Fault {
         member: usize,
         downtime: u64,
     },
+    /// Hits the member that leads at this moment.
+    LoseLeader {
+        how: LeaderLoss,
+        duration: u64,
+    },
     /// Transfers the leadership to this member.
     Transfer {
         to: usize,
@@ -232,6 +238,16 @@ pub enum Fault {
     },
 }
 
+#[derive(Clone, Copy, Debug)]
+pub enum LeaderLoss {
+    Crash,
+    PowerLoss,
+    Pause,
+    Partition,
+    Stop,
+    Transfer,
+}
+
 impl Fault {
     /// If a fault is for a member that does not exist, chooses an existing one instead. Plans contain such faults,
     /// because members that are added during the run must have faults, too.
@@ -256,6 +272,7 @@ impl Fault {
             | Fault::ClockChange { member, .. } => *member %= member_count,
             Fault::CrashAll { .. }
             | Fault::Partition { .. }
+            | Fault::LoseLeader { .. }
             | Fault::LossyNetwork { .. }
             | Fault::AddLearner
             | Fault::Promote => {}
@@ -343,15 +360,16 @@ impl Plan {
             replace_after: 0,
         };
         let faults_end = rng.random_range(14..18) * SECOND;
-        let mut plan = Self { seed, config, faults: Vec::new(), faults_end };
-        let drawn = rng.random_range(0..8);
+        let drawn = rng.random_range(0..9);
         let focus = wanted_focus.unwrap_or(match drawn {
             0 => Focus::Reads,
             1 => Focus::Snapshots,
             2 => Focus::Leases,
             3 => Focus::Compaction,
+            4 => Focus::Failover,
             _ => Focus::Balanced,
         });
+        let mut plan = Self { seed, config, faults: Vec::new(), faults_end, focus };
         focus.adjust_config(&mut plan.config);
         // The settings for users and locks use a separate random generator, so that the rest of the plan does not
         // depend on them.
@@ -359,7 +377,7 @@ impl Plan {
         if matches!(focus, Focus::Balanced | Focus::Snapshots) && extras_rng.random_bool(0.3) {
             plan.config.mix.users = extras_rng.random_range(3..=12);
         }
-        if focus == Focus::Leases || focus == Focus::Balanced && extras_rng.random_bool(0.4) {
+        if focus == Focus::Leases || matches!(focus, Focus::Balanced | Focus::Failover) && extras_rng.random_bool(0.4) {
             plan.config.lock_clients = extras_rng.random_range(2..=5);
         }
         if focus == Focus::Leases {
@@ -369,7 +387,10 @@ impl Plan {
             plan.add_standbys(&mut extras_rng);
         }
         plan.faults.extend(random_faults(rng, plan.config.members, faults_end, focus));
-        // Some reads fail in every run.
+        if focus == Focus::Failover {
+            return plan;
+        }
+        // Some reads fail in all other runs.
         for _ in 0..extras_rng.random_range(1..=4) {
             let member = extras_rng.random_range(0..members + 2);
             let at = extras_rng.random_range(SECOND..faults_end);
@@ -404,7 +425,7 @@ impl Plan {
     }
 }
 
-/// The area on which a plan concentrates. Half of the seeds concentrate on an area in which bugs were frequent, the
+/// The area on which a plan concentrates. About half of the seeds concentrate on an area in which bugs were frequent, the
 /// others are balanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Focus {
@@ -417,6 +438,8 @@ pub enum Focus {
     Leases,
     /// Compactions that are interrupted by crashes.
     Compaction,
+    /// Nothing fails except one leader after another. Clients of the other members must get no errors.
+    Failover,
     /// Standbys that replace voters. No seed chooses this focus by itself.
     Standbys,
 }
@@ -445,6 +468,13 @@ impl Focus {
                 config.mix = OperationMix { put: 40, get: 20, delete: 20, txn: 10, compact: 20, lease: 0, users: 0 };
                 (config.compaction_batch, config.apply_time, config.keys) = (1, (MS, 20 * MS), 30);
             }
+            Focus::Failover => {
+                (config.members, config.pre_vote) = (config.members.max(3), true);
+                // A lost message or a snapshot would cause errors even without a change of the leader.
+                (config.message_loss, config.late_messages, config.peer_queue) = (0.0, 0.0, (8_192, 64 << 20));
+                (config.catch_up_entries, config.value_bytes, config.backlog_bytes) = (10_000, 4, 64 << 20);
+                (config.apply_queue, config.batch_entries_max) = ((10_000, 64 << 20), 1_000);
+            }
             Focus::Balanced | Focus::Standbys => {}
         }
     }
@@ -456,6 +486,7 @@ fn random_faults(rng: &mut StdRng, members: usize, faults_end: u64, focus: Focus
         (0..FAULT_KINDS).map(|_| if rng.random_bool(0.45) { rng.random_range(1..10) } else { 0 }).collect();
     let kinds: &[usize] = match focus {
         Focus::Balanced => &[],
+        Focus::Failover => return random_leader_losses(rng, faults_end),
         Focus::Reads => &[PAUSE, PARTITION, SLOW_DISK, SLOW_APPLY],
         Focus::Snapshots => &[PARTITION, SLOW_APPLY, CRASH],
         Focus::Leases => &[PAUSE, PARTITION, TRANSFER],
@@ -485,6 +516,16 @@ fn random_faults(rng: &mut StdRng, members: usize, faults_end: u64, focus: Focus
         TimedFault { at, fault }
     });
     faults.collect()
+}
+
+/// Each leader is back before the next one is lost.
+fn random_leader_losses(rng: &mut StdRng, faults_end: u64) -> Vec<TimedFault> {
+    use LeaderLoss::*;
+    let fault = |at| {
+        let how = *[Crash, PowerLoss, Pause, Partition, Stop, Transfer].choose(rng).expect("the list is not empty");
+        TimedFault { at, fault: Fault::LoseLeader { how, duration: rng.random_range(100..2_500) * MS } }
+    };
+    (5 * SECOND..faults_end).step_by(4 * SECOND as usize).map(fault).collect()
 }
 
 /// Number of kinds of faults. The constants below are the kinds that a [`Focus`] uses.

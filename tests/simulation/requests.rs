@@ -71,9 +71,10 @@ impl World {
                 process.leadership = Some((term, true));
                 // Reference: semantics.md L-25, L-31
                 let leases = process.view.load().leases.clone();
+                let timeouts = if process.members().conf_state().voters.len() > 1 { 2 } else { 1 };
                 let ends = leases.iter().map(|(lease, ttl, remaining)| {
                     let left = if remaining > 0 { remaining } else { ttl };
-                    (lease, now + left as u64 * SECOND + ELECTION_TIMEOUT)
+                    (lease, now + left as u64 * SECOND + timeouts * ELECTION_TIMEOUT)
                 });
                 process.inherited_leases = ends.collect();
                 process.led_since = now;
@@ -118,7 +119,7 @@ impl World {
     }
 
     /// Checks the time at which a new leader ends a lease that was not renewed after the change of leader. The lease
-    /// must live for the time that remained under the previous leader, plus an election timeout.
+    /// must live for the time that remained under the previous leader, plus two election timeouts (one for the only voter).
     fn check_inherited_lease(&mut self, m: usize, lease: i64) {
         let now = self.now;
         let Some(end) = self.process(m).inherited_leases.remove(&lease) else { return };
@@ -158,21 +159,15 @@ impl World {
         }
     }
 
-    /// Returns how much earlier a lease may end under a new leader, as in etcd. A replaced leader still renews leases
-    /// until it notices the replacement, after at most two election timeouts. The new leader makes up for this: it was
-    /// elected after one election timeout, and extends each lease by another one. So a lease can only end earlier
-    /// because of delayed messages and different clock speeds. After a requested transfer of leadership, the old leader
-    /// may notice the replacement one election timeout later.
+    /// Returns how much earlier a lease may end under a new leader. A replaced leader renews leases while it hears from a
+    /// quorum, and the new leader's extension covers the time until it stops. So only responses that the network delays for
+    /// about an election timeout can make a lease end early, as in etcd.
     fn allowed_early_end(&self) -> u64 {
-        let late = if self.plan.config.late_messages > 0.0 { LATE_MESSAGE_DELAY.1 } else { 0 };
-        let clocks = 3 * ELECTION_TIMEOUT / 10;
-        let is_handed_over = self.transfer_requested_at > 0 && self.now < self.transfer_requested_at + 8 * SECOND;
-        let handover = if is_handed_over { 11 * ELECTION_TIMEOUT / 10 } else { 0 };
-        late + 3 * self.plan.config.latency.1 + clocks + handover
+        if self.plan.config.late_messages > 0.0 { LATE_MESSAGE_DELAY.1 } else { 0 }
     }
 
     /// Checks that no lease lives longer than promised. This is only checked in periods in which all voters follow the
-    /// same leader. If a lease already existed at the beginning of the period, it may live up to one election timeout
+    /// same leader. If a lease already existed at the beginning of the period, it may live up to two election timeouts
     /// longer, because a new leader adds this time to the deadlines of all leases.
     fn check_overdue_leases(&mut self, m: usize) {
         // Reference: semantics.md L-17, L-25
@@ -194,7 +189,7 @@ impl World {
             return;
         }
         let mut quiet_period = quiet_period.unwrap_or_else(|| {
-            let renewed_at = leases.ids().map(|lease| (lease, now + ELECTION_TIMEOUT)).collect();
+            let renewed_at = leases.ids().map(|lease| (lease, now + 2 * ELECTION_TIMEOUT)).collect();
             QuietPeriod { term, members, since: now, renewed_at }
         });
         quiet_period.renewed_at.retain(|lease, _| leases.contains(*lease));
@@ -327,7 +322,8 @@ impl World {
                 }
                 // The time to live of the lease may start again now, even if the client does not get the response.
                 if let Some(quiet_period) = &mut self.quiet_period {
-                    quiet_period.renewed_at.insert(lease, now);
+                    let renewed_at = quiet_period.renewed_at.entry(lease).or_default();
+                    *renewed_at = now.max(*renewed_at);
                 }
                 Ok(RenewalProgress::Continue(RenewalStep::WaitForExpirer { answer: renewed, is_applied }))
             }

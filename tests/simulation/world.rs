@@ -64,6 +64,8 @@ pub enum Event {
     Hashed(usize, u64, Option<HashKv>),
     /// The member notices that it cannot reach the member with this id.
     Unreachable(usize, u64, u64),
+    /// The member with this id refuses a connection.
+    Refused(usize, u64, u64),
     /// A raft message arrives at the member.
     Message(usize, Box<MessageInTransit>),
     /// The leader exports its database and sends it to a follower as a snapshot.
@@ -172,8 +174,8 @@ pub struct World {
     pub requests: BTreeMap<u64, OpId>,
     /// Ids of the requests that a member has refused. They must never appear in the log.
     pub refused_requests: Vec<u64>,
-    /// Time at which a transfer of leadership was last requested.
-    pub transfer_requested_at: u64,
+    /// Each lost leader, and the time of its loss.
+    pub lost_leaders: Vec<(usize, u64)>,
     /// Number of proposals from other members that were dropped, because too many messages were waiting.
     pub proposals_dropped: u64,
     /// The new leader that was named in the last request for a transfer of leadership, if any.
@@ -251,7 +253,7 @@ impl World {
             quiet_period: None,
             requests: BTreeMap::new(),
             refused_requests: Vec::new(),
-            transfer_requested_at: 0,
+            lost_leaders: Vec::new(),
             proposals_dropped: 0,
             transfer_target: None,
             next_member: 0xa0,
@@ -376,6 +378,7 @@ impl World {
             | Event::HubTurn(m, e)
             | Event::Hashed(m, e, _)
             | Event::Unreachable(m, e, _)
+            | Event::Refused(m, e, _)
             | Event::SendSnapshot(m, e, _)
             | Event::Built(m, e)
             | Event::Stopped(m, e)
@@ -416,6 +419,7 @@ impl World {
             Event::HubTurn(m, _) => self.hub_turn(m),
             Event::Hashed(m, _, hash) => drop(self.process(m).apply_tx.control(apply::Control::Hashed(hash))),
             Event::Unreachable(m, _, id) => drop(self.process(m).raft_tx.control(raft::Control::Unreachable(id))),
+            Event::Refused(m, _, id) => drop(self.process(m).raft_tx.send_unlimited(Input::ConnectionRefused(id))),
             Event::Message(m, message) => self.receive_message(m, *message),
             Event::SendSnapshot(m, epoch, message) => self.send_snapshot(m, epoch, message),
             Event::Snapshot(m, snapshot) => self.receive_snapshot(m, *snapshot),
@@ -582,6 +586,7 @@ impl World {
         }
         let rng = &mut self.rng;
         member.stores().crash(power_loss, |unsynced| rng.random_range(0..=unsynced));
+        (0..self.members.len()).filter(|_| !power_loss).for_each(|other| self.refuse_connection(m, other));
         self.close_connections(m);
     }
 

@@ -195,7 +195,7 @@ problems! {
         "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
-        "At each change, writes wait for a second or two.",
+        "At each change, writes wait for up to two seconds.",
         "Check the disks, the CPUs and the network of the members that lost the leadership.";
     CERTIFICATE_EXPIRES, Warning, "certificate_expires", "actdCertificateExpires",
         "A TLS certificate expires within 30 days",
@@ -217,9 +217,13 @@ problems! {
         "A member was replaced in the last day",
         "Clients notice nothing.",
         "Repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
+    LEADER_WAS_SLOW, Note, "leader_was_slow", "",
+        "A slow leader has handed over in the last hour",
+        "Requests were slow for some seconds. Those through the former leader stay slow until the cause is gone.",
+        "Check the disk or the network of the former leader.";
     LEADER_CHANGED, Note, "leader_changed", "",
         "The leader has changed in the last hour",
-        "At the change, writes waited for a second or two.",
+        "At the change, writes waited for up to two seconds.",
         "Nothing, if this was a single event.";
     HEAVY_READS, Note, "heavy_reads", "",
         "One owner has very many lists or watchers",

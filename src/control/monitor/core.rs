@@ -176,8 +176,12 @@ impl Monitor {
 
     fn search_problems(&mut self, observed: Observation, turn: &Turn<Self>) {
         let now = self.complete(observed, turn);
-        let problems = self.detector.update(&now);
+        if let Some(to) = self.detector.slow_leader.update(&now) {
+            self.wiring.raft.control(raft::Control::TransferLeadership { to });
+        }
+        let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
         let before = self.update(|health| {
+            health.speed = speed;
             // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.
             health.lacks_space_quorum = now.lacks_space_quorum();
             std::mem::replace(&mut health.problems, problems)

@@ -1,4 +1,5 @@
 //! The actor `monitor`: measures the load, finds problems, guards the disks, and keeps the history of load and key sizes.
+//! It makes a leader hand over if its disk is full, or if it is much slower than the others.
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
 //! Its messages are its own timers, the notice that a write has exceeded the quota, and the results of its effects.
@@ -35,6 +36,7 @@ mod tests;
 use std::sync::Arc;
 
 use actd_client::admin::problems::Problem;
+use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use tokio::sync::Notify;
@@ -54,6 +56,7 @@ const SHORT_SPACE_RESERVES: u64 = 8;
 #[derive(Clone, Default)]
 pub struct Health {
     pub load: Load,
+    pub speed: Speed,
     /// All problems that exist now, the worst first.
     pub problems: Vec<Problem>,
     /// The disks that could be read.

@@ -17,6 +17,7 @@
 
 mod detector;
 pub(crate) mod memory;
+mod slow_leader;
 #[cfg(test)]
 mod tests;
 

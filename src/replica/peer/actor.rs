@@ -171,7 +171,7 @@ impl Actor for PeerActor {
             Control::StreamOpened(kind, queue) => {
                 self.metrics.status.mark_connected();
                 // This drops the queue of the previous stream, and thereby closes that stream.
-                *self.stream_mut(kind) = Some(queue);
+                self.has_lost_messages |= self.stream_mut(kind).replace(queue).is_some();
             }
             Control::StreamClosed(kind) => {
                 let stream = self.stream_mut(kind);

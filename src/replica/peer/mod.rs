@@ -25,6 +25,7 @@
 //!
 //! **When the other member is down**, its streams are dialled again every 100 ms, each time with the next URL of the
 //! member. Until a stream is open, messages are sent as POST requests. If a request fails, its message is dropped.
+//! If the member refuses a connection right after the end of a stream, raft is told, and need not wait for a timeout.
 //!
 //! **Invariants.**
 //! 1. Raft's thread never waits for the network.
@@ -81,6 +82,8 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_message(&self, message: raftpb::Message);
     /// A message to the member `id` may have been lost.
     fn on_unreachable(&self, id: u64);
+    /// A stream from the member `id` has closed, and its port refuses a new one. So its process has probably ended.
+    fn on_connection_refused(&self, _id: u64) {}
     /// The transfer of a database snapshot to the member `to` has ended. `delivered` is false if the transfer failed.
     fn on_snapshot_sent(&self, to: u64, delivered: bool);
     /// Returns true if the member `id` is in this member's list.
@@ -124,6 +127,21 @@ pub struct MemberReport {
     pub snapshot_bytes: u64,
     /// `None` if the member runs a release that does not report them.
     pub backup_settings: Option<BackupSettings>,
+    pub speed: Speed,
+}
+
+/// The delays that a member measures, so that a slow leader can find a faster one. `None` if a delay is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Speed {
+    /// The average time of its last syncs of the log.
+    pub log_ms: Option<u64>,
+    /// How long its current write or sync of the store has taken so far.
+    pub store_ms: Option<u64>,
+    /// The round trip to the nearest quorum.
+    pub network_ms: Option<u64>,
+    /// Whether it has recently handed over the leadership because of one of these.
+    pub has_handed_over: bool,
 }
 
 impl MemberReport {

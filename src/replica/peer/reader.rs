@@ -1,6 +1,7 @@
 //! Opens one of the two streams to another member, reads messages until the stream breaks, and opens it again.
 
 use std::{
+    io::ErrorKind,
     sync::{Arc, PoisonError},
     time::Duration,
 };
@@ -24,6 +25,10 @@ use super::{
 
 /// Shortest time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// After the end of a stream, so many attempts follow each other faster, until one is refused. A process that ends may still
+/// accept a connection after it has closed others.
+const QUICK_REDIALS: u32 = 5;
+const QUICK_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// This process runs on a copy if it is refused as one so many times in a row. A restarted member can also be refused, but
 /// only until the stream of its old process times out, which takes half as long.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
@@ -43,6 +48,8 @@ enum StreamFailure {
     OwnRemoval,
     /// The other member is connected to another process that has this member's id.
     OwnCopy,
+    /// No process listens at the URL.
+    Refused(String),
     Other(String),
 }
 
@@ -51,9 +58,9 @@ impl StreamReader {
     pub(crate) async fn run(self) {
         let mut log_filter = StreamLogFilter::default();
         let (peer, stream) = (hex(self.id), self.kind.path());
-        let mut refusals_as_copy = 0;
+        let (mut refusals_as_copy, mut quick_redials, mut stream_url) = (0, 0, None);
         loop {
-            let attempt_time = Instant::now();
+            let (attempt_time, mut interval) = (Instant::now(), REDIAL_INTERVAL);
             if let Some(url) = self.urls.current() {
                 let failure = match self.dial(&url).await {
                     Ok(response) => {
@@ -65,6 +72,19 @@ impl StreamReader {
                         }
                         let failure = self.read(response.into_body()).await;
                         self.set_process_id(None);
+                        (quick_redials, stream_url) = (QUICK_REDIALS, Some(url.clone()));
+                        failure
+                    }
+                    // The member's other URLs may never have worked.
+                    Err(failure @ StreamFailure::Refused(_))
+                        if quick_redials > 0 && stream_url.as_ref() == Some(&url) =>
+                    {
+                        self.shared.events.on_connection_refused(self.id);
+                        quick_redials = 0;
+                        failure
+                    }
+                    Err(failure) if quick_redials > 0 => {
+                        (quick_redials, interval) = (quick_redials - 1, QUICK_REDIAL_INTERVAL);
                         failure
                     }
                     Err(failure) => failure,
@@ -87,7 +107,7 @@ impl StreamReader {
                             tracing::warn!(peer, stream, "{TEXT}, but that peer is not in the member list");
                         }
                     }
-                    StreamFailure::Other(reason) => {
+                    StreamFailure::Refused(reason) | StreamFailure::Other(reason) => {
                         if log_filter.should_log_failure(&reason, Instant::now().into_std()) {
                             tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {reason}");
                         }
@@ -95,7 +115,7 @@ impl StreamReader {
                 }
                 self.urls.mark_failed(&url);
             }
-            sleep_until(attempt_time + REDIAL_INTERVAL).await;
+            sleep_until(attempt_time + interval).await;
         }
     }
 
@@ -108,7 +128,10 @@ impl StreamReader {
 
     async fn dial(&self, url: &Url) -> Result<Response<body::Incoming>, StreamFailure> {
         let failure = |e: &dyn std::error::Error| StreamFailure::Other(dial::error_chain(e));
-        let mut connection = dial::connect(url, self.shared.stream_options()).await.map_err(|e| failure(&e))?;
+        let mut connection = dial::connect(url, self.shared.stream_options()).await.map_err(|e| match e.kind() {
+            ErrorKind::ConnectionRefused => StreamFailure::Refused(dial::error_chain(&e)),
+            _ => failure(&e),
+        })?;
         let path = format!("/raft/stream/{}/{}", self.kind.path(), hex(self.shared.member_id));
         let request = self
             .shared

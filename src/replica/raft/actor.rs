@@ -179,7 +179,11 @@ impl RaftActor {
     fn tick_if_due(&mut self, now: Instant) -> bool {
         let is_due = self.clock.take_tick(now);
         if is_due {
-            self.wiring.status.record_tick(now);
+            // A leader that is cut off counts as paused, so it stops renewing leases well before it steps down. The next
+            // leader's extension of the leases then also covers late ticks.
+            if !self.core.is_cut_off() {
+                self.wiring.status.record_tick(now);
+            }
             self.core.tick(now);
         }
         for _ in 0..self.clock.take_advance(now, self.core.has_leader(), &self.wiring.count_connected) {
@@ -209,6 +213,7 @@ impl Actor for RaftActor {
             }
             Input::Read(request) => self.core.read(request),
             Input::Step(message, _) => self.step(*message),
+            Input::ConnectionRefused(id) => self.core.on_connection_refused(id),
         }
     }
 
@@ -248,6 +253,7 @@ impl Actor for RaftActor {
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
+        self.core.check_leader(turn.now);
         let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
         let applied = self.wiring.applied.load(Ordering::Relaxed);
         if self.send_commit_at.is_some_and(|at| turn.now >= at) {
@@ -284,7 +290,8 @@ impl Actor for RaftActor {
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        [self.clock.next_wake(), self.send_commit_at, self.collect_until].into_iter().flatten().min()
+        let times = [self.clock.next_wake(), self.send_commit_at, self.collect_until, self.core.check_leader_at()];
+        times.into_iter().flatten().min()
     }
 
     /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the inboxes

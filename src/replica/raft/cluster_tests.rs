@@ -1,6 +1,7 @@
 //! Tests of clusters whose members all run in one thread. The simulated network loses, repeats and reorders messages,
 //! and disks can be slow.
 
+mod failover;
 mod invalid_messages;
 mod overload;
 mod random_faults;
@@ -27,7 +28,7 @@ use prost::Message as _;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
-use super::{Core, InboxRoom, Output, Proposal, ReadRequest, core::Recovered, tests::options};
+use super::{Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, core::Recovered, tests::options};
 
 /// The response to each proposal in these tests.
 const DONE: Response = Response::ClusterVersionSet(());
@@ -58,6 +59,8 @@ struct Cluster {
     blocked_links: BTreeSet<(u64, u64)>,
     /// Whether snapshots are lost without a report to their sender.
     are_snapshots_lost: bool,
+    /// Members whose messages lack the announcement that `election` describes.
+    etcd_members: BTreeSet<u64>,
     gate: Gate,
     now: Instant,
     last_request_id: u64,
@@ -93,6 +96,7 @@ impl Cluster {
             network: Vec::new(),
             blocked_links: BTreeSet::new(),
             are_snapshots_lost: false,
+            etcd_members: BTreeSet::new(),
             gate: Gate::new("test", 100_000, 1 << 30),
             now: Instant::now(),
             last_request_id: 0,
@@ -183,6 +187,7 @@ impl Cluster {
     fn run_member(&mut self, id: u64) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         let room = InboxRoom { log: !node.are_inboxes_full, apply: usize::from(!node.are_inboxes_full) };
+        node.core.check_leader(self.now);
         node.core.poll(node.applied_index, room, &mut node.output);
         let mut made_progress = false;
         for append in node.output.appends.drain(..) {
@@ -265,6 +270,7 @@ impl Cluster {
             }
             self.node(from).core.on_snapshot_sent(to, true);
         }
+        message.reject_hint.take_if(|_| self.etcd_members.contains(&from) && message.reject.is_none());
         self.node(to).core.step(message).unwrap();
     }
 

@@ -7,20 +7,21 @@ use actd_client::pb::{raftpb, walpb};
 use actd_kit::sim::{self, Bug};
 use actd_store::request::{ConfChanged, Error, ReplySender};
 use raft::{
-    Config, ProgressState, RawNode, ReadState, SnapshotStatus, StateRole,
+    Config, RawNode, ReadState, SnapshotStatus, StateRole,
     eraftpb::{self as rs, MessageType},
 };
 
 use super::{
-    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Progress, Proposal, convert,
+    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Proposal, convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
+    election::{self, Election, Suspicion},
     group_commit::GroupCommit,
     log::MemLog,
     logger::TracingDrain,
     lost_entries,
     membership::{self, Membership},
     message_bytes,
-    proposals::{ProposalBatch, Proposals},
+    proposals::{Attempt, ProposalBatch, Proposals},
     reads::{PendingReads, ReadRequest},
     silence::Silence,
     snapshots::OutgoingSnapshots,
@@ -33,7 +34,9 @@ use super::{
 pub struct Options {
     pub id: u64,
     pub election_ticks: usize,
-    pub heartbeat_ticks: usize,
+    pub election_timeout: Duration,
+    /// Whether a silent leader may be replaced before the election timeout.
+    pub adapts_timeout: bool,
     pub pre_vote: bool,
     /// Proposals are rejected while the applier is more than this many entries behind the commit index.
     pub apply_lag_max: u64,
@@ -106,11 +109,12 @@ pub struct Core {
     membership: Membership,
     snapshots: OutgoingSnapshots,
     silence: Silence,
+    election: Election,
     /// Answers that the next [`Output`] will contain.
     answers: Vec<Answer>,
     read_answers: Vec<ReadAnswer>,
-    /// Id of the leader if a message to it was lost. The leader may be down, so proposals wait until a message from it
-    /// arrives, or until another member becomes leader.
+    /// Id of the leader if a message to it was lost. It may be down, or have restarted with another release. So
+    /// proposals wait for its next heartbeat or append, or until another member becomes leader.
     unreachable_leader: Option<u64>,
     /// The last commit index that this leader has sent to its followers.
     sent_commit: u64,
@@ -162,7 +166,7 @@ impl Core {
         let config = Config {
             id: options.id,
             election_tick: options.election_ticks,
-            heartbeat_tick: options.heartbeat_ticks,
+            heartbeat_tick: 1,
             applied: recovered.applied,
             max_size_per_msg: APPEND_BYTES_MAX,
             max_inflight_msgs: INFLIGHT_APPENDS_MAX,
@@ -186,6 +190,7 @@ impl Core {
             membership: Membership::default(),
             snapshots: OutgoingSnapshots::default(),
             silence: Silence::default(),
+            election: Election::new(&options),
             answers: Vec::new(),
             read_answers: Vec::new(),
             unreachable_leader: None,
@@ -208,6 +213,10 @@ impl Core {
 
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
+    }
+
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.silence.is_cut_off(&self.node.raft)
     }
 
     pub fn propose(&mut self, proposal: Proposal) {
@@ -242,7 +251,9 @@ impl Core {
             // raft-rs would acknowledge the leader's other entries, and a snapshot would replace the only copy.
             return Err("the cluster has lost entries that are committed on this member");
         }
-        self.unreachable_leader = self.unreachable_leader.filter(|leader| *leader != message.from);
+        if matches!(message.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend) {
+            self.unreachable_leader.take_if(|leader| *leader == message.from);
+        }
         self.transfer.on_message(&message);
         self.silence.on_message(&message);
         match message.msg_type {
@@ -274,8 +285,10 @@ impl Core {
                 if message.msg_type == MessageType::MsgHeartbeat && self.is_from_leader(&message) {
                     lost_entries::assert_none_here(&self.node.raft.raft_log, &message);
                 }
-                // raft-rs returns errors only for proposals, and proposals are handled above.
-                let _ = self.node.raft.step(message);
+                if self.election.on_message(&message, &mut self.node.raft) {
+                    // raft-rs returns errors only for proposals, and proposals are handled above.
+                    let _ = self.node.raft.step(message);
+                }
             }
         }
         Ok(())
@@ -293,8 +306,8 @@ impl Core {
     fn queue_forwarded_proposal(&mut self, mut message: rs::Message, bytes: usize) -> Result<(), &'static str> {
         let (accepted, refused): (Vec<_>, Vec<_>) =
             std::mem::take(&mut message.entries).into_iter().partition(convert::can_apply);
-        // This member has asked for its own removal, but the leader has handed over to it meanwhile. As the leader, it
-        // would lose the writes that others forward to it.
+        // This member has asked for its own removal, but a leader that runs etcd has handed over to it meanwhile. As the
+        // leader, it would lose the writes that etcd members forward to it.
         let is_returned = |entry: &rs::Entry| message.from == self.options.id && convert::removes(entry, message.from);
         let (returned, accepted): (Vec<_>, Vec<_>) = accepted.into_iter().partition(is_returned);
         self.proposals.reject_dropped(returned.iter().map(convert::request_id), &mut self.answers);
@@ -360,6 +373,7 @@ impl Core {
     pub fn tick(&mut self, now: Instant) {
         self.ticks += 1;
         self.silence.tick(&self.node.raft);
+        self.election.tick();
         let election_ticks = self.options.election_ticks as u64;
         let is_disk_stuck = self.writes.is_disk_stuck(self.ticks, DISK_STUCK_ELECTION_TIMEOUTS * election_ticks);
         if self.is_leader() && self.writes.is_disk_stuck(self.ticks, election_ticks) {
@@ -377,7 +391,7 @@ impl Core {
             }
         } else if self.can_campaign() {
             // The tick starts an election if the election timeout has passed, so set the timeout first.
-            self.set_election_timeout();
+            election::set_random_timeout(&mut self.node.raft, self.options.seed);
             self.node.tick();
         }
         self.campaign_if_sole_voter();
@@ -387,7 +401,7 @@ impl Core {
         let members = self.node.raft.prs();
         self.snapshots.expire(self.ticks, |id| members.get(id).is_some());
 
-        self.proposals.expire(now, &mut self.answers);
+        self.proposals.expire(now, self.ticks, &mut self.answers);
         let expired = self.reads.take_expired(now);
         self.read_answers.extend(expired.into_iter().map(|read| (read.reply, Err(Error::Timeout))));
     }
@@ -409,15 +423,28 @@ impl Core {
         }
     }
 
-    /// Computes the election timeout from the seed and the term. Otherwise raft-rs would use its own random numbers,
-    /// and a simulation could not be repeated.
-    fn set_election_timeout(&mut self) {
-        let ticks = self.options.election_ticks;
-        let mut x = self.options.seed ^ self.node.raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        let spread = (x ^ (x >> 31)) % ticks as u64;
-        self.node.raft.set_randomized_election_timeout(ticks + spread as usize);
+    /// Starts an early election if the leader seems to be gone. Must be called before each [`Core::poll`], and at
+    /// [`Core::check_leader_at`].
+    pub(crate) fn check_leader(&mut self, now: Instant) {
+        if !self.election.update(now, &mut self.node.raft) {
+            return;
+        }
+        let is_able = self.can_campaign() && self.node.raft.promotable() && !self.dispatch.has_conf_change();
+        if is_able && !self.is_stopping {
+            let _ = self.node.campaign();
+        }
+        if self.node.raft.state == StateRole::Follower {
+            self.election.on_unable();
+        }
+    }
+
+    pub(crate) fn check_leader_at(&self) -> Option<Instant> {
+        self.election.suspect_at(&self.node.raft)
+    }
+
+    /// Called when a stream from the member `id` has closed, and its port refuses a new one.
+    pub(crate) fn on_connection_refused(&mut self, id: u64) {
+        self.election.suspect(id, Suspicion::Refused, &mut self.node.raft);
     }
 
     /// Whether this member may start an election. raft-rs would panic if an election started while a snapshot is being
@@ -468,6 +495,9 @@ impl Core {
             self.membership.apply_change(&mut self.node, report.change);
             self.mark_applied(report.index);
             self.membership.step_down_if_removed(&mut self.node.raft);
+            if let Some((raftpb::ConfChangeType::ConfChangeRemoveNode, id)) = report.change {
+                self.election.suspect(id, Suspicion::Removed, &mut self.node.raft);
+            }
         }
         self.answers.extend(report.answer);
         self.dispatch.send_delayed(&mut output.messages);
@@ -594,6 +624,10 @@ impl Core {
             // Membership changes are reported later, when they have taken effect.
             self.mark_applied(index);
         }
+        // A proposal that has waited for this member's disk or applier may already be repeated. Its old leader would drop it,
+        // but not after a restart with an older release.
+        let is_current = |term| term == self.node.raft.term;
+        output.messages.retain(|m| m.r#type() != raftpb::MessageType::MsgProp || m.log_term.is_none_or(is_current));
         output.answers.append(&mut self.answers);
         output.read_answers.append(&mut self.read_answers);
     }
@@ -621,7 +655,8 @@ impl Core {
     pub fn has_leader(&self) -> bool {
         let raft = &self.node.raft;
         let is_transferring = self.is_leader() && raft.lead_transferee.is_some();
-        raft.leader_id != raft::INVALID_ID && self.unreachable_leader != Some(raft.leader_id) && !is_transferring
+        let must_wait = is_transferring || membership::awaits_old_entries(raft) && self.proposals.has_waiting_change();
+        raft.leader_id != raft::INVALID_ID && self.unreachable_leader != Some(raft.leader_id) && !must_wait
     }
 
     /// Whether there are queued proposals that raft can propose now.
@@ -654,10 +689,13 @@ impl Core {
         let Options { apply_lag_max, revoke_lag_max, .. } = self.options;
         self.proposals.reject_if_applier_lags(lag, apply_lag_max, revoke_lag_max, &mut self.answers);
         let bytes_max = if self.is_leader() { usize::MAX } else { FORWARD_BYTES_MAX };
-        while let Some(ProposalBatch { entries, request_ids }) = self.proposals.next_batch(bytes_max) {
+        let term = self.node.raft.term;
+        let attempt = Attempt { term, is_loss_detectable: self.is_leader() || self.election.has_announced(term) };
+        while let Some(ProposalBatch { entries, request_ids }) = self.proposals.next_batch(bytes_max, attempt) {
             let message = rs::Message {
                 msg_type: MessageType::MsgPropose,
                 from: self.options.id,
+                log_term: if attempt.is_loss_detectable { term } else { 0 },
                 entries: entries.into(),
                 ..Default::default()
             };
@@ -699,7 +737,8 @@ impl Core {
 
     fn propose_forwarded(&mut self) {
         if self.has_leader() {
-            for message in self.proposals.take_forwarded() {
+            let leader_term = self.is_leader().then_some(self.node.raft.term);
+            for message in self.proposals.take_forwarded(leader_term) {
                 // The result is ignored, because the client that waits for it is connected to another member.
                 let _ = self.step_proposal(message);
                 self.index_awaited_by_others = self.node.raft.raft_log.last_index();
@@ -737,13 +776,11 @@ impl Core {
     }
 
     fn start_read_round(&mut self) {
-        let leader = self.node.raft.leader_id;
-        let cancelled = self.reads.cancel_round_of_other_leader(leader);
-        self.read_answers.extend(cancelled.into_iter().map(|read| (read.reply, Err(Error::LeaderChanged))));
+        let (leader, term) = (self.node.raft.leader_id, self.node.raft.term);
         if leader == raft::INVALID_ID || self.is_leader() && !self.node.raft.commit_to_current_term() {
             return;
         }
-        if let Some(context) = self.reads.start_round(leader, self.ticks, READ_RETRY_TICKS) {
+        if let Some(context) = self.reads.start_round(term, self.ticks, READ_RETRY_TICKS) {
             self.step_read(rs::Message {
                 msg_type: MessageType::MsgReadIndex,
                 from: self.options.id,
@@ -829,6 +866,8 @@ impl Core {
             conf_state: Some(convert::conf_state_to_pb(&conf_state)),
         };
         self.dispatch.start_install(meta.index, &mut self.answers);
+        self.proposals.on_snapshot();
+        self.on_committed_term(meta.term);
         self.node.mut_store().install(meta.index, meta.term, conf_state);
         Some((record, InstallSnapshot { index: meta.index, term: meta.term }))
     }
@@ -844,8 +883,14 @@ impl Core {
         }
     }
 
+    fn on_committed_term(&mut self, term: u64) {
+        let term = if sim::has(Bug::ProposalRepeatedTooEarly) { self.node.raft.term } else { term };
+        self.proposals.on_committed_term(term, self.ticks + self.options.election_ticks as u64, &mut self.answers);
+    }
+
     fn queue_committed(&mut self, entries: Vec<rs::Entry>) {
         for entry in entries {
+            self.on_committed_term(entry.term);
             let ticket = self.proposals.take_ticket(&entry);
             let entry = CommittedEntry {
                 index: entry.index,
@@ -874,6 +919,7 @@ impl Core {
             if let Some(meta) = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()) {
                 self.snapshots.start(message.to, meta.index);
             }
+            self.election.announce(&mut message);
             outgoing_messages.extend(convert::message_to_pb(message));
         }
         outgoing_messages
@@ -887,7 +933,8 @@ impl Core {
         let raft = &self.node.raft;
         CurrentState {
             term: raft.term,
-            leader: raft.leader_id,
+            leader: self.election.visible_leader(raft),
+            is_electing: self.election.is_in_progress(raft),
             commit: raft.raft_log.committed,
             last_index: raft.raft_log.last_index(),
             last_term: raft.raft_log.last_term(),
@@ -932,44 +979,6 @@ impl Core {
     }
 
     pub fn inspect(&self) -> Inspection {
-        let raft = &self.node.raft;
-        let role = match raft.state {
-            StateRole::Follower => "StateFollower",
-            StateRole::Candidate => "StateCandidate",
-            StateRole::Leader => "StateLeader",
-            StateRole::PreCandidate => "StatePreCandidate",
-        };
-        Inspection {
-            id: raft.id,
-            term: raft.term,
-            vote: raft.vote,
-            commit: raft.raft_log.committed,
-            leader: raft.leader_id,
-            role,
-            transferee: raft.lead_transferee.unwrap_or(0),
-            log_bytes: self.log_bytes(),
-            progress: self.progress(),
-            has_pending_change: raft.has_pending_conf(),
-        }
-    }
-
-    fn progress(&self) -> Vec<Progress> {
-        if !self.is_leader() {
-            return Vec::new();
-        }
-        let state = |state| match state {
-            ProgressState::Probe => "StateProbe",
-            ProgressState::Replicate => "StateReplicate",
-            ProgressState::Snapshot => "StateSnapshot",
-        };
-        let progress = |(id, p): (&u64, &raft::Progress)| Progress {
-            id: *id,
-            matched: p.matched,
-            next: p.next_idx,
-            state: state(p.state),
-            silent_ticks: self.silence.ticks_of(*id, self.node.raft.term).silent,
-            stalled_ticks: self.silence.ticks_of(*id, self.node.raft.term).stalled,
-        };
-        self.node.raft.prs().iter().map(progress).collect()
+        Inspection::new(&self.node.raft, &self.silence)
     }
 }

@@ -46,6 +46,10 @@ impl ForwardedRequests {
         self.entry_count
     }
 
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &rs::Entry> {
+        self.queue.iter().flat_map(|forwarded| forwarded.message.entries.iter())
+    }
+
     /// Drops the requests that arrived before `tick`.
     pub(crate) fn drop_before(&mut self, tick: u64) {
         while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)

@@ -90,6 +90,11 @@ pub(crate) fn is_sole_voter_with_unsynced_log(raft: &Raft<MemLog>) -> bool {
     raft.state != StateRole::Leader && is_sole_voter(raft) && log.persisted < log.last_index()
 }
 
+/// Whether this is a new leader that has not applied all entries of earlier terms. Until then, raft-rs refuses membership changes.
+pub(crate) fn awaits_old_entries(raft: &Raft<MemLog>) -> bool {
+    raft.has_pending_conf() && raft.raft_log.term(raft.pending_conf_index).is_ok_and(|term| term < raft.term)
+}
+
 /// Passes proposals to raft-rs on the leader. While a membership change is in progress, raft-rs refuses further
 /// membership changes and puts an empty entry into the log in place of each. Returns the positions of the refused
 /// changes in `message`.

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `actor` | the shell: passes messages to the core and carries out the core's effects |
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
-//! | `proposals` | proposals that are not committed yet |
+//! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader |
 //! | `group_commit` | lets a busy leader collect proposals |
 //! | `reads` | linearizable reads |
 //! | `forwarded` | queues requests of other members until this member can process them |
@@ -21,6 +21,7 @@
 //! | `dispatch` | the queue of committed entries for the applier, and the reasons why it is blocked |
 //! | `membership` | proposes and applies membership changes, and makes a removed leader step down |
 //! | `silence` | counts how long the other members have not responded to this leader, or have stored nothing |
+//! | `election`, `silence_timeout` | notices early that the leader is gone, and orders the candidates |
 //! | `transfer` | transfers of the leadership |
 //! | `snapshots` | snapshots that are being sent to other members |
 //! | `log` | the recent log entries in memory, from which raft-rs reads |
@@ -28,6 +29,7 @@
 //! | `logger` | passes raft-rs's log messages to `tracing` |
 //! | `convert` | converts messages between raft-rs's and etcd's types, and checks them |
 //! | `clock` | decides when raft ticks |
+//! | `inspection` | details of raft's state, on request |
 //! | `status` | raft's current state, readable from all threads |
 //!
 //! **Inbox.** The inbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
@@ -63,8 +65,8 @@
 //!   its vote could elect a leader without these entries. If a quorum has lost entries, a member that has committed
 //!   them sees other entries in their place (`raft::lost_entries`). It then keeps its data, ignores all raft messages,
 //!   and reports a critical problem.
-//! - **Leader lost.** Queued proposals wait for the next leader. Forwarded ones may time out; nothing is proposed
-//!   twice.
+//! - **Leader lost.** The others elect a new one early (`election`). Reads and lost proposals are repeated with it, and no
+//!   proposal is committed twice (`proposals`).
 
 mod actor;
 mod clock;
@@ -73,8 +75,10 @@ mod cluster_tests;
 mod convert;
 mod core;
 mod dispatch;
+mod election;
 mod forwarded;
 mod group_commit;
+mod inspection;
 mod log;
 mod logger;
 mod lost_entries;
@@ -82,6 +86,7 @@ mod membership;
 mod proposals;
 mod reads;
 mod silence;
+mod silence_timeout;
 mod snapshots;
 mod status;
 #[cfg(test)]
@@ -95,11 +100,12 @@ pub use core::{Core, InboxRoom, Options, Output, Recovered};
 use actd_client::pb::raftpb;
 use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
 pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
-use actd_store::{apply, cluster::repair, request::Ticket};
+use actd_store::{apply, request::Ticket};
 pub use actor::{RaftActor, Wiring, start};
 use bytes::Bytes;
 pub use clock::ClockSettings;
 pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};
+pub use inspection::{Inspection, Progress};
 pub use reads::ReadRequest;
 pub use status::{CurrentState, Status};
 
@@ -129,6 +135,9 @@ pub enum Input {
     Read(ReadRequest),
     /// A raft message with log entries, from another member.
     Step(Box<raftpb::Message>, Permit),
+    /// A stream from the member with this id has closed, and its port refuses a new one. This uses the data lane, so that it
+    /// comes after the last messages of that stream.
+    ConnectionRefused(u64),
 }
 
 impl Message for Input {
@@ -138,7 +147,7 @@ impl Message for Input {
         match self {
             Input::Propose(_) => 0,
             Input::Read(_) => 1,
-            Input::Step(..) => 2,
+            Input::Step(..) | Input::ConnectionRefused(_) => 2,
         }
     }
 
@@ -146,6 +155,7 @@ impl Message for Input {
         match self {
             Input::Propose(proposal) => proposal.data.len(),
             Input::Read(_) => size_of::<ReadRequest>(),
+            Input::ConnectionRefused(_) => 0,
             Input::Step(message, _) => message_bytes(message),
         }
     }
@@ -196,62 +206,6 @@ pub enum Control {
     /// Stops the raft actor. Before it stops, it rejects all pending requests and hands over its last log writes and
     /// messages. The channel closes when the actor has stopped.
     Stop(StopSignal),
-}
-
-/// A copy of raft's state, for the debug endpoint and for membership calls.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inspection {
-    pub id: u64,
-    pub term: u64,
-    pub vote: u64,
-    pub commit: u64,
-    /// Id of the leader, or 0 if no leader is known.
-    pub leader: u64,
-    pub role: &'static str,
-    /// The member that leadership is being transferred to, or 0.
-    pub transferee: u64,
-    /// Size of the log entries in memory.
-    pub log_bytes: usize,
-    /// The replication progress of all members, including this one. Empty unless this member is the leader.
-    pub progress: Vec<Progress>,
-    /// Whether the log of this leader may contain a membership change that has not taken effect yet.
-    pub has_pending_change: bool,
-}
-
-impl Inspection {
-    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the members
-    /// now.
-    pub fn idle_leader(&self) -> Option<repair::Leader> {
-        let is_idle = self.leader == self.id && self.transferee == 0 && !self.has_pending_change;
-        let others = self.progress.iter().filter(|progress| progress.id != self.id);
-        let followers = others.map(|p| repair::Follower {
-            id: p.id,
-            matched: p.matched,
-            silent_ticks: p.silent_ticks,
-            stalled_ticks: p.stalled_ticks,
-        });
-        is_idle.then(|| repair::Leader {
-            id: self.id,
-            term: self.term,
-            commit: self.commit,
-            followers: followers.collect(),
-        })
-    }
-}
-
-/// Shows how far the leader has replicated its log to one member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
-    pub id: u64,
-    /// The member's log is known to match the leader's log up to this index.
-    pub matched: u64,
-    /// Index of the next entry that the leader sends to the member.
-    pub next: u64,
-    pub state: &'static str,
-    /// Ticks since the member's last response, or since the leader's election if there was none.
-    pub silent_ticks: u64,
-    /// Ticks in which the member has lacked committed entries and has stored none of them.
-    pub stalled_ticks: u64,
 }
 
 pub type RaftSender = Sender<Input, Control>;

@@ -4,6 +4,18 @@
 //! A client's proposal is *queued* until it can be passed to raft-rs, and then *pending* until its entry is committed.
 //! The request id in the committed entry identifies the proposal and its ticket, even if the leader has changed since
 //! the proposal.
+//!
+//! **A proposal that was lost with its leader is repeated, and takes effect once.** A forwarded proposal names the current term
+//! in the field `log_term`, because etcd panics if `term` is set. Only the leader of that term appends it, and nobody passes it
+//! on. Terms in the log never decrease. So when an entry of a later term is committed, a proposal that is still pending can never
+//! be committed:
+//!
+//! | pending proposal | what happens |
+//! |---|---|
+//! | its caller still waits | it is queued again |
+//! | a leader has decided it, such as the revocation of an expired lease | `NotLeader`: the decision may be outdated |
+//! | a membership change | `LeaderChanged`: the caller checks it again |
+//! | a snapshot may contain it, or its leader has not announced this rule | `Timeout`, unless it is committed within an election timeout |
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,7 +24,6 @@ use std::{
 
 use actd_kit::sim::{self, Bug};
 use actd_store::request::{Error, Ticket};
-use bytes::Bytes;
 use raft::eraftpb as rs;
 
 use super::{Answer, NOT_LEADER, Proposal, convert, forwarded::ForwardedRequests};
@@ -26,12 +37,23 @@ pub(crate) struct Proposals {
     pending: BTreeMap<u64, PendingProposal>,
     /// Proposals of other members that were not passed to raft-rs yet.
     forwarded: ForwardedRequests,
+    /// The term of the newest committed entry.
+    committed_term: u64,
 }
 
 struct PendingProposal {
-    /// The encoded request. A committed entry gets the ticket only if it has the same data.
-    data: Bytes,
-    ticket: Ticket,
+    proposal: Proposal,
+    attempt: Attempt,
+    /// Set if the proposal may have been lost with its leader. It then times out at this tick.
+    timeout_tick: Option<u64>,
+}
+
+/// How a proposal was passed to a leader.
+#[derive(Clone, Copy)]
+pub(crate) struct Attempt {
+    pub term: u64,
+    /// Whether the proposal can be appended only in `term`, and this member would see its entry.
+    pub is_loss_detectable: bool,
 }
 
 /// Proposals that are passed to raft-rs in one message.
@@ -92,20 +114,21 @@ impl Proposals {
 
     /// Returns the next queued proposals, which are pending from now on. The batch ends when its data reaches
     /// `bytes_max`. Returns `None` if the queue is empty.
-    pub(crate) fn next_batch(&mut self, bytes_max: usize) -> Option<ProposalBatch> {
+    pub(crate) fn next_batch(&mut self, bytes_max: usize, attempt: Attempt) -> Option<ProposalBatch> {
         if self.queued.is_empty() {
             return None;
         }
         let mut batch = ProposalBatch { entries: Vec::new(), request_ids: Vec::new() };
         let mut bytes = 0;
         while bytes < bytes_max
-            && let Some(Proposal { data, is_conf_change, id, ticket, .. }) = self.queued.pop_front()
+            && let Some(proposal) = self.queued.pop_front()
         {
+            let Proposal { ref data, is_conf_change, id, .. } = proposal;
             bytes += data.len();
             let entry_type = if is_conf_change { rs::EntryType::EntryConfChange } else { rs::EntryType::EntryNormal };
             batch.entries.push(rs::Entry { entry_type, data: data.clone(), ..Default::default() });
             batch.request_ids.push(id);
-            self.pending.insert(id, PendingProposal { data, ticket });
+            self.pending.insert(id, PendingProposal { proposal, attempt, timeout_tick: None });
         }
         Some(batch)
     }
@@ -113,7 +136,7 @@ impl Proposals {
     /// Rejects proposals that raft-rs did not accept.
     pub(crate) fn reject_dropped(&mut self, request_ids: impl Iterator<Item = u64>, answers: &mut Vec<Answer>) {
         let dropped = request_ids.filter_map(|id| self.pending.remove(&id));
-        answers.extend(dropped.map(|pending| (pending.ticket.reply, Err(Error::ProposalDropped))));
+        answers.extend(dropped.map(|pending| (pending.proposal.ticket.reply, Err(Error::ProposalDropped))));
     }
 
     /// Returns the ticket of a committed entry if a client of this member has proposed the entry.
@@ -122,29 +145,68 @@ impl Proposals {
             return None;
         }
         let id = convert::request_id(entry);
-        let data = &self.pending.get(&id)?.data;
+        let data = &self.pending.get(&id)?.proposal.data;
         // Compare the data, too, because an older entry may have the same id: after a restart, ids begin at the current
         // time, and the clock may have been set back.
         let is_same = data.as_ptr() == entry.data.as_ptr() || *data == entry.data;
-        if is_same { self.pending.remove(&id).map(|pending| pending.ticket) } else { None }
+        if is_same { self.pending.remove(&id).map(|pending| pending.proposal.ticket) } else { None }
+    }
+
+    /// Must be called for each committed entry, before [`Self::take_ticket`]. At the first entry of a term, repeats or rejects the
+    /// proposals of earlier terms. Those with an unknown outcome time out at `timeout_tick`.
+    pub(crate) fn on_committed_term(&mut self, term: u64, timeout_tick: u64, answers: &mut Vec<Answer>) {
+        if term <= self.committed_term {
+            return;
+        }
+        self.committed_term = term;
+        // Backwards, so that repeated proposals keep their order at the front of the queue.
+        for (id, mut pending) in std::mem::take(&mut self.pending).into_iter().rev() {
+            if pending.attempt.term < term {
+                if pending.attempt.is_loss_detectable {
+                    self.on_lost(pending.proposal, answers);
+                    continue;
+                }
+                pending.timeout_tick.get_or_insert(timeout_tick);
+            }
+            self.pending.insert(id, pending);
+        }
+    }
+
+    fn on_lost(&mut self, mut proposal: Proposal, answers: &mut Vec<Answer>) {
+        proposal.required_leader_term.take_if(|_| sim::has(Bug::RevocationRepeated));
+        if proposal.required_leader_term.is_some() {
+            answers.push((proposal.ticket.reply, Err(Error::NotLeader)));
+        } else if proposal.is_conf_change || !proposal.ticket.reply.is_awaited() {
+            answers.push((proposal.ticket.reply, Err(Error::LeaderChanged)));
+        } else {
+            sim::count_branch("a lost proposal is repeated");
+            self.queued.push_front(proposal);
+        }
+    }
+
+    /// Called when a snapshot replaces the log. It may contain any of the pending proposals.
+    pub(crate) fn on_snapshot(&mut self) {
+        self.pending.values_mut().for_each(|pending| pending.attempt.is_loss_detectable = false);
     }
 
     /// Rejects queued and pending proposals whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Instant, answers: &mut Vec<Answer>) {
-        // Check all proposals, because they are not sorted by deadline. Queued proposals were never passed to raft-rs,
+    pub(crate) fn expire(&mut self, now: Instant, tick: u64, answers: &mut Vec<Answer>) {
+        // Check all proposals, because they are not sorted by deadline. Queued proposals cannot be committed,
         // so they have no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);
         // Pending proposals may still be committed, so their error does not say whether they take effect (D-17, D-20).
-        let is_expired = |pending: &PendingProposal| pending.ticket.deadline <= now;
+        let is_expired = |pending: &PendingProposal| {
+            pending.proposal.ticket.deadline <= now || pending.timeout_tick.is_some_and(|at| at <= tick)
+        };
         let expired: Vec<u64> = self.pending.iter().filter(|(_, p)| is_expired(p)).map(|(id, _)| *id).collect();
         let expired = expired.into_iter().filter_map(|id| self.pending.remove(&id));
-        answers.extend(expired.map(|pending| (pending.ticket.reply, Err(Error::Timeout))));
+        answers.extend(expired.map(|pending| (pending.proposal.ticket.reply, Err(Error::Timeout))));
     }
 
     /// Rejects all proposals, because this member stops.
     pub(crate) fn stop(&mut self, answers: &mut Vec<Answer>) {
         let queued = self.queued.drain(..).map(|proposal| proposal.ticket);
-        let pending = std::mem::take(&mut self.pending).into_values().map(|pending| pending.ticket);
+        let pending = std::mem::take(&mut self.pending).into_values().map(|pending| pending.proposal.ticket);
         answers.extend(queued.chain(pending).map(|ticket| (ticket.reply, Err(Error::Stopped))));
     }
 
@@ -157,6 +219,12 @@ impl Proposals {
         self.has_queued() || !self.forwarded.is_empty()
     }
 
+    /// Whether one of these is a membership change.
+    pub(crate) fn has_waiting_change(&self) -> bool {
+        self.queued.iter().any(|proposal| proposal.is_conf_change)
+            || self.forwarded.entries().any(|entry| entry.entry_type != rs::EntryType::EntryNormal)
+    }
+
     /// Returns the number of proposals of all members that were not passed to raft-rs yet.
     pub(crate) fn waiting_count(&self) -> usize {
         self.queued.len() + self.forwarded.entry_count()
@@ -167,8 +235,12 @@ impl Proposals {
         self.forwarded.drop_before(tick);
     }
 
-    pub(crate) fn take_forwarded(&mut self) -> impl Iterator<Item = rs::Message> + use<> {
-        self.forwarded.take_all()
+    /// Returns the proposals of other members, without those that are meant for another leader. Their senders repeat these.
+    /// `leader_term` is the current term if this member leads.
+    pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> impl Iterator<Item = rs::Message> + use<> {
+        self.forwarded.take_all().filter(move |message| {
+            message.log_term == 0 || Some(message.log_term) == leader_term || sim::has(Bug::FormerLeaderPassesOn)
+        })
     }
 }
 
@@ -184,6 +256,8 @@ mod tests {
     };
 
     use super::*;
+
+    const ATTEMPT: Attempt = Attempt { term: 1, is_loss_detectable: true };
 
     fn logged(id: u64, request: impl Into<Request>) -> LoggedRequest {
         LoggedRequest { header: RequestHeader { id, ..Default::default() }, request: request.into(), mark: None }
@@ -214,9 +288,9 @@ mod tests {
     #[test]
     fn committed_entry_finds_its_ticket_by_id_and_data() {
         let mut proposals = queue_three_proposals(Instant::now());
-        let batch = proposals.next_batch(usize::MAX).unwrap();
+        let batch = proposals.next_batch(usize::MAX, ATTEMPT).unwrap();
         assert_eq!(batch.request_ids, [1, 2, 3]);
-        assert!(proposals.next_batch(usize::MAX).is_none());
+        assert!(proposals.next_batch(usize::MAX, ATTEMPT).is_none());
         let copy = |entry: &rs::Entry| rs::Entry { data: entry.data.to_vec().into(), ..Default::default() };
         let other_data = logged(1, PutRequest::default()).encode(Version::own());
         let other = rs::Entry { data: other_data.into(), ..Default::default() };
@@ -229,20 +303,34 @@ mod tests {
     }
 
     #[test]
+    fn a_proposal_that_a_snapshot_may_contain_is_not_repeated() {
+        let now = Instant::now();
+        let (mut proposals, mut answers) = (Proposals::default(), Vec::new());
+        proposals.queue(proposal(1, PutRequest::default(), now + Duration::from_secs(7)));
+        proposals.next_batch(1, ATTEMPT).unwrap();
+        proposals.on_snapshot();
+        proposals.on_committed_term(2, 10, &mut answers);
+        proposals.expire(now, 9, &mut answers);
+        assert!(answers.is_empty() && !proposals.has_queued());
+        proposals.expire(now, 10, &mut answers);
+        assert_eq!(errors(answers), [Error::Timeout]);
+    }
+
+    #[test]
     fn batch_ends_when_it_reaches_its_limit() {
         let mut proposals = queue_three_proposals(Instant::now());
         let first_bytes = proposals.queued[0].data.len();
-        assert_eq!(proposals.next_batch(first_bytes + 1).unwrap().request_ids, [1, 2]);
-        assert_eq!(proposals.next_batch(1).unwrap().request_ids, [3], "a batch has at least one proposal");
+        assert_eq!(proposals.next_batch(first_bytes + 1, ATTEMPT).unwrap().request_ids, [1, 2]);
+        assert_eq!(proposals.next_batch(1, ATTEMPT).unwrap().request_ids, [3], "a batch has at least one proposal");
     }
 
     #[test]
     fn expired_proposals_report_whether_they_may_take_effect() {
         let now = Instant::now();
         let (mut proposals, mut answers) = (queue_three_proposals(now), Vec::new());
-        proposals.expire(now, &mut answers);
-        proposals.next_batch(1).unwrap();
-        proposals.expire(now + Duration::from_secs(5), &mut answers);
+        proposals.expire(now, 0, &mut answers);
+        proposals.next_batch(1, ATTEMPT).unwrap();
+        proposals.expire(now + Duration::from_secs(5), 0, &mut answers);
         assert_eq!(errors(answers), [Error::DeadlineExceeded, Error::DeadlineExceeded, Error::Timeout]);
         assert_eq!(proposals.count(), 0);
     }
@@ -256,7 +344,7 @@ mod tests {
         assert!(answers.is_empty());
         proposals.reject_if_leadership_changed(None, &mut answers);
         assert_eq!(errors(answers), [Error::NotLeader]);
-        assert_eq!(proposals.next_batch(usize::MAX).unwrap().request_ids, [1, 3]);
+        assert_eq!(proposals.next_batch(usize::MAX, ATTEMPT).unwrap().request_ids, [1, 3]);
     }
 
     #[test]
@@ -266,7 +354,7 @@ mod tests {
         proposals.reject_if_leadership_changed(None, &mut answers);
         assert!(answers.is_empty());
         proposals.reject_if_leadership_changed(Some(7), &mut answers);
-        assert_eq!(proposals.next_batch(usize::MAX).unwrap().request_ids, [1, 3]);
+        assert_eq!(proposals.next_batch(usize::MAX, ATTEMPT).unwrap().request_ids, [1, 3]);
     }
 
     #[test]
@@ -285,7 +373,7 @@ mod tests {
     #[test]
     fn proposals_are_answered_if_raft_drops_them_or_stops() {
         let (mut proposals, mut answers) = (queue_three_proposals(Instant::now()), Vec::new());
-        proposals.next_batch(1).unwrap();
+        proposals.next_batch(1, ATTEMPT).unwrap();
         proposals.reject_dropped([1, 9].into_iter(), &mut answers);
         proposals.stop(&mut answers);
         assert_eq!(errors(answers), [Error::ProposalDropped, Error::Stopped, Error::Stopped]);

@@ -27,8 +27,8 @@ struct ReadRound {
     context: Bytes,
     requests: Vec<ReadRequest>,
     start_tick: u64,
-    /// Id of the leader to which the request for this read round was sent.
-    leader: u64,
+    /// The term of the leader that was asked.
+    term: u64,
 }
 
 pub(super) struct PendingReads {
@@ -72,10 +72,11 @@ impl PendingReads {
     }
 
     /// Starts a read round if requests are queued and no round is in flight. Restarts the round in flight if it got no
-    /// response for `retry_ticks`. Returns the id (context) of the round, which the caller must send to `leader`.
-    pub(crate) fn start_round(&mut self, leader: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
+    /// response for `retry_ticks`, or if the leader has changed. Returns the id (context) of the round, which the caller
+    /// must send to the leader of `term`.
+    pub(crate) fn start_round(&mut self, term: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
         let retried = match &mut self.in_flight {
-            Some(round) if tick - round.start_tick < retry_ticks => return None,
+            Some(round) if round.term == term && tick - round.start_tick < retry_ticks => return None,
             Some(round) => std::mem::take(&mut round.requests),
             None => Vec::new(),
         };
@@ -88,7 +89,7 @@ impl PendingReads {
         }
         let old_context = self.in_flight.as_ref().map(|round| round.context.clone());
         let context = old_context.filter(|_| sim::has(Bug::ReusedReadRoundId)).unwrap_or_else(|| self.new_context());
-        self.in_flight = Some(ReadRound { context: context.clone(), requests, start_tick: tick, leader });
+        self.in_flight = Some(ReadRound { context: context.clone(), requests, start_tick: tick, term });
         Some(context)
     }
 
@@ -96,13 +97,6 @@ impl PendingReads {
     /// id belongs to an older round.
     pub(crate) fn finish_round(&mut self, context: &[u8]) -> Vec<ReadRequest> {
         self.in_flight.take_if(|round| round.context == context).map_or_else(Vec::new, |round| round.requests)
-    }
-
-    /// Ends the read round in flight if it was sent to a leader other than `leader`. Returns the requests that waited
-    /// for it.
-    pub(crate) fn cancel_round_of_other_leader(&mut self, leader: u64) -> Vec<ReadRequest> {
-        let other = self.in_flight.take_if(|round| leader != raft::INVALID_ID && round.leader != leader);
-        other.map_or_else(Vec::new, |round| round.requests)
     }
 
     pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
@@ -193,18 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_cancels_only_the_read_round_of_the_old_leader() {
-        // Reference: semantics.md D-12
+    fn a_round_is_repeated_with_a_new_leader() {
         let now = Instant::now();
         let mut reads = PendingReads::new(100);
         reads.queue(request(now));
         reads.start_round(1, 0, 5).unwrap();
         reads.queue(request(now));
-        assert!(reads.cancel_round_of_other_leader(0).is_empty());
-        assert!(reads.cancel_round_of_other_leader(1).is_empty());
-        assert_eq!(reads.cancel_round_of_other_leader(2).len(), 1);
-        assert!(reads.start_round(2, 1, 5).is_some(), "the queued request goes to the new leader");
-        assert_eq!(reads.take_expired(now + Duration::from_secs(8)).len(), 1);
+        assert!(reads.start_round(2, 1, 5).is_some(), "both requests go to the new leader");
+        assert_eq!(reads.take_expired(now + Duration::from_secs(8)).len(), 2);
         assert_eq!(reads.count(), 0);
     }
 

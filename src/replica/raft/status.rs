@@ -30,6 +30,7 @@ pub struct Status {
     pause_count: AtomicU64,
     term: AtomicU64,
     leader: AtomicU64,
+    is_electing: AtomicBool,
     commit: AtomicU64,
     last_index: AtomicU64,
     last_term: AtomicU64,
@@ -72,6 +73,8 @@ pub struct CurrentState {
     pub term: u64,
     /// Id of the leader, or 0 if no leader is known.
     pub leader: u64,
+    /// Whether an early election or a transfer is in progress, so that a leader will probably be known in a moment.
+    pub is_electing: bool,
     pub commit: u64,
     pub last_index: u64,
     /// The term of the last entry in the log.
@@ -128,6 +131,7 @@ impl Status {
     pub fn update(&self, state: &CurrentState, now: Instant) {
         let changed = self.leader.load(Relaxed) != state.leader
             || self.term.load(Relaxed) != state.term
+            || self.is_electing.load(Relaxed) != state.is_electing
             || self.is_leader.load(Relaxed) != state.is_leader
             || self.is_learner.load(Relaxed) != state.is_learner
             || self.is_only_member.load(Relaxed) != state.is_only_member;
@@ -139,7 +143,12 @@ impl Status {
         self.last_index.store(state.last_index, Relaxed);
         self.last_term.store(state.last_term, Relaxed);
         self.is_learner.store(state.is_learner, Relaxed);
-        self.leader.store(state.leader, Relaxed);
+        // The flag is set before the leader is cleared, and cleared after the new one is set. See `read`.
+        if state.is_electing {
+            self.is_electing.store(true, Release);
+        }
+        self.leader.store(state.leader, Release);
+        self.is_electing.store(state.is_electing, Release);
         self.is_leader.store(state.is_leader, Relaxed);
         self.only_member_since_index.store(state.only_member_since_index, Relaxed);
         self.is_only_member.store(state.is_only_member, Relaxed);
@@ -152,9 +161,13 @@ impl Status {
     }
 
     pub fn read(&self) -> CurrentState {
+        let term = self.term.load(Acquire);
+        // The flag is read before and after the leader. So during an election, no reader sees neither of them.
+        let was_electing = self.is_electing.load(Acquire);
         CurrentState {
-            term: self.term.load(Acquire),
-            leader: self.leader.load(Relaxed),
+            term,
+            leader: self.leader.load(Acquire),
+            is_electing: was_electing || self.is_electing.load(Acquire),
             commit: self.commit.load(Relaxed),
             last_index: self.last_index.load(Relaxed),
             last_term: self.last_term.load(Relaxed),

@@ -41,7 +41,8 @@ pub(super) fn options(id: u64) -> Options {
     Options {
         id,
         election_ticks: 10,
-        heartbeat_ticks: 1,
+        election_timeout: Duration::from_secs(1),
+        adapts_timeout: true,
         pre_vote: true,
         apply_lag_max: 5_000,
         revoke_lag_max: 5_002,

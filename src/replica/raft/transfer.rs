@@ -36,7 +36,7 @@ impl Transfer {
 
     /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Before that, raft-rs would drop
     /// it, and writes would wait for a whole election timeout. Or this member would win and then commit its own removal,
-    /// which loses the writes that others have forwarded to it.
+    /// which loses the writes that etcd members have forwarded to it.
     pub(crate) fn queue_request(&mut self, message: rs::Message, raft: &Raft<MemLog>, tick: u64) {
         let log = &raft.raft_log;
         let first = log.first_index().max(log.applied + 1);

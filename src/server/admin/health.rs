@@ -42,7 +42,7 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
     if serializable {
         return None;
     }
-    if node.replica.raft_status().read().leader == 0 {
+    if !node.replica.has_leader(None).await {
         return Some("RAFT NO LEADER".to_owned());
     }
     if !node.has_joined.initialized() {

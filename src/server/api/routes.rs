@@ -129,7 +129,13 @@ impl Routes {
         };
         let checked = self.check_call(uri.path(), method_index, request.headers());
         let selected = checked.and_then(|()| select_compression(request.headers_mut()));
-        let timeout = match selected.and_then(|()| timeout_of(request.headers())) {
+        let mut timeout = selected.and_then(|()| timeout_of(request.headers()));
+        if let Ok(limit) = timeout
+            && needs_leader(request.headers())
+        {
+            timeout = self.require_leader(limit).await;
+        }
+        let timeout = match timeout {
             Ok(timeout) => timeout,
             Err(status) => {
                 span.end_call(status.code(), status.message());
@@ -256,10 +262,16 @@ impl Routes {
             let is_stream = metrics.rpcs.method_metrics(index).is_stream();
             metrics.calls_by_client_version.count_call(version, is_stream);
         }
-        if needs_leader(headers) && self.handler.node.replica.raft_status().read().leader == 0 {
-            return Err(status::no_leader());
-        }
         Ok(())
+    }
+
+    /// Fails if there is no leader, and no election brings one soon. Returns what is left of the call's `timeout`.
+    async fn require_leader(&self, timeout: Option<Duration>) -> Result<Option<Duration>, Status> {
+        let began = Instant::now();
+        match self.handler.node.replica.has_leader(timeout).await {
+            true => Ok(timeout.map(|timeout| timeout.saturating_sub(began.elapsed()))),
+            false => Err(status::no_leader()),
+        }
     }
 
     /// Replaces errors of tonic with those of etcd's gRPC library, and adds an explanation to overload errors.

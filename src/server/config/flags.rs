@@ -257,7 +257,8 @@ pub static TABLE: &[Group] = &[
                 "milliseconds between heartbeats of the leader; set it to about one round trip between members"),
             flag("election-timeout", Uint(|c| &mut c.election_timeout_ms), "1000",
                 "milliseconds without a heartbeat after which a follower starts an election; at least 5 times the \
-                 heartbeat interval, at most 50000, and the same on all members"),
+                 heartbeat interval, at most 50000, and the same on all members. If neither this flag nor \
+                 --heartbeat-interval is set, the members use 400 to 1000, depending on the delays that they measure"),
             flag("initial-election-tick-advance", Bool(|c| &mut c.initial_election_tick_advance), "true",
                 "shorten the wait before the first election after a start"),
             flag("listen-peer-urls", Urls(|c| &mut c.listen_peer_urls), DEFAULT_PEER_URL,

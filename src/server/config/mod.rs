@@ -73,6 +73,8 @@ with_empty! {
         pub snapshot_catchup_entries: u64,
         pub heartbeat_interval_ms: u64,
         pub election_timeout_ms: u64,
+        /// Whether the operator has set one of these two. A silent leader is then never replaced early.
+        pub timing_is_set: bool,
         pub initial_election_tick_advance: bool,
         pub listen_peer_urls: Vec<Url>,
         pub listen_client_urls: Vec<Url>,

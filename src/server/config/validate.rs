@@ -62,6 +62,7 @@ impl Config {
 /// other values of this flag.
 pub(super) fn derive_defaults(draft: &mut Draft) {
     draft.config.log_format_is_set = draft.is_set("log-format");
+    draft.config.timing_is_set = draft.is_set("heartbeat-interval") || draft.is_set("election-timeout");
     draft.config.cors_is_set = draft.is_set("cors");
     let from_file = draft.source == Source::File;
     let lacks_advertise_urls =

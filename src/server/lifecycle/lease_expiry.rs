@@ -38,6 +38,10 @@ impl Host for NodeHost {
         self.0.replica.raft_status().leading_term(self.0.replica.view())
     }
 
+    fn has_other_voters(&self) -> bool {
+        self.0.replica.view().load().members.conf_state().voters.len() > 1
+    }
+
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {
         self.0.replica.raft_status().clone().leadership_change(self.0.replica.view().clone(), known).boxed_local()
     }

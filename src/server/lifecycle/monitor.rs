@@ -197,6 +197,7 @@ fn observe(node: &Node) -> Observation {
             true => MemberReport::new(false, Vec::new(), 0),
             false => replica.member_connections().report(member.id),
         };
+        let latency = replica.member_connections().latency(member.id);
         MemberObservation {
             id: member.id,
             name: match member.name.is_empty() {
@@ -207,6 +208,8 @@ fn observe(node: &Node) -> Observation {
             is_standby: replica.is_standby(member),
             is_connected: is_self || replica.connected_since(member.id).is_some(),
             connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
+            round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
+            speed: report.speed,
             matched: None,
             wrong_urls: replica
                 .member_connections()
@@ -223,7 +226,10 @@ fn observe(node: &Node) -> Observation {
         }
     });
     let actors = node.registry.actors();
-    let log_turn = actors.iter().find(|actor| actor.name == "wal").and_then(|actor| actor.current_turn(now));
+    let turn_time = |name| {
+        let turn = actors.iter().find(|actor| actor.name == name).and_then(|actor| actor.current_turn(now));
+        turn.map_or(Duration::ZERO, |(_, time)| time)
+    };
     let syncs = &replica.metrics().wal_sync_times.with(&[]);
     let owners = replica.accounts().owners.reports(now);
     let shows_keys = !view.auth.is_enabled();
@@ -236,7 +242,8 @@ fn observe(node: &Node) -> Observation {
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
         full_prefixes: node.full_prefixes(shows_keys),
         log_syncs: (syncs.counts().total(), syncs.sum()),
-        log_write_time: log_turn.map_or(Duration::ZERO, |(_, time)| time),
+        log_write_time: turn_time("wal"),
+        apply_time: turn_time("apply"),
         store_sync_time: node.snapshotter.checkpoint_time(now),
         refusals: refusals::counts(),
         backup_rival: replica.backup().status.load().rival.map(|series| series.to_string()),

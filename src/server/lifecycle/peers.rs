@@ -83,6 +83,10 @@ impl PeerEvents for RaftForwarder {
         self.raft.control(raft::Control::Unreachable(id));
     }
 
+    fn on_connection_refused(&self, id: u64) {
+        let _ = self.raft.send_unlimited(Input::ConnectionRefused(id));
+    }
+
     fn on_snapshot_sent(&self, to: u64, delivered: bool) {
         self.raft.control(raft::Control::SnapshotSent { to, delivered });
     }

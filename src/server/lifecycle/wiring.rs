@@ -150,7 +150,8 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
     let options = raft::Options {
         id: ids.member,
         election_ticks: config.election_ticks() as usize,
-        heartbeat_ticks: 1,
+        election_timeout: Duration::from_millis(config.election_timeout_ms),
+        adapts_timeout: !config.timing_is_set,
         pre_vote: config.pre_vote,
         apply_lag_max: APPLY_LAG_MAX,
         revoke_lag_max: match config.feature_gates.enabled("PriorityRequest") {
@@ -233,7 +234,7 @@ pub(crate) fn transport(
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
             let (backup, backup_settings) = (backup.status.load().state, Some(backup.settings));
-            MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, ..report }
+            MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, speed: health.speed, ..report }
         }),
         cluster_id: handles.settings.cluster_id,
         member_id: handles.settings.member_id,

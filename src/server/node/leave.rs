@@ -96,7 +96,7 @@ impl Membership {
             }
             // A transfer fails after one election timeout. Writes go on during the second one.
             self.hand_over_within(2 * settings.election_timeout).await;
-            // Writes of other members may still be on their way to this one. It can pass them on only while it is a member.
+            // etcd members do not repeat writes that are on their way to this one. It can pass them on only while it is a member.
             tokio::time::sleep(settings.election_timeout / 2).await;
             if self.replica.raft_status.read().is_leader {
                 return Err(Invalid::MemberLeads.into());

@@ -65,10 +65,14 @@ impl Membership {
     pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, Error> {
         let peer_urls = parse_peer_urls(&request.peer_urls).ok_or(Invalid::MemberUrls)?;
         self.replica.require_root(caller).await?;
-        self.check_reconfig(|voters| voters.may_add(request.is_learner))?;
         let id = ids::member_id_for_add(&peer_urls, unix_secs());
         let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
-        let added = (&member).into();
+        let members = repeat_if_lost(|| self.check_and_add(caller, member.clone())).await?;
+        Ok(MemberAddResponse { header: self.member_header(), member: Some((&member).into()), members: members.list() })
+    }
+
+    async fn check_and_add(&self, caller: &Caller, member: Member) -> Result<Members, Error> {
+        self.check_reconfig(|voters| voters.may_add(member.is_learner))?;
         let change = match member.is_learner {
             true => {
                 let members = &self.replica.linearizable_view(caller).await?.members;
@@ -81,8 +85,7 @@ impl Membership {
             }
             false => Change::Add(member),
         };
-        let members = self.replica.change_members(caller, change).await?;
-        Ok(MemberAddResponse { header: self.member_header(), member: Some(added), members: members.list() })
+        self.replica.change_members(caller, change).await
     }
 
     /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before that, so
@@ -99,8 +102,11 @@ impl Membership {
         MemberRemoveRequest { id }: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, Error> {
         self.replica.require_root(caller).await?;
-        self.check_reconfig(|voters| voters.may_remove(id))?;
-        let members = self.replica.change_members(caller, Change::Remove(id)).await?;
+        let check_and_remove = || async {
+            self.check_reconfig(|voters| voters.may_remove(id))?;
+            self.replica.change_members(caller, Change::Remove(id)).await
+        };
+        let members = repeat_if_lost(check_and_remove).await?;
         Ok(MemberRemoveResponse { header: self.member_header(), members: members.list() })
     }
 
@@ -110,7 +116,8 @@ impl Membership {
         MemberUpdateRequest { id, peer_urls }: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse, Error> {
         self.replica.require_root(caller).await?;
-        let members = self.replica.change_members(caller, Change::Update { id, peer_urls }).await?;
+        let update = || self.replica.change_members(caller, Change::Update { id, peer_urls: peer_urls.clone() });
+        let members = repeat_if_lost(update).await?;
         Ok(MemberUpdateResponse { header: self.member_header(), members: members.list() })
     }
 
@@ -129,10 +136,13 @@ impl Membership {
         let was_learner = self.replica.view.load().members.get(id).is_some_and(|member| member.is_learner);
         let has_unknown_result = &AtomicBool::new(false);
         let forward = |url: String, time_left| async move {
+            // Set before the call, because a change of the leader cancels it.
+            let was_unknown = has_unknown_result.swap(true, Relaxed);
             let promoted = self.replica.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
             if let Err(e @ client::Error::NoValidResponse { .. }) = &promoted {
                 tracing::warn!("cannot forward the promotion of a learner to the leader: {e}");
-                has_unknown_result.store(true, Relaxed);
+            } else {
+                has_unknown_result.store(was_unknown, Relaxed);
             }
             promoted
         };
@@ -155,7 +165,7 @@ impl Membership {
         let refused = |reason: &str| self.replica.metrics.promotions_refused.with(&[("Reason", reason)]).increment(1);
         match &promoted {
             Ok(_) => self.replica.metrics.promotions.increment(1),
-            Err(Error::Request(request::Error::NotLeader)) => {}
+            Err(Error::Request(request::Error::NotLeader | request::Error::LeaderChanged)) => {}
             // The labels of this metric are the error texts of etcd, including their prefix.
             Err(Error::Request(request::Error::Member(Refusal::NotFound))) => refused("membership: ID not found"),
             Err(Error::Request(request::Error::Member(Refusal::NotLearner))) => {
@@ -175,7 +185,11 @@ impl Membership {
         // A voter must get the error `NotLearner` from the applier, even if it lags.
         let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
         if !is_voter && learner_index * 10 < own_index * IN_SYNC_TENTHS {
-            return Err(request::Error::LearnerNotReady.into());
+            // A new leader does not know the learner's log until the learner responds. `NotLeader` lets the caller retry.
+            let timeout = self.replica.settings.election_timeout;
+            let is_new = self.replica.raft_status.leader_since().is_some_and(|since| since.elapsed() < timeout);
+            let is_unknown = is_new && learner_index == 0 && self.replica.connected_since(id).is_some();
+            return Err(if is_unknown { request::Error::NotLeader } else { request::Error::LearnerNotReady }.into());
         }
         self.check_reconfig(|voters| voters.may_promote())?;
         self.replica.change_members(caller, Change::Promote(id)).await
@@ -299,6 +313,19 @@ impl Membership {
     /// Creates the header for responses about members, which has no revision (C-4, G-6).
     fn member_header(&self) -> Option<ResponseHeader> {
         Some(self.replica.header(0, self.replica.raft_status.read().term))
+    }
+}
+
+/// Repeats a membership change with its checks, if its proposal was lost with a leader and has had no effect.
+async fn repeat_if_lost<F>(check_and_propose: impl Fn() -> F) -> Result<Members, Error>
+where
+    F: Future<Output = Result<Members, Error>>,
+{
+    loop {
+        match check_and_propose().await {
+            Err(Error::Request(request::Error::LeaderChanged)) => {}
+            result => return result,
+        }
     }
 }
 

@@ -83,7 +83,7 @@ impl Replica {
     }
 
     /// Proposes the removal of this member. Raft rejects the proposal if this member leads, because a leader that removes
-    /// itself loses the writes that others have forwarded to it.
+    /// itself loses the writes that etcd members have forwarded to it.
     pub(super) async fn remove_self_as_follower(&self, caller: &Caller) -> Result<Members, Error> {
         self.propose_change(caller, Change::Remove(self.settings.member_id), Some(NOT_LEADER)).await
     }

@@ -109,6 +109,7 @@ pub trait Host: Unpin + 'static {
     fn backlog(&self) -> Option<Backlog>;
     /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
     fn leading_term(&self) -> Option<u64>;
+    fn has_other_voters(&self) -> bool;
     /// Waits until [`Self::leading_term`] differs from `known`.
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()>;
     /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
@@ -163,7 +164,8 @@ impl<H: Host> LeaseActor<H> {
             if term.is_some() {
                 // IMPORTANT: read the leases here and not earlier. If a lease is granted at the same time, either this
                 // set contains it, or the actor receives the notice about it after this message.
-                self.expirer.on_became_leader(self.elapsed_ms_rounded_up(turn.now), &self.host.leases());
+                let now = self.elapsed_ms_rounded_up(turn.now);
+                self.expirer.on_became_leader(now, &self.host.leases(), self.host.has_other_voters());
             }
         }
         turn.when(self.host.leadership_change(term), LeaseMessage::LeadershipChanged);
@@ -339,6 +341,10 @@ mod tests {
     }
 
     impl Host for TestHost {
+        fn has_other_voters(&self) -> bool {
+            false
+        }
+
         fn leases(&self) -> LeaseSet {
             self.leases.current_set().clone()
         }

@@ -10,6 +10,11 @@
 //!    grant or renewal.
 //! 2. Each lease has exactly one entry, either in `queue` or in `revoking`. So renewals need no additional memory.
 //! 3. `revoking` contains at most `revoking_max` leases.
+//! 4. In a cluster, a new leader ends no lease before its remaining time and two election timeouts have passed.
+//!
+//! A leader that is cut off renews leases for up to two election timeouts, and its successor may be elected at once. A new leader
+//! cannot know whether this has happened: one of its votes may have been early, or the election before its own. So 4 always
+//! holds. etcd adds one election timeout, because its election takes the other one.
 //!
 //! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::tick`] returns no
 //! leases while more than half of `revoking_max` revocations are in flight.
@@ -42,6 +47,8 @@ pub struct Expirer {
     revoking_max: usize,
     checkpoints: Checkpoints,
     election_timeout_ms: u64,
+    /// Until this time, a former leader may still renew leases.
+    overlap_end: u64,
     request_timeout_ms: u64,
 }
 
@@ -120,6 +127,7 @@ impl Expirer {
             revoking_max: REVOKING_MAX,
             checkpoints: Checkpoints::new(checkpoint_interval_ms),
             election_timeout_ms,
+            overlap_end: 0,
             request_timeout_ms,
         }
     }
@@ -132,14 +140,17 @@ impl Expirer {
 
     /// Must be called when this member is the leader and has applied all entries of earlier terms. Gives each lease its
     /// full TTL again. But a lease with a checkpoint gets only the remaining time that the checkpoint contains.
-    pub(crate) fn on_became_leader(&mut self, now: u64, leases: &LeaseSet) {
+    pub(crate) fn on_became_leader(&mut self, now: u64, leases: &LeaseSet, has_other_voters: bool) {
         self.on_demoted();
         self.is_leader = true;
+        let may_overlap = has_other_voters && !sim::has(Bug::ShortLeaseExtension);
+        self.overlap_end = if may_overlap { now + 2 * self.election_timeout_ms } else { 0 };
+        let start = self.overlap_end.max(now + self.election_timeout_ms);
         let mut deadlines: Vec<(u64, i64)> = Vec::with_capacity(leases.len());
         self.timers.reserve(leases.len());
         for (id, ttl, remaining) in leases.iter() {
             let seconds_left = if remaining > 0 && !sim::has(Bug::IgnoredLeaseCheckpoint) { remaining } else { ttl };
-            deadlines.push((now + secs_to_ms(seconds_left) + self.election_timeout_ms, id));
+            deadlines.push((start + secs_to_ms(seconds_left), id));
             self.timers.insert(id, Timer::new(0, ttl));
             self.checkpoints.insert(id, secs_to_ms(ttl), remaining > 0, now);
         }
@@ -191,7 +202,9 @@ impl Expirer {
         if timer.deadline() <= now {
             return Renewal::Expired;
         }
-        timer.deadline = now + secs_to_ms(timer.ttl);
+        // A renewal does not shorten the time that a former leader may still promise.
+        let promised = timer.deadline.min(self.overlap_end + secs_to_ms(timer.ttl));
+        timer.deadline = promised.max(now + secs_to_ms(timer.ttl));
         // The old deadline can include the election timeout, which `on_became_leader` adds. So the new deadline can be
         // earlier than the old one. Then the lease must get an earlier place in the queue.
         if timer.deadline < check_at {

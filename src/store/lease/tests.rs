@@ -230,7 +230,7 @@ const NO_LEASES: [i64; 0] = [];
 
 fn leader_expirer(leases: &[(i64, i64)]) -> Expirer {
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(0, &LeaseSet::default());
+    expirer.on_became_leader(0, &LeaseSet::default(), false);
     for (id, ttl) in leases {
         expirer.on_granted(*id, *ttl, 0);
     }
@@ -317,7 +317,7 @@ fn only_the_leader_revokes_and_renews_leases() {
     assert_eq!(expirer.tick(u64::MAX / 2), NO_LEASES);
     assert_eq!((expirer.remaining_ms(1, 0), expirer.next_tick_at(), expirer.revoking_count()), (None, None, 0));
     let leases = leases_with(&[(1, 10), (2, 2), (3, 2)]);
-    expirer.on_became_leader(50_000, leases.current_set());
+    expirer.on_became_leader(50_000, leases.current_set(), false);
     assert_eq!(expirer.tick(52_999), NO_LEASES);
     assert_eq!(expirer.tick(53_000), [2, 3]);
     expirer.on_revoked(2);
@@ -331,7 +331,7 @@ fn new_leader_gives_leases_their_full_ttl_or_the_time_of_their_checkpoint() {
     let mut leases = leases_with(&[(1, 600), (2, 600), (3, 60)]);
     leases.checkpoint(2, 30, false, &mut WriteBatch::default()).unwrap();
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(5_000, leases.current_set());
+    expirer.on_became_leader(5_000, leases.current_set(), false);
     assert_eq!(expirer.ids_by_remaining_time(), [2, 3, 1]);
     assert_eq!(expirer.remaining_ms(1, 5_000), Some(601_000));
     assert_eq!(expirer.remaining_ms(2, 5_000), Some(31_000));
@@ -342,10 +342,21 @@ fn new_leader_gives_leases_their_full_ttl_or_the_time_of_their_checkpoint() {
 }
 
 #[test]
+fn leases_outlive_the_renewals_of_a_former_leader() {
+    let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
+    expirer.on_became_leader(5_000, leases_with(&[(1, 10), (2, 10)]).current_set(), true);
+    expirer.on_granted(3, 10, 5_000);
+    assert_eq!([2, 3].map(|id| expirer.on_renew(id, 5_100)), [renewed(10); 2]);
+    assert_eq!(expirer.tick(15_100), [3], "the former leader does not know this lease");
+    assert_eq!(expirer.tick(16_999), NO_LEASES);
+    assert_eq!(expirer.tick(17_000), [1, 2]);
+}
+
+#[test]
 fn late_notice_of_a_grant_does_not_shorten_a_lease() {
     let leases = leases_with(&[(1, 10)]);
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(5_000, leases.current_set());
+    expirer.on_became_leader(5_000, leases.current_set(), false);
     expirer.on_granted(1, 10, 5_010);
     assert_eq!(expirer.remaining_ms(1, 5_010), Some(10_990));
 }
@@ -355,7 +366,7 @@ fn first_renewal_after_an_election_can_shorten_the_deadline() {
     // A new leader adds the election timeout to all deadlines. A renewal does not.
     let leases = leases_with(&[(1, 10)]);
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(0, leases.current_set());
+    expirer.on_became_leader(0, leases.current_set(), false);
     assert_eq!(expirer.on_renew(1, 100), renewed(10));
     assert_eq!(expirer.next_tick_at(), Some(10_100));
     assert_eq!(expirer.tick(10_100), [1]);
@@ -366,7 +377,7 @@ fn deadlines_are_spread_after_an_election() {
     // Reference: semantics.md L-26
     let many: Vec<(i64, i64)> = (1..=3_000).map(|id| (id, 10 + id % 2)).collect();
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(0, leases_with(&many).current_set());
+    expirer.on_became_leader(0, leases_with(&many).current_set(), false);
     let ends: BTreeMap<i64, i64> = many.iter().map(|(id, _)| (*id, expirer.remaining_ms(*id, 0).unwrap())).collect();
     assert!(many.iter().all(|(id, ttl)| ends[id] >= ttl * 1000 + ELECTION_TIMEOUT_MS as i64));
     for second in 0..20 {
@@ -377,7 +388,7 @@ fn deadlines_are_spread_after_an_election() {
     assert!(*ends.values().max().unwrap() <= 11_000 + 4_100, "deadlines are spread no further than needed");
 
     let few: Vec<(i64, i64)> = (1..1_000).map(|id| (id, 10)).collect();
-    expirer.on_became_leader(0, leases_with(&few).current_set());
+    expirer.on_became_leader(0, leases_with(&few).current_set(), false);
     assert!(few.iter().all(|(id, _)| expirer.remaining_ms(*id, 0) == Some(11_000)));
 }
 
@@ -442,7 +453,7 @@ fn renewals_need_no_additional_memory() {
 fn long_leases_are_checkpointed_unless_renewed() {
     // Reference: semantics.md L-31
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, Some(CHECKPOINT_INTERVAL_MS));
-    expirer.on_became_leader(0, &LeaseSet::default());
+    expirer.on_became_leader(0, &LeaseSet::default(), false);
     expirer.on_granted(1, 3_600, 500);
     expirer.on_granted(2, 300, 500);
     expirer.on_granted(3, 3_600, 500);
@@ -466,7 +477,7 @@ fn checkpoints(expirer: &mut Expirer, now: u64) -> Vec<(i64, i64)> {
 fn checkpoint_proposal_has_at_most_a_thousand_leases() {
     // Reference: limits.md 8
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, Some(CHECKPOINT_INTERVAL_MS));
-    expirer.on_became_leader(0, &LeaseSet::default());
+    expirer.on_became_leader(0, &LeaseSet::default(), false);
     for id in 1..=2_500 {
         expirer.on_granted(id, 1_000, 0);
     }
@@ -511,7 +522,7 @@ fn no_lease_expires_early() {
                 10 if rng.random_range(0..20) == 0 => {
                     leading = !leading;
                     if leading {
-                        expirer.on_became_leader(now, state.current_set());
+                        expirer.on_became_leader(now, state.current_set(), false);
                     } else {
                         expirer.on_demoted();
                     }
@@ -530,7 +541,7 @@ fn no_lease_expires_early() {
             }
         }
         if !leading {
-            expirer.on_became_leader(now, state.current_set());
+            expirer.on_became_leader(now, state.current_set(), false);
         }
         let mut expired_count = 0;
         let lease_count = state.current_set().len();
@@ -551,7 +562,7 @@ fn handlers_renew_without_the_expirer_until_the_deadline() {
     leases.grant(1, 10, &mut WriteBatch::default()).unwrap();
     let set = leases.current_set().clone();
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(0, &set);
+    expirer.on_became_leader(0, &set, false);
     assert_eq!(set.renew(1, 5_000), None, "the first renewal needs the expirer");
     assert_eq!(expirer.on_renew(1, 5_000), renewed(10));
     expirer.let_handlers_renew(1, set.deadline(1).unwrap());
@@ -564,7 +575,7 @@ fn handlers_renew_without_the_expirer_until_the_deadline() {
     assert_eq!(expirer.on_renew(1, 19_000), Renewal::Expired);
 
     // When this member is no longer the leader, it must not renew leases.
-    expirer.on_became_leader(20_000, &set);
+    expirer.on_became_leader(20_000, &set, false);
     expirer.on_renew(1, 20_000);
     expirer.let_handlers_renew(1, set.deadline(1).unwrap());
     expirer.on_demoted();
@@ -577,7 +588,7 @@ fn expirer_does_not_undo_a_later_renewal_by_a_handler() {
     leases.grant(1, 10, &mut WriteBatch::default()).unwrap();
     let set = leases.current_set().clone();
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, None);
-    expirer.on_became_leader(0, &set);
+    expirer.on_became_leader(0, &set, false);
     // The expirer handles two renewals in one turn, so both have the same time. Between them, a handler renews the
     // lease directly, at a later time.
     expirer.on_renew(1, 5_000);
@@ -593,7 +604,7 @@ fn only_the_expirer_renews_leases_with_checkpoints() {
     let mut leases = Leases::new(1);
     leases.grant(1, 3_600, &mut WriteBatch::default()).unwrap();
     let mut expirer = Expirer::new(ELECTION_TIMEOUT_MS, REQUEST_TIMEOUT_MS, Some(CHECKPOINT_INTERVAL_MS));
-    expirer.on_became_leader(0, leases.current_set());
+    expirer.on_became_leader(0, leases.current_set(), false);
     assert_eq!(expirer.on_renew(1, 5_000), renewed(3_600));
     expirer.let_handlers_renew(1, leases.current_set().deadline(1).unwrap());
     assert_eq!(leases.current_set().renew(1, 6_000), None);

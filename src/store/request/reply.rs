@@ -7,7 +7,10 @@
 //! waits. So neither raft nor the applier locks the caller's gate.
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Instant,
 };
 
@@ -173,6 +176,11 @@ impl<T> ReplySender<T> {
     pub fn new(runtime: usize, permit: Permit) -> (Self, oneshot::Receiver<Result<T, Error>>) {
         let (answer_channel, receiver) = oneshot::channel();
         (Self { runtime, answer_channel, permit, stages: None, owner: None, has_changed_keys: None }, receiver)
+    }
+
+    /// Whether the caller still waits for the answer. The channel of a canceled write stays open for the audit log.
+    pub fn is_awaited(&self) -> bool {
+        !self.answer_channel.is_closed() && self.stages.as_ref().is_none_or(|stages| !stages.has_ended.load(Relaxed))
     }
 
     /// Records when the request has finished `stage`.

@@ -6,7 +6,7 @@ use std::{
     fmt,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -45,11 +45,19 @@ pub struct Stages {
     stage_nanos: [AtomicU64; STAGE_NAMES.len()],
     /// The stage that ended last, counted from 1. 0 if none has ended.
     last_stage: AtomicUsize,
+    /// Whether the caller has its answer, or has canceled the request.
+    pub(super) has_ended: AtomicBool,
 }
 
 impl Stages {
     pub fn new(start: Instant) -> Self {
-        Self { start, last_end_nanos: 0.into(), stage_nanos: Default::default(), last_stage: 0.into() }
+        Self {
+            start,
+            last_end_nanos: 0.into(),
+            stage_nanos: Default::default(),
+            last_stage: 0.into(),
+            has_ended: false.into(),
+        }
     }
 
     /// Ends `stage`: the time since the last call of this function counts as time in this stage. A stage can end
@@ -142,6 +150,7 @@ impl Drop for RequestTimer<'_> {
         let last_end = Duration::from_nanos(stages.last_end_nanos.load(Relaxed));
         let time = stages.start.elapsed().saturating_sub(last_end);
         stages.stage_nanos[unfinished].fetch_add(time.as_nanos() as u64, Relaxed);
+        stages.has_ended.store(true, Relaxed);
         self.stage_metrics.record(self.kind, stages);
         let _ = CALL_STAGES.try_with(|call_stages| call_stages.replace(Some(stages.clone())));
     }

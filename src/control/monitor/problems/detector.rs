@@ -11,9 +11,10 @@ use actd_client::admin::{
     problems as kinds,
     problems::{PROBLEM_KINDS, Problem, ProblemKind},
 };
+use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
-use super::{IndexHistory, LeaderChanges, format_bytes, format_time};
+use super::{IndexHistory, LeaderChanges, format_bytes, format_time, slow_leader::SlowLeader};
 
 /// Refusals of the last minute count.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
@@ -94,6 +95,8 @@ pub struct Observation {
     pub log_write_time: Duration,
     /// Time since the current sync of the store began. Zero if there is none.
     pub store_sync_time: Duration,
+    /// Time since the applier began its current batch. Zero if there is none.
+    pub apply_time: Duration,
     /// The actors that an operator has paused.
     pub paused_actors: Vec<String>,
     /// The actor for which most requests wait.
@@ -121,6 +124,10 @@ pub struct MemberObservation {
     pub is_connected: bool,
     /// The age of the connection to the member, if there is one.
     pub connected_for: Option<Duration>,
+    /// The duration of the last probe of the member, unless it has failed.
+    pub round_trip: Option<Duration>,
+    /// Unknown for this member.
+    pub speed: Speed,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
     /// The member's peer URLs, if it runs but they do not lead to its process.
@@ -187,6 +194,7 @@ pub struct Detector {
     /// The keys are positions in [`PROBLEM_KINDS`].
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
+    pub(crate) slow_leader: SlowLeader,
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
@@ -234,6 +242,7 @@ impl Detector {
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
+        found.extend(self.slow_leader.problem(now));
         found.extend(now.split.clone().map(|details| (&kinds::CLUSTER_SPLIT, details)));
         found.extend(
             now.backup_rival

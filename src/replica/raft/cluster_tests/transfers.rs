@@ -33,7 +33,8 @@ fn member_whose_removal_is_in_the_log_does_not_take_over() {
 
 #[test]
 fn new_leader_drops_its_own_removal_if_the_old_leader_sends_it_back() {
-    let (mut cluster, leader) = Cluster::with_leader(3);
+    let mut cluster = Cluster { etcd_members: [1, 2, 3].into(), ..Cluster::new(3) };
+    let leader = cluster.wait_for_leader();
     let leaving = find_other_member(&cluster, leader);
     cluster.node(leader).core.transfer_leadership(leaving);
     let removal = cluster.propose_change(leaving, &Change::Remove(leaving));

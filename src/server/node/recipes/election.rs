@@ -69,7 +69,7 @@ impl Recipes {
         caller: &Caller,
         request: LeaderRequest,
     ) -> Result<LeaderResponse, Error> {
-        let response = self.range_with_retry(caller, oldest_key_request(&request.name)).await?;
+        let response = self.keys.range(caller, oldest_key_request(&request.name)).await?;
         let kv = response.kvs.into_iter().next().ok_or(Error::NoLeader)?;
         Ok(LeaderResponse { header: response.header, kv: Some(kv) })
     }
@@ -99,8 +99,8 @@ impl Recipes {
         loop {
             let request =
                 RangeRequest { revision: read_revision, serializable: read_revision != 0, ..oldest_key_request(name) };
-            let response = match self.range_with_retry(caller, request).await {
-                Err(Error::Node(node::Error::Request(request::Error::Compacted))) if read_revision != 0 => {
+            let response = match self.keys.range(caller, request).await {
+                Err(node::Error::Request(request::Error::Compacted)) if read_revision != 0 => {
                     read_revision = 0;
                     continue;
                 }

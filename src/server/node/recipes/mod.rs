@@ -16,10 +16,7 @@ pub mod steps;
 use std::sync::Arc;
 
 use actd_client::pb::{
-    etcdserverpb::{
-        LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest,
-        watch_request::RequestUnion,
-    },
+    etcdserverpb::{LeaseGrantRequest, ResponseHeader, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
     record::KeyValue,
 };
 use actd_store::{request, watch};
@@ -96,19 +93,9 @@ impl Recipes {
         {
             self.watch(caller, deletion).await?.next().await?;
         }
-        let response = self.range_with_retry(caller, candidate.own_key_request()).await?;
+        let response = self.keys.range(caller, candidate.own_key_request()).await?;
         cleanup.is_needed = false;
         candidate.check_own_key(response)
-    }
-
-    /// Like [`Keys::range`], but retries if the leader changes in the meantime.
-    async fn range_with_retry(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
-        loop {
-            match self.keys.range(caller, request.clone()).await {
-                Err(super::Error::Request(request::Error::LeaderChanged)) => {}
-                response => return Ok(response?),
-            }
-        }
     }
 
     async fn watch(&self, caller: &Caller, create: WatchCreateRequest) -> Result<WatchEvents, Error> {
@@ -144,7 +131,7 @@ async fn withdraw(keys: Keys, caller: Caller, candidate: Candidate) {
     use super::Error::{Request, TimeoutConnectionLost, TimeoutLeaderFailed};
     loop {
         match keys.txn(&caller, candidate.withdraw_request()).await {
-            // Retry at once: the failed attempt has already lasted as long as the request timeout, and it is safe to
+            // Retry at once: the failed attempt has already lasted at least an election timeout, and it is safe to
             // delete the key twice.
             Err(Request(Timeout | DeadlineExceeded) | TimeoutLeaderFailed | TimeoutConnectionLost) => {}
             Err(e) => {

@@ -1,0 +1,170 @@
+//! What clients of the other members notice when the leader crashes, falls silent, is cut off, stops or is slow.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::{
+    etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MoveLeaderRequest},
+    v3lockpb::{LockRequest, lock_client::LockClient},
+};
+use common::{Client, calls::put, eventually_async};
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{
+    disk_errors::DiskFault,
+    members::{Cluster, TIMEOUT},
+    run,
+};
+
+async fn renew(client: &mut Client, id: i64) -> Result<i64, tonic::Status> {
+    let answers = client.lease.lease_keep_alive(tokio_stream::once(LeaseKeepAliveRequest { id })).await?;
+    Ok(answers.into_inner().message().await?.expect("a response").ttl)
+}
+
+/// Runs `fault` with the index of the leader, while clients of the followers write, read and use a lease. No call may fail, and
+/// each write must take effect once.
+async fn expect_no_errors(flags: &[&str], fault: impl AsyncFnOnce(&mut Cluster, usize)) {
+    let mut cluster = Cluster::start_program(common::server_under_test(), 3, flags).await;
+    let (leader, _) = cluster.wait_for_agreement().await;
+    let clients: Vec<_> = (0..10).map(|n| cluster.members[(leader + 1 + n % 2) % 3].client()).collect();
+    let lease = clients[0].clone().grant(600).await;
+    let (is_over, writes) = (AtomicBool::new(false), AtomicU64::new(0));
+    let call_until_over = async |(n, mut client): (usize, Client)| {
+        while !is_over.load(Relaxed) {
+            match n {
+                0 => assert_eq!(renew(&mut client, lease).await.expect("a renewal"), 600),
+                1 => {
+                    let request = LeaseTimeToLiveRequest { id: lease, keys: false };
+                    client.lease.lease_time_to_live(request).await.expect("the remaining time");
+                }
+                2 | 3 => drop(client.record("counter").await),
+                _ => {
+                    client.put(put("counter", "")).await.expect("a write");
+                    writes.fetch_add(1, Relaxed);
+                }
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let await_writes = async || {
+        let goal = writes.load(Relaxed) + 50;
+        eventually_async(async || (writes.load(Relaxed) >= goal).then_some(()).ok_or("too few writes")).await;
+    };
+    tokio::join!(join_all(clients.iter().cloned().enumerate().map(call_until_over)), async {
+        await_writes().await;
+        fault(&mut cluster, leader).await;
+        await_writes().await;
+        is_over.store(true, Relaxed);
+    });
+    let counter = clients[0].clone().record("counter").await.expect("the key exists");
+    assert_eq!(counter.version as u64, writes.load(Relaxed));
+}
+
+async fn await_log_line(cluster: &Cluster, text: &str) {
+    let is_logged = || cluster.members.iter().any(|member| member.log().contains(text));
+    eventually_async(async || is_logged().then_some(()).ok_or(text)).await;
+}
+
+#[test]
+fn clients_do_not_notice_a_crash_of_the_leader() {
+    run(|| {
+        // With this flag, only the refused connection can make the election early.
+        expect_no_errors(&["--election-timeout=3000"], async |cluster, leader| {
+            // Without this, the relay would still accept connections.
+            cluster.members[leader].pause();
+            cluster.members[leader].relay.abort();
+            await_log_line(cluster, "the leader refuses connections").await;
+            cluster.members[leader].kill();
+        })
+    });
+}
+
+#[test]
+fn clients_do_not_notice_a_pause_of_the_leader() {
+    run(|| {
+        expect_no_errors(&[], async |cluster, leader| {
+            cluster.members[leader].pause();
+            cluster.members[(leader + 1) % 3].client().set("k", "v").await;
+            // It now reads the old copies of the repeated writes from its sockets.
+            cluster.members[leader].resume();
+            cluster.members[leader].client().set("k", "v").await;
+        })
+    });
+}
+
+#[test]
+fn clients_do_not_notice_a_stop_of_the_leader() {
+    run(|| expect_no_errors(&[], async |cluster, leader| cluster.members[leader].terminate().await));
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
+    let strace = common::tool("strace");
+    run(|| {
+        expect_no_errors(&["--election-timeout=3000"], async |cluster, leader| {
+            let _fault = DiskFault::start(&strace, cluster.members[leader].pid(), ("fdatasync", "delay_enter=300ms"));
+            await_log_line(cluster, "ms for a sync of its log").await;
+            await_log_line(cluster, "leader_was_slow").await;
+            assert_ne!(cluster.wait_for_agreement().await.0, leader);
+        })
+    });
+}
+
+/// The first holder of a lock keeps renewing its lease with a leader that is cut off.
+async fn expect_one_lock_holder(are_packets_rejected: bool) {
+    const TTL: Duration = Duration::from_secs(5);
+    let cluster = Cluster::start_program(common::server_under_test(), 3, &[]).await;
+    let (leader, _) = cluster.wait_for_agreement().await;
+    let [old, other, third] = [0, 1, 2].map(|n| &cluster.members[(leader + n) % 3]);
+    let lock = async |lease| LockClient::new(other.channel()).lock(LockRequest { name: "l".into(), lease }).await;
+    let mut holder = old.client();
+    let (second, first) = (holder.grant(600).await, holder.grant(TTL.as_secs() as i64).await);
+    let (mut promised_until, renewals) = (Instant::now(), AtomicU64::new(0));
+    let keep_renewing = async {
+        loop {
+            let sent_at = Instant::now();
+            if let Ok(1..) = renew(&mut holder, first).await {
+                promised_until = sent_at + TTL;
+                renewals.fetch_add(1, Relaxed);
+            }
+            sleep(Duration::from_millis(25)).await;
+        }
+    };
+    let cut_and_lock = async {
+        lock(first).await.expect("a free lock");
+        // Meanwhile, the members measure their delays.
+        eventually_async(async || (renewals.load(Relaxed) >= 100).then_some(()).ok_or("too few renewals")).await;
+        let current = &cluster.members[cluster.wait_for_agreement().await.0];
+        current.client().maintenance.move_leader(MoveLeaderRequest { target_id: old.id }).await.expect("it leads");
+        let cut_at = Instant::now();
+        cluster.network.split(&[old.id], &[other.id, third.id]);
+        if are_packets_rejected {
+            old.relay.abort();
+        }
+        timeout(TIMEOUT, lock(second)).await.expect("in time").expect("the lock");
+        (cut_at, Instant::now())
+    };
+    let (cut_at, locked_at) = tokio::select! {
+        times = cut_and_lock => times,
+        _ = keep_renewing => unreachable!(),
+    };
+    println!("promised until {:?} after the cut, locked after {:?}", promised_until - cut_at, locked_at - cut_at);
+    assert!(locked_at >= promised_until, "two clients have held the lock for {:?}", promised_until - locked_at);
+    assert!(locked_at >= cut_at + TTL + Duration::from_secs(2), "the lease was not extended by two election timeouts");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_has_one_holder_while_packets_to_the_leader_are_dropped() {
+    run(|| expect_one_lock_holder(false));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_has_one_holder_while_packets_to_the_leader_are_rejected() {
+    run(|| expect_one_lock_holder(true));
+}
