@@ -56,7 +56,7 @@ impl Api {
         self.try_send(method, path, body).unwrap_or_else(|error| panic!("{method} {path} failed: {error}"))
     }
 
-    fn try_send(&self, method: &str, path: &str, body: &str) -> io::Result<String> {
+    pub fn try_send(&self, method: &str, path: &str, body: &str) -> io::Result<String> {
         let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(TIMEOUT))?;

@@ -22,6 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Checks are rare, so that they add little load.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_TAIL_LINES: usize = 15;
+const CLIENT_CONFIG: &str = "config";
 
 /// Flags of the controller manager and the scheduler.
 const CONTROLLER_FLAGS: [&str; 5] = [
@@ -48,27 +49,30 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts all programs, with their files in a new directory below `parent`.
     pub fn start(programs: &Programs, store: &Server, parent: &Path) -> Self {
+        let mut plane = Self::start_api_server(&programs.api_server, std::slice::from_ref(store), parent);
+        plane.start_controllers(programs);
+        plane
+    }
+
+    /// Starts only the API server, which uses all members of the store.
+    pub fn start_api_server(program: &Path, store: &[Server], parent: &Path) -> Self {
         let dir = tempfile::Builder::new().prefix("kubernetes-").tempdir_in(parent).expect("create a directory");
         let (authority, [port]) = (Authority::generate(), free_ports());
         let flags = api_server_flags(store, port, &authority, dir.path());
         let mut plane = Self {
             api: Api::new(port, &authority.file("ca", "crt")),
-            api_server: Process::start(&programs.api_server, &flags, dir.path()),
+            api_server: Process::start(program, &flags, dir.path()),
             controllers: Vec::new(),
             authority,
             dir,
         };
         plane.wait_for_api_server();
-        plane.start_controllers(programs);
+        plane.write_client_config();
         plane
     }
 
     fn start_controllers(&mut self, programs: &Programs) {
-        let config = format!("--kubeconfig={}", self.write_client_config().display());
-        let mut start = |program: &Path, flags: &[&str]| {
-            let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).chain([config.clone()]).collect();
-            self.controllers.push(Process::start(program, &flags, self.dir.path()));
-        };
+        let mut start = |program: &Path, flags: &[&str]| self.start_controller(program, flags);
         // Nodes must stay ready while the API server restarts.
         start(&programs.controller_manager, &[&CONTROLLER_FLAGS[..], &["--node-monitor-grace-period=300s"]].concat());
         start(&programs.scheduler, &CONTROLLER_FLAGS);
@@ -76,7 +80,13 @@ impl ControlPlane {
         start(&programs.kwok, &["--manage-all-nodes", "--node-lease-duration-seconds=40", "--cidr=10.0.0.1/12"]);
     }
 
-    fn write_client_config(&self) -> PathBuf {
+    pub fn start_controller(&mut self, program: &Path, flags: &[&str]) {
+        let config = format!("--kubeconfig={}", self.dir.path().join(CLIENT_CONFIG).display());
+        let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).chain([config]).collect();
+        self.controllers.push(Process::start(program, &flags, self.dir.path()));
+    }
+
+    fn write_client_config(&self) {
         let cluster = json!({
             "server": format!("https://127.0.0.1:{}", self.api.port),
             "certificate-authority": self.authority.file("ca", "crt"),
@@ -87,9 +97,7 @@ impl ControlPlane {
             "users": [{"name": "bench", "user": {"token": TOKEN}}],
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
         });
-        let path = self.dir.path().join("config");
-        fs::write(&path, config.to_string()).expect("write the file");
-        path
+        fs::write(self.dir.path().join(CLIENT_CONFIG), config.to_string()).expect("write the file");
     }
 
     /// Kills the API server, starts it again, and waits until it is ready.
@@ -103,7 +111,7 @@ impl ControlPlane {
     }
 
     /// Panics if one of the programs ends, or after [`TIMEOUT`].
-    pub fn wait_until(&mut self, condition: &str, is_met: impl Fn(&Api) -> bool) {
+    pub fn wait_until(&mut self, condition: &str, mut is_met: impl FnMut(&Api) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.api_server.assert_running();
@@ -118,13 +126,13 @@ impl ControlPlane {
 }
 
 /// Creates the files that the API server needs, and returns its flags.
-fn api_server_flags(store: &Server, port: u16, authority: &Authority, dir: &Path) -> Vec<String> {
+fn api_server_flags(store: &[Server], port: u16, authority: &Authority, dir: &Path) -> Vec<String> {
     authority.sign("server");
     authority.sign("accounts");
     let tokens = dir.join("tokens");
     fs::write(&tokens, format!("{TOKEN},admin,admin,system:masters\n")).expect("write the file");
     vec![
-        format!("--etcd-servers={}", store.endpoint()),
+        format!("--etcd-servers={}", store.iter().map(Server::endpoint).collect::<Vec<_>>().join(",")),
         "--bind-address=127.0.0.1".to_owned(),
         format!("--secure-port={port}"),
         // Kubernetes rejects a loopback address here. This one is reserved for documentation, and nothing connects to it.

@@ -32,7 +32,7 @@ impl Programs {
 }
 
 /// Finds a program by the variable `<NAME>_BIN` or on `PATH`.
-fn find(name: &str) -> Result<PathBuf, String> {
+pub fn find(name: &str) -> Result<PathBuf, String> {
     let variable = format!("{}_BIN", name.to_uppercase().replace('-', "_"));
     let on_path = || env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join(name)).find(|path| path.is_file());
     let found = env::var_os(&variable).map(PathBuf::from).or_else(on_path);

@@ -15,37 +15,17 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::StatusRequest;
-use common::{
-    Client, Server,
-    calls::{Op, put, unconditional_txn},
-    prepare_cluster_in, start_all,
-};
+use common::{Client, Server, prepare_cluster_in, start_all};
 use disk::Disk;
 use quiet::Report;
-use storm::{FULL_PREFIX, Storm};
+use storm::{FULL_PREFIX, GREEDY_ADDRESS, Sizes, Storm, connect, load_keys};
 use tokio::runtime::Runtime;
-use tonic::transport::{Channel, Endpoint};
 
 /// Number of members.
 const MEMBERS: usize = 3;
-const PUTS_PER_TXN: usize = 100;
 
 /// Clients with the same address belong together. The quiet clients use this one.
 const QUIET_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-const GREEDY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
-
-/// The sizes of all storms.
-#[derive(Clone, Copy, Debug)]
-struct Sizes {
-    quiet_clients: usize,
-    /// Number of keys that are listed and watched.
-    keys: usize,
-    listers: usize,
-    watches: usize,
-    puts: usize,
-    /// How long the disk of the leader stands still.
-    stall: Duration,
-}
 
 struct Bench {
     args: comparison::Args,
@@ -63,14 +43,7 @@ struct Outcome {
 
 fn main() {
     let args = comparison::Args::parse();
-    let sizes = Sizes {
-        quiet_clients: args.number("--quiet", 10, 50),
-        keys: args.number("--keys", 2_000, 100_000),
-        listers: args.number("--listers", 10, 100),
-        watches: args.number("--watches", 100, 10_000),
-        puts: args.number("--puts", 500, 5_000),
-        stall: Duration::from_secs(args.number("--stall-seconds", 3, 10) as u64),
-    };
+    let sizes = Sizes::parse(&args);
     let is_selected =
         |option, name: &str| args.text(option).unwrap_or_default().split(',').any(|part| name.contains(part));
     let storms: Vec<_> = Storm::ALL.into_iter().filter(|storm| is_selected("--storms", storm.name())).collect();
@@ -187,14 +160,6 @@ fn set_budgets(members: &[Server], change: &str) {
     }
 }
 
-async fn load_keys(server: &Server, keys: usize) {
-    let mut client = Client::connect(server).await;
-    let puts: Vec<_> = (0..keys).map(|i| put(format!("/listed/{i:08}"), vec![b'v'; 200]).op()).collect();
-    for puts in puts.chunks(PUTS_PER_TXN) {
-        client.txn(unconditional_txn(puts)).await.expect("the puts succeed");
-    }
-}
-
 /// Returns the position of the leader.
 async fn find_leader(members: &[Server]) -> usize {
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -209,13 +174,6 @@ async fn find_leader(members: &[Server]) -> usize {
         }
         assert!(Instant::now() < deadline, "the cluster has no leader");
     }
-}
-
-/// Connects from a local address, by which the server recognises the client.
-async fn connect(endpoint: &str, address: Ipv4Addr) -> Channel {
-    let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the address is valid");
-    let endpoint = endpoint.local_address(Some(address.into())).tcp_nodelay(true).http2_adaptive_window(true);
-    endpoint.connect().await.expect("the server accepts connections")
 }
 
 /// Returns the highest memory use of a server in MiB.

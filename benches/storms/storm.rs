@@ -1,6 +1,7 @@
 //! The greedy clients. All of them use the same address.
 
 use std::{
+    net::Ipv4Addr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -10,16 +11,22 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use common::{
-    Client, EventRecord,
-    calls::{WatchStream, get_range, put},
+    Client, EventRecord, Server,
+    calls::{Op, WatchStream, get_range, put, unconditional_txn},
     raw::RawCodec,
 };
 use futures_util::future::{BoxFuture, join_all};
 use tokio::task::JoinSet;
-use tonic::{Request, Status, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
+use tonic::{
+    Request, Status,
+    client::Grpc,
+    codegen::http::uri::PathAndQuery,
+    transport::{Channel, Endpoint},
+};
 
-use crate::{GREEDY_ADDRESS, Sizes, connect, disk::Disk};
+use crate::{comparison::Args, disk::Disk};
 
+pub const GREEDY_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);
 /// The prefix that has a budget.
 pub const FULL_PREFIX: &str = "/full/";
 /// Number of clients that write to this prefix, and their pause after each put.
@@ -33,6 +40,33 @@ const PUT_CONNECTIONS: usize = 30;
 const BIG_VALUE_BYTES: usize = 1 << 20;
 /// Number of large values that are sent at the same time.
 const BIG_PUTS: usize = 10;
+const PUTS_PER_TXN: usize = 100;
+
+/// The sizes of all storms.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    pub quiet_clients: usize,
+    /// Number of keys that are listed and watched.
+    pub keys: usize,
+    listers: usize,
+    watches: usize,
+    puts: usize,
+    /// How long the disk of the leader stands still.
+    pub stall: Duration,
+}
+
+impl Sizes {
+    pub fn parse(args: &Args) -> Self {
+        Self {
+            quiet_clients: args.number("--quiet", 10, 50),
+            keys: args.number("--keys", 2_000, 100_000),
+            listers: args.number("--listers", 10, 100),
+            watches: args.number("--watches", 100, 10_000),
+            puts: args.number("--puts", 500, 5_000),
+            stall: Duration::from_secs(args.number("--stall-seconds", 3, 10) as u64),
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Storm {
@@ -125,6 +159,22 @@ pub async fn start(storm: Storm, endpoints: Vec<String>, sizes: Sizes, disk: Opt
         }
     }
     greedy
+}
+
+/// Writes the keys for [`Storm::Lists`].
+pub async fn load_keys(server: &Server, keys: usize) {
+    let mut client = Client::connect(server).await;
+    let puts: Vec<_> = (0..keys).map(|i| put(format!("/listed/{i:08}"), vec![b'v'; 200]).op()).collect();
+    for puts in puts.chunks(PUTS_PER_TXN) {
+        client.txn(unconditional_txn(puts)).await.expect("the puts succeed");
+    }
+}
+
+/// Connects from a local address, by which the server recognises the client.
+pub async fn connect(endpoint: &str, address: Ipv4Addr) -> Channel {
+    let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the address is valid");
+    let endpoint = endpoint.local_address(Some(address.into())).tcp_nodelay(true).http2_adaptive_window(true);
+    endpoint.connect().await.expect("the server accepts connections")
 }
 
 /// Lists all keys. The response is not decoded, so the client needs little CPU time. Returns 1.

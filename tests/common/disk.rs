@@ -1,6 +1,11 @@
-//! A disk that tests can fill.
+//! Disks that are full or slow.
 
-use std::process::Command;
+use std::{
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use crate::Server;
 
 /// A small file system for the test of a full disk. Only root can mount one.
 pub struct SmallFileSystem(pub tempfile::TempDir);
@@ -24,5 +29,30 @@ impl SmallFileSystem {
 impl Drop for SmallFileSystem {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg(self.0.path()).status();
+    }
+}
+
+/// Delays each sync of a process by `micros`, until this value is dropped.
+pub struct SlowSyncs(Child);
+
+impl SlowSyncs {
+    pub fn start(strace: &Path, server: &Server, micros: u64) -> Self {
+        let child = Command::new(strace)
+            .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-o", "/dev/null"])
+            .args(["-e", &format!("inject=fdatasync,fsync:delay_enter={micros}")])
+            .args(["-p", &server.pid().to_string()])
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("run strace");
+        Self(child)
+    }
+}
+
+impl Drop for SlowSyncs {
+    fn drop(&mut self) {
+        // SIGTERM lets strace detach from the process.
+        let pid = rustix::process::Pid::from_child(&self.0);
+        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+        let _ = self.0.wait();
     }
 }

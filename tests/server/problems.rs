@@ -2,8 +2,7 @@
 //! has those of a cluster.
 
 use std::{
-    path::Path,
-    process::{Child, Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,6 +13,7 @@ use actd_client::{
 use common::{
     Client, Server,
     calls::{block_on, delete, put},
+    disk::SlowSyncs,
     tls::Authority,
 };
 use serde_json::Value;
@@ -49,31 +49,6 @@ fn expect_problem(server: &Server, id: &str) -> String {
 
 fn expect_no_problems(server: &Server) {
     wait_for_problems(server, "no problems", <[Problem]>::is_empty);
-}
-
-/// Delays each sync of a process by `micros`, until this value is dropped.
-struct SlowSyncs(Child);
-
-impl SlowSyncs {
-    fn start(strace: &Path, server: &Server, micros: u64) -> Self {
-        let child = Command::new(strace)
-            .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-o", "/dev/null"])
-            .args(["-e", &format!("inject=fdatasync,fsync:delay_enter={micros}")])
-            .args(["-p", &server.pid().to_string()])
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("run strace");
-        Self(child)
-    }
-}
-
-impl Drop for SlowSyncs {
-    fn drop(&mut self) {
-        // SIGTERM lets strace detach from the process.
-        let pid = rustix::process::Pid::from_child(&self.0);
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-        let _ = self.0.wait();
-    }
 }
 
 #[test]

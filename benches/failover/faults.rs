@@ -1,0 +1,102 @@
+//! The leader crashes, falls silent or has a slow disk, while clients use the other members.
+
+use common::disk::SlowSyncs;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{
+    Run,
+    cluster::{Cluster, Setup},
+    comparison::format_number,
+    load::{Load, Report, Request, now},
+    percentile_ms, print_distribution, sleep,
+};
+
+/// Writes per second.
+const RATE: usize = 200;
+/// A follower trusts its measurements after three seconds under one leader.
+const SETTLE_SECONDS: f64 = 3.5;
+const SYNC_DELAY_MICROS: u64 = 300_000;
+/// Writes are normal again when their p99 is at most twice that before the fault, for this many seconds in a row.
+const NORMAL_SECONDS: usize = 3;
+
+pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String> {
+    let mut cluster = Cluster::start(run, setup, &[])?;
+    let first_term = cluster.leader().term;
+    let (mut total, mut times) = (Report::default(), Vec::new());
+    while times.len() < run.faults() {
+        let leader = cluster.leader();
+        run.wait(if signal == Signal::STOP { SETTLE_SECONDS } else { 1.0 });
+        let load = Load::start(run.args, &cluster, Some(leader.position), RATE);
+        run.wait(0.3);
+        if cluster.leader() != leader {
+            println!("  the leader has changed without a fault");
+            total.add(load.finish());
+            continue;
+        }
+        let pid = Pid::from_raw(cluster.members[leader.position].pid().cast_signed()).expect("a process id");
+        let fault = now();
+        kill_process(pid, signal).expect("signal the leader");
+        // Requests for the status would slow down a fast election.
+        run.wait(0.7);
+        cluster.leader_except(Some(leader.position));
+        run.wait(0.3);
+        let report = load.finish();
+        times.push([
+            first_success(&report.writes, fault, leader.term),
+            longest(&report.writes, fault),
+            longest(&report.reads, fault),
+        ]);
+        total.add(report);
+        // This first kills a silent member.
+        cluster.members[leader.position].restart();
+    }
+    println!("  {} faults, {} elections", times.len(), cluster.leader().term - first_term);
+    for (column, name) in ["first successful write", "longest write", "longest read"].into_iter().enumerate() {
+        print_distribution(name, times.iter().map(|times| times[column]));
+    }
+    total.print();
+    Ok(())
+}
+
+/// The time from the fault until a request that was sent after it succeeds in a new term.
+fn first_success(requests: &[Request], fault: f64, old_term: u64) -> f64 {
+    let successes = requests.iter().filter(|request| request.start >= fault && request.term > old_term);
+    successes.map(|request| request.end - fault).fold(f64::INFINITY, f64::min)
+}
+
+fn longest(requests: &[Request], fault: f64) -> f64 {
+    requests.iter().filter(|request| request.end >= fault).map(Request::seconds).fold(0.0, f64::max)
+}
+
+pub fn slow_disk(run: &Run) -> Result<(), String> {
+    let strace = common::find_tool("strace").ok_or("needs `strace`")?;
+    let cluster = Cluster::start(run, Setup::Three, &[])?;
+    let leader = cluster.leader();
+    let load = Load::start(run.args, &cluster, Some(leader.position), RATE / 2);
+    run.wait(5.0);
+    let (fault, duration) = (now(), run.duration(20));
+    let slow = SlowSyncs::start(&strace, &cluster.members[leader.position], SYNC_DELAY_MICROS);
+    sleep(duration);
+    let report = load.finish();
+    drop(slow);
+
+    let before = percentile_ms(report.writes.iter().filter(|write| write.end < fault).map(Request::seconds), 99);
+    let p99_in_second = |second| {
+        let start = fault + second as f64;
+        let pending = report.writes.iter().filter(|write| write.end >= start && write.start < start + 1.0);
+        percentile_ms(pending.map(|write| if write.term == 0 { f64::INFINITY } else { write.seconds() }), 99)
+    };
+    let after: Vec<f64> = (0..duration.as_secs()).map(p99_in_second).collect();
+    let texts: Vec<_> = after.iter().copied().map(format_number).collect();
+    println!("  p99 of writes: {} ms before, then in each second {}", format_number(before), texts.join(" "));
+    match after.windows(NORMAL_SECONDS).position(|window| window.iter().all(|p99| *p99 <= 2.0 * before)) {
+        Some(seconds) => println!("  normal after {seconds} s"),
+        None => println!("  not back to normal"),
+    }
+    match first_success(&report.writes, fault, leader.term) {
+        f64::INFINITY => println!("  no new leader"),
+        seconds => println!("  new leader after {seconds:.1} s"),
+    }
+    report.print();
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Builds and runs `load.go`, and reads its report.
+
+use std::{
+    collections::BTreeMap,
+    io::{BufRead, BufReader},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdout, Command, Stdio},
+    sync::LazyLock,
+    time::UNIX_EPOCH,
+};
+
+use serde::Deserialize;
+
+use crate::{cluster::Cluster, comparison::Args};
+
+static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("failover-load"));
+
+pub struct Load {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+/// `load.go` describes the fields.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Report {
+    pub writes: Vec<Request>,
+    pub reads: Vec<Request>,
+    errors: BTreeMap<String, usize>,
+    violations: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Request {
+    pub start: f64,
+    pub end: f64,
+    /// 0 if the request has failed.
+    pub term: u64,
+}
+
+/// Builds the program with the same version of the client as in the tests.
+pub fn build() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut go = Command::new(common::tool("go"));
+    go.current_dir(root.join("tests/clients/go")).args(["build", "-buildvcs=false", "-o"]).arg(&*PROGRAM);
+    assert!(go.arg(root.join("benches/failover/load.go")).status().expect("run go").success(), "cannot build load.go");
+}
+
+/// The clock of [`Request`], in seconds.
+pub fn now() -> f64 {
+    UNIX_EPOCH.elapsed().expect("the clock is set").as_secs_f64()
+}
+
+impl Load {
+    /// Starts a client for each member except `excluded`, and waits until all are connected.
+    pub fn start(args: &Args, cluster: &Cluster, excluded: Option<usize>, default_rate: usize) -> Self {
+        let mut command = Command::new(&*PROGRAM);
+        command.arg(format!("-rate={}", args.number("--rate", 20, default_rate)));
+        command.args(args.tiny.then_some("-timeout=500ms"));
+        command.args(cluster.tls.iter().map(|tls| format!("-cacert={}", tls.file("ca", "crt").display())));
+        for (_, member) in cluster.members_except(excluded) {
+            command.arg(if cluster.tls.is_some() { member.tls_endpoint() } else { member.endpoint() });
+        }
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the load");
+        let mut load = Self { output: BufReader::new(child.stdout.take().expect("a pipe")), child };
+        assert_eq!(load.read_line(), "ready\n");
+        load
+    }
+
+    /// Waits for the pending requests. Panics if a counter is wrong or a read was stale.
+    pub fn finish(mut self) -> Report {
+        drop(self.child.stdin.take());
+        let report: Report = serde_json::from_str(&self.read_line()).expect("the load prints a report");
+        assert!(report.violations.is_empty(), "wrong results: {:?}", report.violations);
+        report
+    }
+
+    fn read_line(&mut self) -> String {
+        let mut line = String::new();
+        self.output.read_line(&mut line).expect("read from the pipe");
+        line
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Request {
+    pub fn seconds(&self) -> f64 {
+        self.end - self.start
+    }
+}
+
+impl Report {
+    pub fn add(&mut self, other: Self) {
+        self.writes.extend(other.writes);
+        self.reads.extend(other.reads);
+        other.errors.into_iter().for_each(|(text, count)| *self.errors.entry(text).or_default() += count);
+    }
+
+    pub fn print(&self) {
+        let [writes, reads] = [&self.writes, &self.reads]
+            .map(|all| format!("{} of {}", all.iter().filter(|request| request.term == 0).count(), all.len()));
+        println!("  failed: {writes} writes, {reads} reads; each counter is exact");
+        println!("  errors, including those that the client has retried: {}", self.errors.values().sum::<usize>());
+        self.errors.iter().for_each(|(text, count)| println!("  {count:>8} {text}"));
+    }
+}
