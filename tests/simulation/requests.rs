@@ -242,6 +242,8 @@ impl World {
                         break self.process(m).renewals.push(Renewal { op, deadline, step });
                     }
                     Ok(RenewalProgress::Done(ttl)) => break self.respond(op, Answer::Renewed(Ok(ttl))),
+                    // The client's member repeats a renewal that has failed at the leader.
+                    Err(_) if self.ops[op].member != m => break,
                     Err(e) => break self.respond(op, Answer::Renewed(Err(e))),
                 }
             }

@@ -212,10 +212,16 @@ fn run_plan(world: &mut World) -> bool {
     let end = world.now + RECOVERY_TIME;
     world.stops_new_calls = true;
     let time_left = |world: &World| end.saturating_sub(world.now);
+    // A physical compaction has no timeout, and takes long with the smallest batches.
+    let awaits_no_compaction = |world: &World| {
+        let mut processes = world.members.iter().filter_map(|member| member.process.as_deref());
+        world.has_no_pending_calls() || !processes.any(|process| process.is_compacting())
+    };
     let is_quiet =
         run_until(world, time_left(world), World::are_lock_clients_idle, "a client waits for a lock for ever")
             && run_until(world, time_left(world), World::have_calls_ended, "some calls do not end")
             && run_until(world, time_left(world), World::has_recovered, "the cluster does not recover")
+            && run_until(world, RECOVERY_TIME, awaits_no_compaction, "a compaction does not end")
             && run_until(world, REQUEST_TIMEOUT + SECOND, World::has_no_pending_calls, "some calls get no response");
     if !is_quiet {
         return false;

@@ -210,7 +210,10 @@ impl Proposals {
         answers.extend(queued.chain(pending).map(|ticket| (ticket.reply, Err(Error::Stopped))));
     }
 
-    pub(crate) fn queue_forwarded(&mut self, message: rs::Message, bytes: usize, tick: u64) {
+    pub(crate) fn queue_forwarded(&mut self, mut message: rs::Message, bytes: usize, tick: u64) {
+        if sim::has(Bug::FormerLeaderPassesOn) {
+            message.log_term = 0;
+        }
         self.forwarded.push(message, bytes, tick);
     }
 
@@ -238,9 +241,7 @@ impl Proposals {
     /// Returns the proposals of other members, without those that are meant for another leader. Their senders repeat these.
     /// `leader_term` is the current term if this member leads.
     pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> impl Iterator<Item = rs::Message> + use<> {
-        self.forwarded.take_all().filter(move |message| {
-            message.log_term == 0 || Some(message.log_term) == leader_term || sim::has(Bug::FormerLeaderPassesOn)
-        })
+        self.forwarded.take_all().filter(move |message| message.log_term == 0 || Some(message.log_term) == leader_term)
     }
 }
 
