@@ -123,7 +123,7 @@ problems! {
         "Start members that are missing, or free space on these disks, or enlarge them. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         "The disk does not respond",
-        "Writes wait until another member leads.",
+        "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over.",
         "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         "A file of the store is damaged",

@@ -430,7 +430,9 @@ impl Core {
             return;
         }
         let is_able = self.can_campaign() && self.node.raft.promotable() && !self.dispatch.has_conf_change();
-        if is_able && !self.is_stopping {
+        // As the leader, such a member could neither renew nor end leases.
+        let is_stuck = self.dispatch.is_applier_stuck(self.ticks, self.options.election_ticks as u64);
+        if is_able && !is_stuck && !self.is_stopping {
             let _ = self.node.campaign();
         }
         if self.node.raft.state == StateRole::Follower {
@@ -582,6 +584,7 @@ impl Core {
         if self.can_campaign() {
             self.transfer.campaign_if_due(&mut self.node.raft, self.ticks);
         }
+        self.dispatch.record_applied(applied, self.ticks);
         self.send_heartbeats(output);
         if room.log {
             if !self.has_backlog() && !self.group_commit.is_collecting() {

@@ -29,6 +29,8 @@ pub(crate) struct DispatchQueue {
     snapshot_index: u64,
     /// Whether the applier is still installing the newest snapshot.
     is_installing: bool,
+    /// The applied index, and the last tick at which the applier made progress or had nothing to do.
+    applier_progress: (u64, u64),
 }
 
 impl DispatchQueue {
@@ -42,6 +44,7 @@ impl DispatchQueue {
             delayed_messages: Vec::new(),
             snapshot_index: 0,
             is_installing: false,
+            applier_progress: (applied, 0),
         }
     }
 
@@ -52,6 +55,17 @@ impl DispatchQueue {
 
     pub(crate) fn is_installing(&self) -> bool {
         self.is_installing
+    }
+
+    pub(crate) fn record_applied(&mut self, applied: u64, tick: u64) {
+        if applied > self.applier_progress.0 || applied >= self.dispatched_index && self.queue.is_empty() {
+            self.applier_progress = (applied, tick);
+        }
+    }
+
+    /// Whether entries have waited for `timeout_ticks`, and the applier has completed none of them.
+    pub(crate) fn is_applier_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
+        tick - self.applier_progress.1 >= timeout_ticks
     }
 
     pub(crate) fn snapshot_index(&self) -> u64 {

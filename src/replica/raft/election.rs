@@ -66,6 +66,8 @@ struct LastLeader {
     is_removed: bool,
     /// Set while this leader is suspected.
     candidacy: Option<Candidacy>,
+    /// This member asks for pre-votes only in this term. In a later one, a candidate already collects real votes.
+    candidacy_term: u64,
 }
 
 /// This member's part in an early election.
@@ -148,7 +150,7 @@ impl Election {
         }
         let own_rank = (raft.raft_log.last_term(), raft.raft_log.last_index(), Reverse(raft.id));
         let is_better = (request.log_term, request.index, Reverse(request.from)) > own_rank;
-        if raft.term != self.leader.term || self.leader.candidacy == Some(Candidacy::Withdrawn) {
+        if raft.term != self.leader.candidacy_term || self.leader.candidacy == Some(Candidacy::Withdrawn) {
             return true;
         }
         if is_better {
@@ -161,8 +163,12 @@ impl Election {
         is_better
     }
 
-    /// Starts an early election if the member `id` is the leader.
+    /// Starts an early election if the member `id` is the leader. If another member is lost during the election, starts it
+    /// again, because that may have been the best candidate.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
+        if self.leader.candidacy.is_some() && id != self.leader.id && raft.state == StateRole::Follower {
+            (self.leader.candidacy, self.leader.candidacy_term) = (Some(Candidacy::MustAsk), raft.term);
+        }
         if raft.leader_id != id || !can_suspect(raft) {
             return;
         }
@@ -175,7 +181,7 @@ impl Election {
         tracing::info!(leader = format!("{id:x}"), silent_for = ?self.silence(), "{text}, so this member asks for an early election");
         forget_leader(raft);
         self.leader.is_removed = reason == Suspicion::Removed;
-        self.leader.candidacy = Some(Candidacy::MustAsk);
+        (self.leader.candidacy, self.leader.candidacy_term) = (Some(Candidacy::MustAsk), raft.term);
     }
 
     /// Lets a candidate ask again, because messages can be lost, and etcd answers only after its own timeout.
@@ -209,7 +215,7 @@ impl Election {
         if self.is_overdue() {
             self.leader.candidacy = None;
         }
-        let must_ask = self.leader.candidacy == Some(Candidacy::MustAsk) && raft.term == self.leader.term;
+        let must_ask = self.leader.candidacy == Some(Candidacy::MustAsk) && raft.term == self.leader.candidacy_term;
         if must_ask {
             self.leader.candidacy = Some(Candidacy::HasAsked);
         }

@@ -28,7 +28,7 @@ const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
 /// The disk does not respond if one write of the log, including its sync, takes longer than this.
 const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The disk does not respond if one sync of the store takes longer than this.
-const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
+pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 /// A member is behind if it lacks log entries that are older than this.
 const LAG_MAX: Duration = Duration::from_secs(3);
 /// Requests are slow if they wait longer than this for one actor.

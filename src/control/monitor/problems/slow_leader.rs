@@ -4,14 +4,15 @@
 //! one of its delays has been several times that of a quorum of other voters for some seconds. This time is longer than the age
 //! of their reports, so nobody moves if all become slow at once. A member that runs etcd reports nothing, and never counts as fast.
 //!
-//! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes.
+//! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes, unless the former leader
+//! restarts and forgets it. A store that hangs is the exception: no lease ends under such a leader, so any healthy voter is better.
 
 use std::time::Duration;
 
 use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind, WRITES_PAUSED};
 use actd_replica::peer::Speed;
 
-use super::{MemberObservation, Observation};
+use super::{MemberObservation, Observation, detector::STORE_SYNC_TIME_MAX};
 
 /// The leader's delay must be this multiple of that of the others.
 const SLOWER_TIMES: u64 = 4;
@@ -70,7 +71,9 @@ impl SlowLeader {
             must_wait |= self.speed.has_handed_over || age < ATTEMPT_PAUSE;
         }
         let commit = std::mem::replace(&mut self.commit, now.commit);
-        if now.leader != now.own_id || must_wait {
+        let hangs = now.store_sync_time.max(now.apply_time) >= STORE_SYNC_TIME_MAX;
+        let fast_min = if hangs { 1 } else { quorum(now) };
+        if now.leader != now.own_id || must_wait && !hangs {
             self.slow_observations = Default::default();
             return None;
         }
@@ -78,7 +81,7 @@ impl SlowLeader {
             let Some(own_ms) = (cause.delay_ms)(&measured) else { continue };
             let delays = other_voters(now).filter_map(|member| Some((member, (cause.delay_ms)(&member.speed)?)));
             let fast: Vec<_> = delays.filter(|(_, ms)| *ms <= own_ms / SLOWER_TIMES).collect();
-            *count = if own_ms >= cause.delay_ms_min && fast.len() >= quorum(now) { *count + 1 } else { 0 };
+            *count = if own_ms >= cause.delay_ms_min && fast.len() >= fast_min { *count + 1 } else { 0 };
             let able = fast.into_iter().filter(|(member, _)| can_lead(member, commit));
             if *count >= cause.observations
                 && let Some((best, best_ms)) = able.min_by_key(|(member, _)| total_ms(&member.speed))
@@ -88,6 +91,7 @@ impl SlowLeader {
                 let details = format!("{own} needed {own_ms} ms for {}, {other} only {best_ms} ms", cause.name);
                 tracing::warn!(to = other, "transferring leadership, because this member is slow: {details}");
                 self.last_attempt = Some(Attempt { uptime: now.uptime, to: best.id, details, has_succeeded: false });
+                *count = 0;
                 return Some(best.id);
             }
         }
@@ -179,7 +183,7 @@ mod tests {
         assert_eq!(with_slow_log(|_, _| ()), [(6, 3)]);
         assert_eq!(with_slow_log(|now, _| now.members[2].matched = Some(8)), [(6, 2)]);
         assert_eq!(with_slow_log(|now, _| now.members[2].is_disk_full = true), [(6, 2)]);
-        assert_eq!(run(30, |now, second| now.apply_time = 1000 * second * MS).0, [(6, 3)]);
+        assert_eq!(run(9, |now, second| now.apply_time = 1000 * second * MS).0, [(6, 3)]);
         assert_eq!(run(30, |now, _| now.members.iter_mut().for_each(|m| m.round_trip = Some(200 * MS))).0, [(10, 3)]);
     }
 
@@ -193,6 +197,15 @@ mod tests {
         assert_eq!(with_slow_log(|now, _| now.members.iter_mut().for_each(|m| m.speed.store_ms = Some(5000))), []);
         assert_eq!(run(30, |now, _| now.members[1].round_trip = Some(200 * MS)).0, [], "only one link is slow");
         assert_eq!(run(30, |now, _| now.log_syncs = (1, 900 * MS)).0, [], "only one sync was slow");
+    }
+
+    #[test]
+    fn a_leader_whose_store_hangs_needs_only_one_healthy_voter_and_no_pause() {
+        let hangs = |now: &mut Observation, _| {
+            now.apply_time = STORE_SYNC_TIME_MAX;
+            (now.members[1].speed.has_handed_over, now.members[2].is_connected) = (true, false);
+        };
+        assert_eq!(run(12, hangs).0, [(6, 2), (12, 2)]);
     }
 
     #[test]

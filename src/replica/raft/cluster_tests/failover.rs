@@ -211,3 +211,29 @@ fn a_membership_change_during_an_election_succeeds() {
         assert_eq!(cluster.outcome(change), Some(Ok(DONE)));
     }
 }
+
+#[test]
+fn a_member_whose_store_stands_still_votes_but_is_no_candidate() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    cluster.node(followers[0]).is_applier_stuck = true;
+    cluster.propose(leader, "a");
+    cluster.run_ticks(12);
+    cluster.crash(leader, &followers);
+    assert_eq!(cluster.leader(), Some(followers[1]));
+}
+
+#[test]
+fn the_election_starts_again_if_the_best_candidate_crashes() {
+    // The candidate crashes after its request for pre-votes, or after that for votes.
+    for message_rounds in [1, 3] {
+        let (mut cluster, leader, followers) = warm_cluster(5, |_| ());
+        cluster.nodes.remove(&leader);
+        followers.iter().for_each(|id| cluster.node(*id).core.on_connection_refused(leader));
+        for _ in 0..message_rounds {
+            followers.iter().for_each(|id| _ = cluster.run_member(*id));
+            std::mem::take(&mut cluster.network).into_iter().for_each(|message| cluster.deliver(message));
+        }
+        cluster.crash(followers[0], &followers[1..]);
+        assert_eq!(cluster.leader(), Some(followers[1]));
+    }
+}
