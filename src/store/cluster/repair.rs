@@ -286,6 +286,47 @@ pub fn admit(
     }
 }
 
+/// A removed member asks at most this often why it was removed.
+const INQUIRY_ROUNDS_MAX: u32 = 3;
+
+/// What a removed member has heard about the reason. It asks all others, because some may run etcd or be behind.
+#[derive(Debug, Default)]
+pub struct RemovalInquiry {
+    rounds: u32,
+    records: Vec<Replacement>,
+    have_all_responded: bool,
+}
+
+/// The next step for a member that knows that its id is removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AfterRemoval {
+    /// Asks the others for their records of replaced members.
+    Ask { is_retry: bool },
+    /// The cluster has replaced the member. It moves its data aside, and joins again.
+    ReturnAsStandby { reason: String },
+    /// Nothing shows that the member was replaced.
+    Stop,
+}
+
+impl RemovalInquiry {
+    /// Takes the records of each member that was asked. `None` if it has not responded.
+    pub fn on_answers(&mut self, answers: Vec<Option<Vec<Replacement>>>) {
+        self.rounds += 1;
+        self.have_all_responded = answers.iter().all(Option::is_some);
+        self.records = answers.into_iter().flatten().flatten().collect();
+    }
+
+    /// `members` is the member's own list, which may be older than the removal.
+    pub fn next_step(&self, own_id: u64, members: &Members) -> AfterRemoval {
+        let is_complete = members.is_removed(own_id) || self.have_all_responded || self.rounds >= INQUIRY_ROUNDS_MAX;
+        match members.replacements().chain(&self.records).find(|replaced| replaced.id == own_id) {
+            Some(replaced) => AfterRemoval::ReturnAsStandby { reason: replaced.reason.clone() },
+            None if is_complete => AfterRemoval::Stop,
+            None => AfterRemoval::Ask { is_retry: self.rounds > 0 },
+        }
+    }
+}
+
 /// The request of `actdctl recover` to the member that continues the cluster without a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {

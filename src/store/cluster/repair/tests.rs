@@ -245,3 +245,28 @@ fn a_recovery_leaves_one_voter_and_remembers_the_size() {
         assert!(!was_replaced(cluster.members.replacements(), &urls(LEARNER)), "it must not become a standby");
     }
 }
+
+#[test]
+fn a_member_that_has_applied_its_removal_asks_nobody() {
+    let mut cluster = Cluster::new(4, &[]);
+    cluster.replace(3);
+    cluster.apply(Change::Remove(4));
+    let steps = [3, 4].map(|id| RemovalInquiry::default().next_step(id, &cluster.members));
+    assert_eq!(steps, [AfterRemoval::ReturnAsStandby { reason: String::new() }, AfterRemoval::Stop]);
+}
+
+#[test]
+fn a_removed_member_returns_only_if_another_one_has_its_record() {
+    let members = Cluster::new(3, &[]).members;
+    let record = |id| Some(vec![Replacement { id, reason: "was gone".to_owned(), ..Replacement::default() }]);
+    let after = |rounds, answers: [Option<Vec<Replacement>>; 2]| {
+        let mut inquiry = RemovalInquiry::default();
+        (0..rounds).for_each(|_| inquiry.on_answers(answers.to_vec()));
+        inquiry.next_step(3, &members)
+    };
+    assert_eq!(after(0, [None, None]), AfterRemoval::Ask { is_retry: false });
+    assert_eq!(after(1, [None, record(3)]), AfterRemoval::ReturnAsStandby { reason: "was gone".to_owned() });
+    assert_eq!(after(1, [Some(Vec::new()), record(7)]), AfterRemoval::Stop);
+    assert_eq!(after(2, [None, record(7)]), AfterRemoval::Ask { is_retry: true });
+    assert_eq!(after(3, [None, record(7)]), AfterRemoval::Stop);
+}
