@@ -31,13 +31,13 @@ use actd_store::{
     request,
 };
 use bytes::Bytes;
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::{JoinAll, join_all, select_ok};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
 use prost::Message;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::sync::Semaphore;
+use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{
     CLUSTER_ID_HEADER, MemberReport,
@@ -80,6 +80,14 @@ where
         }
     }
     Err(error)
+}
+
+/// Calls all `urls` at the same time, so that their timeouts do not add up. Returns the results in the order of the URLs.
+pub fn ask_all<'a, T, F>(urls: impl IntoIterator<Item = &'a String>, call: impl Fn(&'a str) -> F) -> JoinAll<F>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    join_all(urls.into_iter().map(|url| call(url)))
 }
 
 /// The response of another member to `GET /version`.
@@ -176,6 +184,8 @@ pub const V2_KEYS_PATH: &str = "/v2-keys";
 pub struct Client {
     /// Opens the connections to URLs that use TLS.
     tls: Option<Connector>,
+    /// With `None`, TLS handshakes run on the runtime of the caller.
+    handshake_runtime: Option<Handle>,
     /// Sent with each call, so that members of other clusters refuse it.
     identity: IdentityCell,
     /// The connections to each URL.
@@ -201,6 +211,12 @@ impl Client {
     #[must_use]
     pub fn with_identity(self, identity: IdentityCell) -> Self {
         Self { identity, ..self }
+    }
+
+    /// A TLS handshake reads files and takes milliseconds of CPU time, so it must not run on the thread of an actor.
+    #[must_use]
+    pub fn with_handshakes_on(self, runtime: Handle) -> Self {
+        Self { handshake_runtime: Some(runtime), ..self }
     }
 
     /// Returns the identity of the caller's cluster.
@@ -415,7 +431,7 @@ impl Client {
                     connect_timeout: timeout,
                     read_timeout: None,
                     write_timeout: None,
-                    handshake_runtime: None,
+                    handshake_runtime: self.handshake_runtime.clone(),
                 };
                 let mut connection = dial::connect(&url, options).await.map_err(|e| no_valid_response(url_text, e))?;
                 let response = connection

@@ -12,10 +12,9 @@ use std::{
 
 use actd_kit::actor::shell::exit_on_panic;
 use actd_store::cluster::Member;
-use futures_util::future::join_all;
 use http::HeaderMap;
 
-use super::{transport::Transport, wire};
+use super::{client::ask_all, transport::Transport, wire};
 
 /// Minimum time between two requests for the lists. Otherwise each refused request would cause several others.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +68,7 @@ impl Transport {
 
     /// Returns the members in the lists that are available at `urls`.
     async fn fetch_members(&self, urls: &[String]) -> Vec<Member> {
-        let lists = join_all(urls.iter().map(|url| self.client.members(url, FETCH_TIMEOUT))).await;
+        let lists = ask_all(urls, |url| self.client.members(url, FETCH_TIMEOUT)).await;
         let of_this_cluster = lists.into_iter().flatten().filter(|list| list.cluster_id == self.shared.cluster_id);
         of_this_cluster.flat_map(|list| list.members).collect()
     }

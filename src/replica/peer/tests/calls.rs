@@ -1,4 +1,4 @@
-//! Tests how calls to other members reuse connections.
+//! Tests how calls to other members open and reuse connections.
 
 use std::{
     sync::{
@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use actd_client::tls::{Connector, Settings};
 use futures_util::future::join_all;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -88,4 +89,16 @@ async fn a_call_succeeds_although_its_idle_connection_was_closed() {
     let (member, url) = TestMember::start(0).await;
     client.promote(&url, 5, None, TIMEOUT).await.unwrap_err();
     assert_eq!(member.promotions.load(Relaxed), 1);
+}
+
+#[tokio::test]
+async fn a_handshake_runs_on_the_runtime_for_handshakes() {
+    let (_member, url) = TestMember::start(0).await;
+    let tls = Connector::new(&Settings { insecure_skip_verify: true, ..Settings::default() }).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let client = Client::new(Some(tls)).with_handshakes_on(runtime.handle().clone());
+    // From now on, this runtime cancels each task that it gets.
+    runtime.shutdown_background();
+    let error = client.versions(&url.replace("http:", "https:"), TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("cancelled"), "{error}");
 }
