@@ -427,6 +427,24 @@ fn a_recovery_completes_although_the_survivor_is_killed() {
     });
 }
 
+/// A named pipe stands for a file system that hangs.
+#[test]
+#[ignore = "slow"]
+fn a_read_of_the_recovery_request_that_hangs_does_not_hold_up_the_stop() {
+    use rustix::fs::{CWD, Mode, OFlags};
+    run(|| async {
+        let mut site = Site::start(2, 2, &["--unsafe-no-fsync"]).await;
+        let file = site.members[0].data_dir().join("member/recover.json");
+        rustix::fs::mkfifoat(CWD, &file, Mode::RWXU).expect("create a pipe");
+        site.members[1].kill();
+        let open_for_writing = async || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty());
+        let _silent_writer = eventually_async(open_for_writing).await;
+        site.members[0].terminate().await;
+        let log = site.members[0].log();
+        assert!(log.contains("\"stopped\"") && !log.contains("the stop takes too long"), "{log}");
+    });
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_member_with_newer_writes_keeps_them_after_a_recovery() {

@@ -19,13 +19,14 @@ fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
     request.filter(|request| (request.member_id, request.last_index) == (member_id, last_index))
 }
 
-/// Accepts the request in `dir`. Returns false if there is no valid one.
-pub fn accept(dir: &Path, member_id: u64, last_index: u64) -> io::Result<bool> {
-    let path = dir.join(Recovery::FILE);
-    match fs::read(&path).ok().and_then(|json| parse(&json, member_id, last_index)) {
-        Some(_) => fs::rename(&path, dir.join(ACCEPTED_FILE)).map(|()| true),
-        None => Ok(false),
-    }
+/// Returns whether `dir` contains a valid request.
+pub fn is_requested(dir: &Path, member_id: u64, last_index: u64) -> bool {
+    fs::read(dir.join(Recovery::FILE)).is_ok_and(|json| parse(&json, member_id, last_index).is_some())
+}
+
+/// Accepts the request that [`is_requested`] has found.
+pub fn accept(dir: &Path) -> io::Result<()> {
+    fs::rename(dir.join(Recovery::FILE), dir.join(ACCEPTED_FILE))
 }
 
 /// Returns the accepted request. Ignores a request that was made for another state of the log.
@@ -57,8 +58,9 @@ mod tests {
         for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
             fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
             assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None, "the running member has not accepted it");
-            let accepted = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| accept(member_dir, id, index).unwrap());
-            assert_eq!(accepted, [false, false, true]);
+            let found = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| is_requested(member_dir, id, index));
+            assert_eq!(found, [false, false, true]);
+            accept(member_dir).unwrap();
             assert_eq!(super::accepted(member_dir, 1, last_index).unwrap(), expected);
             delete_accepted(member_dir).unwrap();
             assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None);

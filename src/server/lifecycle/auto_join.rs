@@ -131,7 +131,7 @@ pub(crate) async fn join_or_create(
             has_listened: began.elapsed() >= listen_time,
             backup: backup.state(),
         };
-        if !ask_all(config, client, &initial, &port, &mut file, &mut survey).await? {
+        if !fill_survey(config, client, &initial, &port, &mut file, &mut survey).await? {
             port.set_consent(None);
             continue;
         }
@@ -169,7 +169,7 @@ const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json re
 
 /// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further
 /// members have called or were listed meanwhile.
-async fn ask_all(
+async fn fill_survey(
     config: &Config,
     client: &Client,
     initial: &InitialCluster,

@@ -16,7 +16,7 @@ use actd_replica::{
     discovery::dns::Resolver,
     peer::{
         BoundSockets,
-        client::{Client, ask_member},
+        client::{Client, ask_all, ask_member},
     },
     wal::{self, Wal},
 };
@@ -31,7 +31,7 @@ use actd_store::cluster::{
 use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{auto_join, data::Ids, discovery, srv, standby};
+use super::{RETRY_PAUSE, auto_join, data::Ids, discovery, srv, standby};
 use crate::config::Config;
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
@@ -43,7 +43,6 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOWNGRADE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for resolving a host name, including retries.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
-const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ids of a new member and the initial content of its log.
 pub(crate) struct InitialLog {
@@ -190,7 +189,7 @@ pub(crate) async fn wait_for_earlier_members(client: &Client, ids: Ids, members:
     let others = || members.iter().filter(|member| member.id != ids.member).flat_map(|member| &member.peer_urls);
     let mut log_limiter = LogRateLimiter::default();
     loop {
-        let views = join_all(others().map(|url| client.members(url, PROBE_TIMEOUT))).await.into_iter().flatten();
+        let views = ask_all(others(), |url| client.members(url, PROBE_TIMEOUT)).await.into_iter().flatten();
         let mut earlier = views.filter(|view| view.cluster_id == ids.cluster && view.has_served(ids.member));
         let Some(RunningCluster { url, .. }) = earlier.next() else { return };
         if log_limiter.admit().is_some() {
@@ -305,7 +304,7 @@ async fn resolve(text: &str) -> Option<(String, String)> {
             }
             Err(e) => {
                 tracing::warn!(host = url.host(), "cannot resolve a peer URL: {e}; trying again");
-                tokio::time::sleep(RESOLVE_RETRY_INTERVAL).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }

@@ -79,6 +79,7 @@ use membership::RunningMembership;
 use pipeline::{Pipeline, StartedPipeline};
 use rustix::fs::Mode;
 use security::Security;
+use tokio::runtime::Handle;
 
 use crate::{
     config::{self, Config},
@@ -107,6 +108,9 @@ pub enum End {
     #[error("the member must start again")]
     Restart,
 }
+
+/// Pause before a step of the start or of a removal is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Limit for the memory that is held for clients of the metrics ports. It has room for a few responses at once.
 const METRICS_MEMORY_MAX: usize = 16 << 20;
@@ -178,8 +182,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
     let Pipeline { identity, budgets, tls, .. } = pipeline;
-    let [peer_client, accounts_client] =
-        [peer_client, Client::new(tls)].map(|client| client.with_identity(identity.current.clone()));
+    let [peer_client, accounts_client] = [peer_client, Client::new(tls)]
+        .map(|client| client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current()));
 
     let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
     let accounts = accounts::start(&mut actor_threads, config, accounts)?;
@@ -378,7 +382,11 @@ impl RunningMember {
             };
             worker.run(close).await;
         };
-        let _ = tokio::time::timeout(3 * STOP_TIMEOUT, finish).await;
+        if tokio::time::timeout(3 * STOP_TIMEOUT, finish).await.is_err() {
+            tracing::warn!(
+                "the stop takes too long; exiting anyway: all acknowledged writes are in the write-ahead log"
+            );
+        }
         tracing::info!("stopped");
     }
 }

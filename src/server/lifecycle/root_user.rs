@@ -1,8 +1,6 @@
 //! Enables authentication at the start (`--auth-root-password-file`), so that a new cluster never serves clients without
 //! a login.
 
-use std::time::Duration;
-
 use actd_client::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
@@ -12,12 +10,11 @@ use actd_store::{
 };
 use anyhow::{Context, ensure};
 
+use super::RETRY_PAUSE;
 use crate::{
     config::Config,
     node::{Caller, Error, Node},
 };
-
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Creates the user root and enables authentication, if a password is configured and authentication is disabled. The
 /// password of an existing user does not change.
@@ -38,7 +35,7 @@ pub(crate) async fn enable_authentication(node: &Node, config: &Config) -> anyho
             Err(Error::Request(request::Error::Stopped)) => break,
             Err(e) => {
                 tracing::warn!("cannot enable authentication yet: {e}; trying again");
-                tokio::time::sleep(RETRY_INTERVAL).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }

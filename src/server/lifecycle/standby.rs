@@ -6,22 +6,22 @@ use std::{
 };
 
 use actd_control::membership::json_file;
-use actd_replica::peer::client::{Client, Error};
-use actd_store::cluster::{Members, repair::Replacement};
-use futures_util::future::join_all;
+use actd_replica::peer::client::{Client, Error, ask_all};
+use actd_store::cluster::{
+    Members,
+    repair::{AfterRemoval, RemovalInquiry, Replacement},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    End,
+    End, RETRY_PAUSE,
     auto_join::{FirstStartFile, set_data_aside},
     data::Ids,
 };
 use crate::config::Config;
 
-/// Time limit and number of attempts for asking the others why this member was removed.
+/// Time limit for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-const ASK_ATTEMPTS: u32 = 3;
-const ASK_PAUSE: Duration = Duration::from_secs(1);
 
 /// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the directory
 /// `member`, so that it stays when the old data is moved aside.
@@ -59,9 +59,8 @@ pub(crate) fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
     StandbyFile { has_old_data: false, ..file }.write(config)
 }
 
-/// Decides how a removed member goes on. If an operator has removed it, it stops. If the cluster has replaced it, it starts
-/// again as a standby. `members` is this member's own list, which may be older than the removal. At a first start it may
-/// even be empty, so the members at `peer_urls` are asked, too.
+/// Carries out the steps that [`RemovalInquiry`] chooses for a removed member. `members` is this member's own list. At a first
+/// start it may be empty, so the members at `peer_urls` are asked, too.
 pub(crate) async fn after_removal(
     config: &Config,
     client: &Client,
@@ -73,36 +72,37 @@ pub(crate) async fn after_removal(
     peer_urls.extend(others.flat_map(|member| member.peer_urls.clone()));
     peer_urls.sort_unstable();
     peer_urls.dedup();
-    let replacements = match members.is_removed(ids.member) {
-        true => members.replacements().cloned().collect(),
-        false => fetch_replacements(client, &peer_urls, ids.member).await,
-    };
-    let Some(replaced) = replacements.iter().find(|replaced| replaced.id == ids.member) else {
-        if config.joins_by_itself() {
-            // Otherwise a member that was the only initial one would create a second cluster at its next start.
-            FirstStartFile::open(config)?.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
+    let mut inquiry = RemovalInquiry::default();
+    loop {
+        match inquiry.next_step(ids.member, members) {
+            AfterRemoval::Ask { is_retry } => {
+                if is_retry {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                let responses = ask_all(&peer_urls, |url| client.replacements(url, ASK_TIMEOUT)).await;
+                inquiry.on_answers(responses.into_iter().map(records_in).collect());
+            }
+            AfterRemoval::ReturnAsStandby { reason } => {
+                tracing::warn!("this member {reason}, and the cluster has replaced it; starting again as a standby");
+                StandbyFile { cluster_id: ids.cluster, peer_urls, has_old_data: true }.write(config)?;
+                return Ok(End::Restart);
+            }
+            AfterRemoval::Stop => {
+                if config.joins_by_itself() {
+                    // Otherwise a member that was the only initial one would create a second cluster at its next start.
+                    FirstStartFile::open(config)?.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
+                }
+                json_file::delete(&StandbyFile::path(config))?;
+                return Ok(End::Removed);
+            }
         }
-        json_file::delete(&StandbyFile::path(config))?;
-        return Ok(End::Removed);
-    };
-    tracing::warn!("this member {}, and the cluster has replaced it; starting again as a standby", replaced.reason);
-    StandbyFile { cluster_id: ids.cluster, peer_urls, has_old_data: true }.write(config)?;
-    Ok(End::Restart)
+    }
 }
 
-/// Returns the records of all members that respond. Asks all, because some may run etcd or be behind. Asks again if the record
-/// of `own_id` is missing and a member has not responded.
-async fn fetch_replacements(client: &Client, urls: &[String], own_id: u64) -> Vec<Replacement> {
-    let mut attempts = 0;
-    loop {
-        let responses = join_all(urls.iter().map(|url| client.replacements(url, ASK_TIMEOUT))).await;
-        let have_all_responded =
-            responses.iter().all(|response| matches!(response, Ok(_) | Err(Error::Unsupported { .. })));
-        let records: Vec<Replacement> = responses.into_iter().flatten().flatten().collect();
-        attempts += 1;
-        if have_all_responded || attempts == ASK_ATTEMPTS || records.iter().any(|record| record.id == own_id) {
-            return records;
-        }
-        tokio::time::sleep(ASK_PAUSE).await;
+/// Returns `None` if the member has not responded. A member that runs etcd has no records.
+fn records_in(response: Result<Vec<Replacement>, Error>) -> Option<Vec<Replacement>> {
+    match response {
+        Err(Error::Unsupported { .. }) => Some(Vec::new()),
+        response => response.ok(),
     }
 }

@@ -1,6 +1,7 @@
 //! Carries out the effects of the actor `membership` on a server.
 
 use std::{
+    io,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -8,7 +9,8 @@ use std::{
 
 use actd_client::pb::membershippb::DowngradeInfoSetRequest;
 use actd_control::membership::{Core, Effect, Failure, Message, identity_file::OwnIdentity, recovery_file};
-use actd_kit::actor::{Environment, Worker};
+use actd_kit::actor::{Environment, Worker, jobs};
+use actd_replica::peer::client::ask_all;
 use futures_util::future::join_all;
 
 use crate::node::{Caller, Error, Node};
@@ -28,16 +30,12 @@ pub(crate) struct Effects {
 impl Environment<Core> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         let Node { replica, members, v2, .. } = &*self.node;
-        // No effect waits for the blocking work of another job, because its evidence would grow old meanwhile. Each job
-        // waits for its own, so the number of threads is limited.
-        let worker = Worker::default();
         match effect {
             Effect::StopRaft => Message::RaftStopped(replica.stop_raft(Instant::now() + STOP_TIMEOUT).await),
             Effect::CallFormerMembers { urls, caller } => {
                 let cluster_id = replica.settings().cluster_id;
-                let calls =
-                    urls.iter().map(|url| replica.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT));
-                let answers = join_all(calls).await;
+                let answers =
+                    ask_all(&urls, |url| replica.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT)).await;
                 Message::FormerMembersCalled(urls.into_iter().zip(answers).collect())
             }
             Effect::AskForReports => Message::Reports(members.current_reports().await),
@@ -47,12 +45,13 @@ impl Environment<Core> for Effects {
             }
             Effect::SaveIdentity { old, new } => {
                 let identity = self.identity.clone();
-                worker.run(move || identity.learn(|now| (*now == old).then_some(new))).await;
+                // No effect waits for the blocking work of another job, because its evidence would grow old meanwhile. Each
+                // job waits for its own, so the number of threads is limited.
+                Worker::default().run(move || identity.learn(|now| (*now == old).then_some(new))).await;
                 Message::IdentitySaved
             }
             Effect::AcceptRecoveryRequest { last_index } => {
-                let (dir, member_id) = (self.member_dir.clone(), replica.settings().member_id);
-                let is_accepted = worker.run(move || recovery_file::accept(&dir, member_id, last_index)).await;
+                let is_accepted = self.accept_recovery_request(last_index).await;
                 Message::RecoveryRequestChecked(is_accepted.map_err(|e| e.to_string()))
             }
             Effect::AskForV2Support(waiting) => {
@@ -79,6 +78,20 @@ impl Environment<Core> for Effects {
                 Message::DowngradeEnded(replica.propose_as_leader(term, request).await.map(drop).map_err(failure))
             }
         }
+    }
+}
+
+impl Effects {
+    /// Returns false if there is no valid request.
+    async fn accept_recovery_request(&self, last_index: u64) -> io::Result<bool> {
+        let (dir, member_id) = (self.member_dir.clone(), self.node.replica.settings().member_id);
+        // The stop of the member does not wait for this thread, so it must change nothing.
+        let read = move || recovery_file::is_requested(&dir, member_id, last_index);
+        if !jobs::run_on_thread("recovery-check", read).await? {
+            return Ok(false);
+        }
+        let dir = self.member_dir.clone();
+        Worker::default().run(move || recovery_file::accept(&dir)).await.map(|()| true)
     }
 }
 
