@@ -118,7 +118,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: The disk does not respond"
-          description: "Writes wait until another member leads. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+          description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - alert: actdActorPaused
         expr: actd_problem{problem="actor_paused"} == 1
         for: 15m

@@ -48,7 +48,7 @@ tests:
           - exp_labels: {severity: critical, job: actd, instance: a, actor: wal}
             exp_annotations:
               summary: "a: The disk does not respond"
-              description: "Writes wait until another member leads. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+              description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - eval_time: 10m
         alertname: actdInboxFull
         exp_alerts:
