@@ -145,6 +145,18 @@ impl Timeline {
         self.0.load().marks.back().copied()
     }
 
+    /// Returns whether a clock that was behind may have noted the newest changes. `now` is this member's second.
+    pub(crate) fn may_have_early_marks(&self, now: u64, clock: ClockState) -> bool {
+        let confirmed = self.last_second();
+        let has_unconfirmed_changes = self.last_mark().is_some_and(|mark| mark.second >= confirmed);
+        match clock {
+            ClockState::Wrong => true,
+            ClockState::Unknown => has_unconfirmed_changes,
+            // The clock may have been corrected since the last read round.
+            ClockState::Agreed => has_unconfirmed_changes && now > confirmed + ROUND_GAP_MAX.as_secs(),
+        }
+    }
+
     /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the first mark
     /// that is not earlier. If there is no such mark, nothing has changed since.
     pub(crate) fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {

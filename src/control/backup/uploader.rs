@@ -240,7 +240,8 @@ impl Uploader {
             let late = marks.iter_mut().filter(|mark| mark.position.index < previous.to.index);
             late.for_each(|mark| mark.position = previous.to);
         }
-        if current_second() < object.to_second || (member.clock_state)() == ClockState::Wrong {
+        let now = current_second();
+        if now < object.to_second || member.timeline.may_have_early_marks(now, (member.clock_state)()) {
             // A clock that is behind notes changes too early. This mark tells the next member that they may be from any time.
             marks.push(Mark { second: u64::MAX, position: object.to });
         }
@@ -625,5 +626,17 @@ mod tests {
     fn a_member_with_a_wrong_clock_says_that_the_time_of_its_changes_is_unknown() {
         let last_mark = marks_after_takeover(15, ClockState::Wrong).pop();
         assert_eq!(last_mark, Some(Mark { second: u64::MAX, position: at(9) }));
+    }
+
+    #[test]
+    fn the_time_of_unconfirmed_changes_is_trusted_only_while_the_clock_is_compared() {
+        let timeline = Timeline::default();
+        timeline.start_period(Mark { second: 20, position: at(6) });
+        timeline.extend_period(28);
+        let cases = [(29, ClockState::Agreed), (29, ClockState::Unknown), (43, ClockState::Agreed)];
+        let doubts = || cases.map(|(now, clock)| timeline.may_have_early_marks(now, clock));
+        assert_eq!(doubts(), [false; 3], "a quiet cluster that stops keeps the seconds until its next start");
+        timeline.add(Mark { second: 19, position: at(6) });
+        assert_eq!(doubts(), [false, true, true]);
     }
 }
