@@ -42,7 +42,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }}: The leader changes often"
-          description: "At each change, writes wait for a second or two. Check the disks, the CPUs and the network of the members that lost the leadership."
+          description: "At each change, writes wait for up to two seconds. Check the disks, the CPUs and the network of the members that lost the leadership."
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: >
           sum by (job, instance, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
