@@ -349,7 +349,8 @@ impl World {
     /// A second cluster at another site, with the same ids and the same backup.
     fn start_twin(&mut self) -> Outcome {
         let (site, initial) = (self.machines.len(), self.flags["initial-cluster"].split(',').count());
-        if !self.has_backup() || initial > 3 {
+        // If the first cluster does not exist yet, the twin's backup rightly prevents its creation.
+        if !self.has_backup() || initial > 3 || self.history.acknowledged.is_empty() {
             return Outcome::Skipped;
         }
         for number in 0..initial {
