@@ -6,7 +6,7 @@ use std::{
 };
 
 use actd_client::pb::{
-    etcdserverpb::{LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MoveLeaderRequest},
+    etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MoveLeaderRequest},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use common::{Client, calls::put, eventually_async};
@@ -111,6 +111,23 @@ fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
             await_log_line(cluster, "leader_was_slow").await;
             assert_ne!(cluster.wait_for_agreement().await.0, leader);
         })
+    });
+}
+
+#[test]
+fn a_leader_that_is_cut_off_does_not_renew_a_revoked_lease() {
+    // Reference: semantics.md H-41
+    run(|| async {
+        let cluster = Cluster::start(3, &["--election-timeout=2000"]).await;
+        let (leader, _) = cluster.wait_for_agreement().await;
+        let [old, other, third] = [0, 1, 2].map(|n| &cluster.members[(leader + n) % 3]);
+        let id = old.client().grant(600).await;
+        renew(&mut old.client(), id).await.expect("a renewal");
+        cluster.network.split(&[old.id], &[other.id, third.id]);
+        old.relay.abort();
+        other.client().lease.lease_revoke(LeaseRevokeRequest { id }).await.expect("a revocation");
+        let renewal = timeout(Duration::from_secs(1), renew(&mut old.client(), id)).await;
+        assert!(!matches!(renewal, Ok(Ok(1..))), "{renewal:?}");
     });
 }
 

@@ -466,7 +466,8 @@ impl Member {
             proposal_gate: Gate::new("proposals", 10_000, 64 << 20),
             read_gate: Gate::new("reads", 20_000, 64 << 20),
             message_gate: Gate::new("messages", config.peer_queue.0, config.peer_queue.1),
-            request_counter: (self.clock_ms + now / MS) << 8,
+            // The checker tells requests apart by their ids, so a clock that was set back must not repeat them.
+            request_counter: ((self.clock_ms + now / MS) << 8) + (self.epoch << 40),
             leadership: None,
             led_since: 0,
             inherited_leases: BTreeMap::new(),
@@ -902,6 +903,12 @@ impl Process {
     /// Returns whether a compaction still has rows to delete.
     pub fn is_compacting(&self) -> bool {
         is_compacting(&self.view.load())
+    }
+
+    /// Unlike [`Self::is_compacting`], includes rows that are no longer in the index, but still in the store.
+    pub fn has_obsolete_rows(&self) -> bool {
+        let read = |key: &[u8]| self.current_store.get(Bucket::Meta, key).expect("no injected error");
+        read(actd_store::mvcc::store::SCHEDULED_COMPACT_KEY) != read(actd_store::mvcc::store::FINISHED_COMPACT_KEY)
     }
 
     pub fn next_request_id(&mut self) -> u64 {

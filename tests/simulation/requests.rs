@@ -616,7 +616,14 @@ impl World {
             if let (Operation::MembershipChange(change), Ok(_)) = (&self.ops[op].kind, &outcome) {
                 self.check_change_is_active(m, change);
             }
-            self.respond(op, Answer::Outcome(outcome));
+            let (now, timeout) = (self.instant(), Duration::from_micros(ELECTION_TIMEOUT));
+            if let (Operation::Write(Request::LeaseRevoke(_)), Ok(_)) = (&self.ops[op].kind, &outcome)
+                && let Some(delay) = node::Leases::revocation_delay(&self.process(m).status, timeout, now)
+            {
+                self.schedule_after(delay.as_micros() as u64, Event::Answer(op, Answer::Outcome(outcome)));
+            } else {
+                self.respond(op, Answer::Outcome(outcome));
+            }
         }
         for (op, error) in failed_reads {
             self.respond(op, Answer::Range(Err(error)));

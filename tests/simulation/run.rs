@@ -215,7 +215,7 @@ fn run_plan(world: &mut World) -> bool {
     // A physical compaction has no timeout, and takes long with the smallest batches.
     let awaits_no_compaction = |world: &World| {
         let mut processes = world.members.iter().filter_map(|member| member.process.as_deref());
-        world.has_no_pending_calls() || !processes.any(|process| process.is_compacting())
+        world.has_no_pending_calls() || !processes.any(|process| process.has_obsolete_rows())
     };
     let is_quiet =
         run_until(world, time_left(world), World::are_lock_clients_idle, "a client waits for a lock for ever")

@@ -14,6 +14,7 @@ use actd_client::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use actd_replica::raft;
 use actd_store::{
     lease::{
         APPLY_TIMEOUT, Backlog,
@@ -106,7 +107,24 @@ impl Leases {
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
         self.replica.require_user(caller).await?;
-        self.replica.propose(caller, request).await
+        let response = self.replica.propose(caller, request).await?;
+        let Replica { raft_status, settings, .. } = &*self.replica;
+        if let Some(delay) = Self::revocation_delay(raft_status, settings.election_timeout, Instant::now()) {
+            tokio::time::sleep(delay).await;
+        }
+        Ok(response)
+    }
+
+    /// Returns how long the answer to a revocation waits, because no renewal may succeed after it (H-41). A former leader that
+    /// is cut off renews leases for an election timeout and a few ticks.
+    pub fn revocation_delay(status: &raft::Status, election_timeout: Duration, now: Instant) -> Option<Duration> {
+        /// The leader of this term has no predecessor.
+        const FIRST_TERM: u64 = 2;
+        let raft = status.read();
+        if raft.term <= FIRST_TERM || raft.is_only_member || raft.is_leadership_transferred {
+            return None;
+        }
+        (status.leader_since()? + 3 * election_timeout / 2).checked_duration_since(now)
     }
 
     /// Lists all leases. On the leader, the lease that expires next is the first. The caller needs permission to read
