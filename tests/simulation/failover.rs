@@ -1,8 +1,9 @@
 //! The loss of a leader, and the check that clients of the other members get no errors.
 
-use actd_store::apply::Error;
+use actd_store::{apply::Error, request::Request};
 
 use super::{
+    client::Operation,
     plan::{Fault, Focus, LeaderLoss, REQUEST_TIMEOUT, SECOND},
     world::{Answer, Event, OpId, World},
 };
@@ -22,8 +23,13 @@ impl World {
             LeaderLoss::Pause => Fault::Pause { member, duration },
             LeaderLoss::Partition => {
                 // A shorter partition could lose proposals without a change of the leader.
+                let duration = 5 * SECOND / 2;
+                if self.now + duration > self.plan.faults_end {
+                    // The end of all faults shortens this one, so clients of any member may notice it.
+                    self.lost_leaders.extend((0..count).map(|m| (m, self.now)));
+                }
                 let links = (0..count).flat_map(|m| [(m, member), (member, m)]).collect();
-                Fault::Partition { links, duration: 5 * SECOND / 2 }
+                Fault::Partition { links, duration }
             }
             LeaderLoss::Stop => Fault::Stop { member },
             LeaderLoss::Transfer => return self.inject_fault(Fault::Transfer { to: (member + 1) % count }),
@@ -47,6 +53,7 @@ impl World {
         if self.plan.focus != Focus::Failover || was_lost {
             return;
         }
+        let has_no_timeout = matches!(&self.ops[op].kind, Operation::Write(Request::Compaction(c)) if c.physical);
         let has_failed = match answer {
             Answer::Outcome(Err(e)) | Answer::Range(Err(e)) => {
                 use Error::{Compacted, FutureRev, KeyNotFound, LeaseExists, LeaseNotFound};
@@ -54,7 +61,7 @@ impl World {
             }
             Answer::Renewed(Err(_)) => true,
             // Some clients have deadlines that are shorter than an election.
-            Answer::Broken => self.now - start >= REQUEST_TIMEOUT,
+            Answer::Broken => self.now - start >= REQUEST_TIMEOUT && !has_no_timeout,
             _ => false,
         };
         assert!(!has_failed, "operation {op} at m{m} fails although only the leader was lost: {answer:?}");
