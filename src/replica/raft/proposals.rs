@@ -222,7 +222,7 @@ impl Proposals {
         self.has_queued() || !self.forwarded.is_empty()
     }
 
-    /// Whether one of these is a membership change.
+    /// Whether a membership change waits to be passed to raft-rs.
     pub(crate) fn has_waiting_change(&self) -> bool {
         self.queued.iter().any(|proposal| proposal.is_conf_change)
             || self.forwarded.entries().any(|entry| entry.entry_type != rs::EntryType::EntryNormal)

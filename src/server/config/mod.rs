@@ -73,7 +73,7 @@ with_empty! {
         pub snapshot_catchup_entries: u64,
         pub heartbeat_interval_ms: u64,
         pub election_timeout_ms: u64,
-        /// Whether the operator has set one of these two. A silent leader is then never replaced early.
+        /// Whether the operator has set the heartbeat interval or the election timeout. A silent leader is then never replaced early.
         pub timing_is_set: bool,
         pub initial_election_tick_advance: bool,
         pub listen_peer_urls: Vec<Url>,
