@@ -24,7 +24,7 @@ pub enum ParsedCommandLine {
     Run(Run),
 }
 
-/// Parses a command line. `args` does not include the name of the program. `variables` are those of the environment.
+/// Parses a command line. `args` does not include the name of the program. `variables` are the environment variables.
 pub fn parse(
     root: &'static Command,
     args: &[OsString],

@@ -1,4 +1,4 @@
-//! What all parts of actd are made of. It knows nothing about keys, raft or flags.
+//! The building blocks of all parts of actd. This crate knows nothing about keys, raft or flags.
 //!
 //! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here.
 //! - [`disk`]: the file system behind a trait, a simulated disk, and the atomic replacement of a file.

@@ -257,7 +257,7 @@ mod tests {
                 exchange.start_and_complete(client.pub_key()).expect("a shared secret");
             }
         });
-        // The timer alone would need many seconds to hit one of those instructions.
+        // Send extra signals: the timer alone would need many seconds to hit an instruction with a wrong unwind table.
         while !worker.is_finished() {
             // SAFETY: the thread has not been joined, so its id is valid.
             unsafe { libc::pthread_kill(std::os::unix::thread::JoinHandleExt::as_pthread_t(&worker), libc::SIGPROF) };

@@ -42,7 +42,7 @@ use actd_replica::backup::{
 use actd_store::apply::View;
 use arc_swap::ArcSwap;
 
-/// What the other parts of a member know about the backup.
+/// The settings and the status of the backup, for the other parts of a member.
 #[derive(Default)]
 pub struct BackupState {
     /// Empty if there is no continuous backup.
@@ -54,7 +54,7 @@ pub struct BackupState {
     pub status: ArcSwap<Status>,
 }
 
-/// What the actor `backup` publishes.
+/// The status that the actor `backup` publishes.
 #[derive(Default)]
 pub struct Status {
     pub state: ShipperState,
@@ -64,7 +64,7 @@ pub struct Status {
     pub rival: Option<catalog::SeriesId>,
 }
 
-/// What the two actors read of their member. Nothing here waits.
+/// Lets the two actors of the backup read the state of their member. No method blocks.
 pub trait Host: Send + Unpin {
     fn rank(&self) -> shipper::Rank;
     /// Returns the connected members.

@@ -25,7 +25,7 @@ pub struct Rank {
     pub member_id: u64,
 }
 
-/// What is known about this member and the others at one moment.
+/// The state of this member and the others at one moment.
 #[derive(Clone, Debug)]
 pub struct Observation {
     /// Time since the start of the process.

@@ -13,7 +13,7 @@ use actd_replica::backup::{
     settings::KeepRule,
 };
 
-/// What must be known about a series. Its changes are too many to list them each time.
+/// A summary of a series, because it has too many changes to list them each time.
 pub(crate) struct SeriesSummary {
     /// From old to new.
     pub bases: Vec<Object>,

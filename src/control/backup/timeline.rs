@@ -202,7 +202,7 @@ impl ClockState {
     }
 }
 
-/// What a member knows about itself at one moment.
+/// The clocks and the state of this member at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
     /// Time since the start of the process. Unlike `second`, it never jumps.

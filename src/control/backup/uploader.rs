@@ -52,7 +52,7 @@ const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
 /// Returns the version of the budgets and their JSON, unless their version is the given one.
 pub type BudgetsReader = Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>;
 
-/// What the uploader needs of its member.
+/// The settings and handles that the uploader needs.
 pub struct Wiring {
     pub target: Target,
     pub rule: KeepRule,
@@ -153,7 +153,7 @@ impl Uploader {
             end.to.index > own.index && (own.epoch == 0 || ancestry.lineage(end.to.epoch, end.to.index).contains(own))
         };
         if ends.iter().any(may_be_ahead) {
-            // Either another member is a little ahead, or this member has an old copy of the data.
+            // The backup is ahead of this member, which either lags a little or has an old copy of the data.
             if changes.is_last {
                 return Ok(Uploaded::default());
             }
@@ -505,7 +505,7 @@ impl Wiring {
     }
 }
 
-/// What the first records of an object tell the member that continues it.
+/// The values from the first records of an object. A member needs them to continue the series.
 #[derive(Default)]
 struct Head {
     row_hash: Option<u64>,

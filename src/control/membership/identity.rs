@@ -16,7 +16,7 @@ use actd_store::cluster::{
 
 use super::{Core, Effect, Message, State, core::EFFECT_TIMEOUT};
 
-/// What the leader of `term` has learned before it chooses an identity for a cluster without one.
+/// The reports that the leader of `term` collects before it chooses an identity for a cluster without one.
 #[derive(Default)]
 pub(super) struct Survey {
     term: u64,
@@ -107,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Takes the identity of the leader. If this member leads and knows nothing, takes that of another member, or begins a
+    /// Adopts the leader's identity. If this member leads and has none, it adopts another member's identity, or begins a
     /// survey.
     pub(super) fn find_identity(&mut self, turn: &mut Turn<Self>) {
         let own = self.wiring.identity.load_full();

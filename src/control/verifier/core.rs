@@ -207,7 +207,7 @@ impl Verifier {
     }
 
     fn judge_own_data(&mut self, own: &SlowHash, answers: &[VoterAnswer], turn: &mut Turn<Self>) {
-        // etcd does not tell at which entry it has a revision. If it is behind, it may lack data instead of entries.
+        // etcd reports no log index with its hash, so lost data looks like lag. Ignore an etcd member that is behind.
         let usable_hash = |answer: &VoterAnswer| {
             answer.hash.filter(|hash| !answer.runs_etcd || hash.revision >= self.asked_at_revision)
         };
@@ -315,7 +315,7 @@ impl Verifier {
     }
 }
 
-/// `ids` are those of the corrupt members, or 0 if it is unknown which member is corrupt.
+/// `ids` lists the corrupt members, or contains 0 if it is unknown which member is corrupt.
 fn raise_alarms(check: Check, ids: Vec<u64>, turn: &mut Turn<Verifier>) {
     for id in &ids {
         let member = if *id == 0 { "unknown".to_owned() } else { hex(*id) };

@@ -99,7 +99,7 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Opens the backup at `url`, the value of the flag `url_flag`. If it is empty, opens that of the running cluster.
+    /// Opens the backup at `url`, the value of the flag `url_flag`. If `url` is empty, opens the running cluster's backup.
     async fn open(call: &Call, url_flag: &str, url: &str, flags: &ReadFlags) -> Result<Self, Exit> {
         let url = match url {
             "" => url_of_cluster(call)
@@ -123,8 +123,8 @@ impl Backup {
         }
     }
 
-    /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are those of the
-    /// members to `/revision`.
+    /// Ignores the objects of other clusters from now on, unless the user has named a series. `answers` are the
+    /// responses of the members to `/revision`.
     pub(crate) fn retain_own(&mut self, answers: &[&RevisionAt]) -> Result<(), Exit> {
         if self.is_chosen {
             return Ok(());

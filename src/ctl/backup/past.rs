@@ -118,7 +118,7 @@ impl fmt::Display for Moment {
     }
 }
 
-/// What a member knows about a second.
+/// A member's answer to the question which revision was current at a given second.
 struct Answer {
     endpoint: String,
     body: RevisionAt,
@@ -495,7 +495,7 @@ pub(crate) fn is_confirmed() -> Result<bool, Exit> {
     Ok(["y", "yes"].contains(&&*answer.trim().to_lowercase()))
 }
 
-/// Writes each key only if it is still as it was shown. Counts the written keys, and collects the others.
+/// Writes each key unless it has changed since the preview. Counts the written keys, and collects the skipped ones.
 async fn write_all(
     client: &Client,
     mut rest: &[Difference],

@@ -27,7 +27,7 @@ use super::fair_queue::{FairQueue, Source};
 /// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of the
 /// queue.
 const WAITING_MAX: usize = 10_000;
-/// What a request costs its owner in addition to its size in bytes.
+/// The fixed cost that a request's owner is charged, in addition to its size in bytes.
 const REQUEST_COST: u64 = 4 << 10;
 
 #[derive(Clone, Debug)]
@@ -195,7 +195,7 @@ impl Gate {
     }
 
     fn assert_may_lock(&self) {
-        // A panic drops all permits on its way, and a second panic would abort the process.
+        // Unwinding drops permits, which locks the gate. A second panic at that point would abort the process.
         debug_assert!(MAY_LOCK.get() || thread::panicking(), "this thread must not lock the gate {}", self.0.name);
     }
 

@@ -1,6 +1,6 @@
 //! The inbox of an actor: a bounded data lane and a control lane.
 //!
-//! A sender queues its message, then wakes the actor with a `WakeUp`. While a wake-up is on its way, no second one is
+//! A sender queues its message, then wakes the actor with a `WakeUp`. While a wake-up is pending, no second one is
 //! sent, so a batch of messages needs only one wake-up. The control lane has few senders and is not bounded; the actor
 //! drains it first in every turn.
 //!
@@ -44,7 +44,7 @@ impl actix::Message for WakeUp {
 /// Wakes an actor. The actor's inbox and all senders to it share this struct.
 #[derive(Default)]
 pub(super) struct Waker {
-    /// True while a wake-up is on its way to the actor.
+    /// True while a wake-up is pending.
     pub scheduled: AtomicBool,
     /// The running actor. Empty until it has started.
     pub target: OnceLock<actix::Recipient<WakeUp>>,
@@ -58,7 +58,7 @@ impl Waker {
             return;
         }
         if let Some(target) = self.target.get() {
-            // `do_send` ignores the capacity of the mailbox. This is safe, because at most one wake-up is on its way.
+            // `do_send` ignores the capacity of the mailbox. This is safe, because at most one wake-up is pending.
             #[allow(clippy::disallowed_methods)]
             target.do_send(WakeUp);
         } else {

@@ -73,7 +73,7 @@ impl Rate {
     }
 }
 
-/// What the requests of an owner have cost since the owner was first seen.
+/// The total cost of an owner's requests since the owner was first seen.
 #[derive(Debug, Default)]
 pub struct Usage {
     pub requests: AtomicU64,

@@ -23,7 +23,7 @@ pub enum Thread {
     Rpc,
 }
 
-/// What limits the messages in an inbox.
+/// The kind of limit on the messages in an inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InboxLimit {
     /// The capacity of the inbox.

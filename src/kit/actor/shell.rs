@@ -27,7 +27,7 @@ use crate::sim;
 pub trait Actor: Sized + Unpin + 'static {
     type Message: Message;
     type Control: Send + 'static;
-    /// What the core can ask of its [`Environment`], see [`Turn::run`].
+    /// The operations that the core can request from its [`Environment`], see [`Turn::run`].
     type Effect: 'static;
 
     /// Number of effects that run at the same time. Further ones wait, and this time counts towards their timeout.
@@ -235,7 +235,7 @@ pub(super) struct Shell<A: Actor> {
 
 type EffectRunner<A> = Box<dyn Fn(<A as Actor>::Effect) -> LocalBoxFuture<'static, <A as Actor>::Message>>;
 
-/// What the shell does after a turn.
+/// The shell's next step after a turn.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterTurn {
     Stop,

@@ -132,7 +132,7 @@ pub fn observe_thread(registry: &Registry, name: &str) {
     measure_thread(registry, name);
 }
 
-/// Like [`observe_thread`], but the thread keeps its name in the system. That of the main thread is the name of the process.
+/// Like [`observe_thread`], but does not rename the thread. Renaming the main thread would rename the process.
 pub fn measure_thread(registry: &Registry, name: &str) {
     let (runtime, delays) = (Handle::current(), Arc::new(AtomicHistogram::new(DELAY_BUCKETS)));
     registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });

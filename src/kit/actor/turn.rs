@@ -1,4 +1,4 @@
-//! What a core can ask of its shell: timers, notices and effects. A core never waits. Each request ends in a message.
+//! The requests of a core to its shell: timers, notices and effects. A core never waits. Each request ends in a message.
 //!
 //! | request | on a server | in a simulation |
 //! |---|---|---|
@@ -29,7 +29,7 @@ pub struct Turn<A: Actor> {
     pub unix_time: Duration,
     /// The start of the clock that all actors share for their ticks.
     pub clock_start: Instant,
-    /// What the core has asked for in this turn. Unit tests of a core read this.
+    /// The requests that the core has made in this turn. Unit tests of a core read this.
     pub requests: Vec<Request<A>>,
 }
 
@@ -43,7 +43,7 @@ pub enum Request<A: Actor> {
     },
 }
 
-/// What a timer or notice waits for.
+/// The event that a timer or notice waits for.
 pub enum Event {
     Delay(Duration),
     /// The next multiple of this period.

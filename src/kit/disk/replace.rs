@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_failed_step_leaves_a_complete_file() {
-        // The second sync is that of the directory, after the rename.
+        // The second sync is for the directory, after the rename.
         let steps = [
             (Fault::Create, 1, OLD),
             (Fault::Write, 1, OLD),

@@ -406,7 +406,7 @@ impl Series {
     }
 }
 
-/// What must be read to get a state.
+/// The objects that must be read to restore a state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// A base, and the changes after it.

@@ -88,7 +88,7 @@ pub fn parse_seconds(text: &str) -> Option<u64> {
     Some(u64::from(number.parse::<u32>().ok()?) * unit)
 }
 
-/// What a member tells the others about its part in the backup.
+/// A member's role in the backup, which it reports to the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ShipperState {

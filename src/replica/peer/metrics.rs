@@ -68,7 +68,7 @@ pub struct PeerMetrics {
     pub report: Mutex<MemberReport>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Mutex<Option<String>>,
-    /// What the member says in its probes.
+    /// Whether the member reports in its probes that its peer URLs do not lead to it.
     pub wrong_address: WrongAddress,
     /// Grows while a snapshot for the member is prepared or sent.
     pub snapshot_steps: AtomicU64,

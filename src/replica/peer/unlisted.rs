@@ -25,7 +25,7 @@ const UNANSWERED_FETCHES_MAX: u32 = 60;
 
 impl Transport {
     /// Returns whether the member `id` may send requests. If it is unknown, starts to look for it in the lists of other
-    /// members. `headers` are those of its request.
+    /// members. `headers` come from the sender's request.
     pub(super) fn accepts_sender(self: &Arc<Self>, id: u64, headers: &HeaderMap) -> bool {
         if self.peer(id).is_some() {
             return true;

@@ -175,8 +175,8 @@ impl TransportState {
         }
     }
 
-    /// Returns whether the word of the member `id` can end this process. Only members in the list are trusted, unless this
-    /// member has no list yet.
+    /// Returns whether a message from the member `id` may end this process. Only members in the list are trusted,
+    /// unless this member has no list yet.
     pub(crate) fn trusts(&self, id: u64) -> bool {
         self.events.is_listed(id) || !self.events.is_listed(self.member_id)
     }

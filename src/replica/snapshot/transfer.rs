@@ -46,7 +46,7 @@ use crate::{
     raft::{self, InstallSnapshot, RaftSender},
 };
 
-/// A database on its way to another member.
+/// A database that is being sent to another member.
 pub struct Database {
     /// Number of bytes. `None` if the other member has not declared it, which is the case for etcd.
     pub length: Option<u64>,

@@ -288,8 +288,8 @@ impl PieceMemory {
         if self.0.is_some() { PIECE_BYTES } else { SMALL_PIECE_BYTES }
     }
 
-    /// Reduces the memory permit to the size of the piece. Both permits are held until the returned bytes are dropped. A
-    /// small piece needs neither of them.
+    /// Reduces the memory permit to the size of the piece. This permit and `list_permit` are held until the returned
+    /// bytes are dropped. A small piece needs neither of them.
     fn attach_to(self, piece: BytesMut, list_permit: Permit) -> Bytes {
         let bytes = piece.freeze();
         match self.0 {
@@ -326,7 +326,7 @@ impl RangeReader {
             .map_err(to_status)
     }
 
-    /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and that of the gate `lists`.
+    /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and a permit of the gate `lists`.
     async fn next(&mut self, keys: usize) -> Result<(RangeResponse, PieceMemory, Permit), Status> {
         let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, PIECE_BYTES).await?;
         let replica = self.replica.clone();

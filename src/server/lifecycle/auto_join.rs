@@ -54,8 +54,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Limit on the URLs in [`FirstStartFile`]. Anybody who reaches the peer port can add one.
 const KNOWN_URLS_MAX: usize = 64;
 
-/// What a member without data must not forget. The file is beside the directory `member`, so that it stays when the data of a
-/// removed member is moved aside.
+/// The state that a member without data keeps across restarts. The file is beside the directory `member`, so that it
+/// stays when the data of a removed member is moved aside.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FirstStartFile {
     /// Proves that this data directory has taken part in the creation of a cluster.

@@ -27,7 +27,7 @@ use actd_store::{
 use super::{data::OpenedData, wiring};
 use crate::{config::Config, node::Handles};
 
-/// What the actors need in addition to the configuration, the handles and the opened data.
+/// The inputs of the actors, besides the configuration, the handles and the opened data.
 pub(crate) struct Pipeline {
     pub answer_queues: AnswerQueues,
     pub identity: OwnIdentity,

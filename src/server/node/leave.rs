@@ -96,7 +96,8 @@ impl Membership {
             }
             // A transfer fails after one election timeout. Writes go on during the second one.
             self.hand_over_within(2 * settings.election_timeout).await;
-            // etcd members do not repeat writes that are on their way to this one. It can pass them on only while it is a member.
+            // etcd members do not retry writes that are in flight to this member, which can forward them only until its
+            // removal.
             tokio::time::sleep(settings.election_timeout / 2).await;
             if self.replica.raft_status.read().is_leader {
                 return Err(Invalid::MemberLeads.into());

@@ -123,7 +123,7 @@ pub struct Handles {
     pub metrics: Metrics,
 }
 
-/// What a node needs besides the [`Handles`].
+/// The inputs of a node, besides the [`Handles`].
 pub struct Wiring {
     pub apply: ApplySender,
     /// The watch hub of each RPC runtime.

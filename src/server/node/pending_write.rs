@@ -15,7 +15,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{Caller, Error, Replica, audit};
 
-/// A request on its way into the log.
+/// A write request that has not been answered yet.
 pub(super) struct PendingWrite<'a> {
     replica: &'a Replica,
     caller: &'a Caller,
@@ -24,7 +24,7 @@ pub(super) struct PendingWrite<'a> {
     answer: Option<oneshot::Receiver<Outcome>>,
 }
 
-/// What must be known about a request when it is answered.
+/// The details of a request that are still needed when it is answered.
 #[derive(Default)]
 struct Notes {
     /// `None` if the request is not audited.

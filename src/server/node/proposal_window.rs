@@ -1,4 +1,4 @@
-//! Decides how many proposals are on their way at a time.
+//! Decides how many proposals are in flight at a time.
 //!
 //! At the gate `proposals`, owners take turns. Behind it, raft, the log and the applier work in arrival order, so each
 //! admitted proposal delays all later ones. The window is therefore small, and grows only as long as proposals do not
@@ -27,7 +27,7 @@ const ALONE_BYTES_PER_SLOT: usize = 8 << 10;
 const SHARED_BYTES: usize = 2 << 20;
 /// The member counts as shared for this number of samples after it has seen several owners.
 const SHARED_SAMPLES: u32 = 50;
-/// After this number of samples without an answer, the proposals on their way may be lost, for example with their leader.
+/// After this number of samples without an answer, the proposals in flight may be lost, for example with their leader.
 /// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
 const STALLED_SAMPLES: u32 = 3;
 const OVERDUE_SAMPLES: u32 = 100;
@@ -86,13 +86,13 @@ impl ProposalWindow {
     }
 }
 
-/// What has happened since the previous sample.
+/// The measurements since the previous sample.
 #[derive(Clone, Copy)]
 struct Sample {
     /// Whether proposals wait for admission.
     is_full: bool,
     has_several_owners: bool,
-    /// Number and size of the proposals on their way.
+    /// Number and size of the proposals in flight.
     used: (usize, usize),
     /// The average time from admission to answer. `None` if no proposal was answered.
     average_time: Option<Duration>,
@@ -173,7 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps the gate full for a minute. Each proposal takes `fixed_micros`, and `micros_each` for each one on its way.
+    /// Keeps the gate full for a minute. Each proposal takes `fixed_micros`, and `micros_each` for each one in flight.
     /// Returns the smallest and the largest window in the second half of this time.
     fn storm(window: &mut Window, has_several_owners: bool, fixed_micros: usize, micros_each: usize) -> (usize, usize) {
         let sample = |_| {

@@ -190,7 +190,7 @@ impl Replica {
             }
     }
 
-    /// Returns how those of `members` apply entries that are not this member.
+    /// Returns how each of `members` applies entries. Skips this member.
     pub(super) fn appliers<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<Applier> {
         let others = members.filter(|member| member.id != self.settings.member_id);
         learners::appliers(others, |id| match self.member_connections.report(id).learners_max {

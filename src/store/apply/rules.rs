@@ -6,7 +6,7 @@ use crate::{
     request::Request,
 };
 
-/// What a request needs before it may be executed.
+/// The conditions under which a request may be executed.
 pub(crate) struct Needs {
     /// Whether the user has the permission. While authentication is disabled, everything is allowed.
     pub permission: Result<(), auth::Error>,

@@ -1,9 +1,12 @@
 //! Decides how a member without data begins with `--initial-cluster-state=auto`: it creates a cluster, joins one, or waits.
 //! `server::auto_join` asks the others and passes their answers to [`FirstStart`], several times a second.
 //!
-//! **Creating** needs the [`Consent`] of all initial members. A member gives it only if nothing shows that the cluster exists
-//! already: no member with data answers, none that has called or was listed is missing, it has listened for callers long
-//! enough, and `--backup-url` has no backup.
+//! **Creating** needs the [`Consent`] of all initial members. A member consents only if it finds no sign of an existing
+//! cluster:
+//! - No member with data answers.
+//! - Every member answers that has called this one, or that a member with data has listed.
+//! - This member has waited so long that all members with data would have called it.
+//! - `--backup-url` contains no backup.
 //!
 //! **An initial id** belongs only to the data directory that has given its consent. Each directory has a random token, which
 //! is synced before it is sent, and deleted before the member first votes. The cluster remembers the tokens in
@@ -16,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Member, identity::Identity};
 
-/// The word of a member without data that it knows no reason against creating the cluster with this id.
+/// The agreement of a member without data to create the cluster with this id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consent {
     pub cluster_id: u64,
@@ -54,7 +57,7 @@ impl Answer {
     }
 }
 
-/// What `--backup-url` contains.
+/// The result of looking for a backup at `--backup-url`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backup {
     NotReadYet,
@@ -176,7 +179,7 @@ pub struct FirstStart {
 }
 
 impl FirstStart {
-    /// `token` is that of the data directory, and must be durable.
+    /// `token` is the data directory's token, and must be durable.
     pub fn new(token: u64) -> Self {
         Self { token, previous: None }
     }

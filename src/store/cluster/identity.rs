@@ -2,7 +2,7 @@
 //!
 //! etcd's ids are hashes of the configuration. So a cluster that is created again, restored or recovered has the ids of the
 //! earlier one, and raft would mix their logs. Each of them therefore has an [`Identity`] of its own. Members send it with
-//! every request and response, and refuse members with another one. What is missing is unknown, and never different.
+//! every request and response, and refuse members with another one. A missing value counts as unknown, never as different.
 //!
 //! **Where it comes from.**
 //! - The first entry in which a member publishes its name has a random request id. The initial members take it as the
@@ -103,7 +103,7 @@ impl Identity {
         reported.iter().all(is_unknown).then(|| Self { random, first_revision: 1, ..Self::default() })
     }
 
-    /// Returns whether a member with this identity takes over that of its leader.
+    /// Returns whether a member with this identity adopts its leader's identity.
     pub fn adopts(&self, leader: &Self) -> bool {
         self.random == 0 && leader.random != 0 && !self.differs_from(leader)
     }

@@ -9,7 +9,7 @@ use super::{Change, Member, Members};
 /// The default of `--max-learners`, and the fixed limit of etcd 3.4.
 const ETCD_LEARNERS_MAX: usize = 1;
 
-/// What is known about the way in which another member applies entries.
+/// How another member applies entries, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applier {
     /// It has reported that it understands marks. It applies entries without a mark with this limit.

@@ -96,7 +96,7 @@ pub struct Follower {
     pub stalled_ticks: u64,
 }
 
-/// What the leader knows about another member from their connection. The default says that nothing is known.
+/// The state of another member, as the leader sees it on their connection. The default means that nothing is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Connection {
     pub is_standby: bool,
@@ -119,7 +119,7 @@ struct Snapshots {
     /// The values of [`Connection`]: the failures at the first observation, and the progress at the last one.
     earlier_failures: u64,
     progress: u64,
-    /// [`Follower::stalled_ticks`] when a snapshot has last made progress.
+    /// The value that [`Follower::stalled_ticks`] had when a snapshot last made progress.
     progress_tick: Option<u64>,
 }
 
@@ -289,7 +289,8 @@ pub fn admit(
 /// A removed member asks at most this often why it was removed.
 const INQUIRY_ROUNDS_MAX: u32 = 3;
 
-/// What a removed member has heard about the reason. It asks all others, because some may run etcd or be behind.
+/// Collects the answers when a removed member asks why it was removed. It asks all others, because some may run etcd or
+/// be behind.
 #[derive(Debug, Default)]
 pub struct RemovalInquiry {
     rounds: u32,

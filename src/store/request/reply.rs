@@ -33,11 +33,11 @@ pub struct ReplySender<T = Response> {
     pub stages: Option<Arc<Stages>>,
     /// Whose request it is. `None` if it comes from the member itself.
     pub owner: Option<Owner>,
-    /// The applier sets this flag if the request changes keys. Only for requests whose response does not tell this.
+    /// The applier sets this flag if the request changes keys. Only for requests whose response does not show this.
     pub has_changed_keys: Option<Arc<AtomicBool>>,
 }
 
-/// A request on its way through raft and the applier.
+/// A request in flight through raft and the applier.
 #[derive(Debug)]
 pub struct Ticket {
     /// The request, so that the applier need not decode it from the log entry. `None` for a membership change, which
@@ -54,7 +54,7 @@ impl Ticket {
     }
 }
 
-/// An answer on its way to the runtime of its caller, with the channel on which the caller waits and its permit.
+/// An answer that is queued for the runtime of its caller, with the channel on which the caller waits and its permit.
 enum Delivery {
     RequestOutcome(oneshot::Sender<Outcome>, Outcome, Permit),
     /// Tells a linearizable read which log index must be applied before it may read.

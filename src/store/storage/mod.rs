@@ -42,7 +42,7 @@ pub use self::{
 };
 pub use crate::storage::fjall::files::journal::JournalRepair;
 
-/// What an operator must do if a store is damaged.
+/// The advice for the operator if a store is damaged.
 const REMEDY: &str = "Move the data directory away and add this member to its cluster again, or restore a backup";
 
 /// The buckets of etcd's database. In the bucket `Key`, the key of a row is a revision, and its value is an encoded

@@ -10,7 +10,7 @@ pub(crate) fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
 }
 
-/// What a user may do.
+/// The permissions of a user.
 #[derive(Debug)]
 pub(crate) struct Permissions {
     /// Whether the user has the role `root`, and so all permissions.

@@ -82,7 +82,7 @@ fn merge(
     Ok(merged?)
 }
 
-/// What merges need to know about the store. The two counters control when merges start and pause.
+/// The state of the store that merges read. The two counters control when merges start and pause.
 #[derive(Default)]
 pub(super) struct MergeControl {
     /// Number of commits. If it does not change, merges do not pause.
