@@ -26,6 +26,7 @@ use super::{
     codec::{Encoder, StreamKind},
     is_control, message_bytes,
     metrics::PeerMetrics,
+    wire::STREAM_IO_TIMEOUT,
 };
 
 /// Limit on the number of queued messages. Messages with entries and messages without entries have separate queues with
@@ -37,7 +38,7 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 /// Interval between heartbeats on the stream, which keep the connection open. It is a third of the read timeout of the
 /// other member.
-const LINK_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5_000 / 3);
+const LINK_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(STREAM_IO_TIMEOUT.as_millis() as u64 / 3);
 
 #[derive(Default)]
 struct QueueState {
