@@ -20,13 +20,15 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdmembersdown
           summary: "{{ $labels.job }}: Not all members are connected"
-          description: "Clients notice nothing while more than half of the members are connected. Start the missing members, or check the network between the peer ports. If a machine is lost, remove its member and add a new one."
+          description: "Clients notice nothing while more than half of the members are connected. Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first."
       - alert: etcdInsufficientMembers
         expr: sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1
         for: 3m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdinsufficientmembers
           summary: "{{ $labels.job }}: No quorum: too few members are connected"
           description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
       - alert: etcdNoLeader
@@ -34,6 +36,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdnoleader
           summary: "{{ $labels.instance }}: There is no leader"
           description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
       - alert: etcdHighNumberOfLeaderChanges
@@ -41,6 +44,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdhighnumberofleaderchanges
           summary: "{{ $labels.job }}: The leader changes often"
           description: "At each change, writes wait for up to two seconds. Check the disks, the CPUs and the network of the members that lost the leadership."
       - alert: etcdHighNumberOfFailedGRPCRequests
@@ -50,6 +54,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdhighnumberoffailedgrpcrequests
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} fail"
           description: The code of the errors is in grpc_server_handled_total. The server's log has the reason.
       - alert: etcdGRPCRequestsSlow
@@ -58,6 +63,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdgrpcrequestsslow
           summary: "1 % of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} take longer than {{ $value | humanizeDuration }}"
           description: Open the member's /dashboard. It names the part that requests wait for. Needs --metrics=extensive.
       - alert: etcdMemberCommunicationSlow
@@ -65,6 +71,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdmembercommunicationslow
           summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} to member {{ $labels.To }} and back"
           description: Check the network between the two machines. Members should be within a few milliseconds of each other.
       - alert: etcdHighNumberOfFailedProposals
@@ -72,6 +79,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdhighnumberoffailedproposals
           summary: "{{ $value | printf \"%.0f\" }} proposals a second fail on {{ $labels.instance }}"
           description: The cluster often has no leader, or it is overloaded. Look for changes of the leader first.
       - alert: etcdHighFsyncDurations
@@ -79,6 +87,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdhighfsyncdurations
           summary: "{{ $labels.instance }}: The disk is slow"
           description: "Every write through this member waits for it. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
       - alert: etcdHighCommitDurations
@@ -86,6 +95,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdhighcommitdurations
           summary: "Commits to the store of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: The disk is too slow for the amount of data that is written. Use a faster one, or write less.
       - alert: etcdDatabaseQuotaLowSpace
@@ -93,6 +103,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcddatabasequotalowspace
           summary: "{{ $labels.instance }}: The store is almost full"
           description: "Clients notice nothing yet. When the quota is reached, puts fail. See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes."
       - alert: etcdExcessiveDatabaseGrowth
@@ -100,6 +111,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcdexcessivedatabasegrowth
           summary: "{{ $labels.instance }} reaches its quota within four hours"
           description: Find out who writes so much (the board overview shows requests by method), or turn on auto-compaction.
       - alert: etcdDatabaseHighFragmentationRatio
@@ -107,6 +119,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#etcddatabasehighfragmentationratio
           summary: "Only {{ $value | humanizePercentage }} of the data on {{ $labels.instance }} is in use"
           description: A compaction has not finished its clean-up. If this lasts, look for blocked commits on the board raft-and-wal.
 
@@ -117,6 +130,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdactorstuck
           summary: "{{ $labels.instance }}: The disk does not respond"
           description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - alert: actdActorPaused
@@ -124,6 +138,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdactorpaused
           summary: "{{ $labels.instance }}: An operator has paused an actor"
           description: "The work of this actor waits. Resume it on the dashboard, or with `actdctl actors set NAME state=running`."
       - alert: actdInboxFull
@@ -131,6 +146,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdinboxfull
           summary: "The inbox of {{ $labels.actor }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
       - alert: actdDifferentData
@@ -138,6 +154,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actddifferentdata
           summary: "Members of {{ $labels.job }} have different data at the same revision"
           description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
       - alert: actdWatchLag
@@ -145,6 +162,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdwatchlag
           summary: "A watcher on {{ $labels.instance }} has been behind for {{ $value | humanizeDuration }}"
           description: Its client reads too slowly or not at all. Events are not lost, unless a compaction removes them first.
       - alert: actdLeasesExpireLate
@@ -152,6 +170,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdleasesexpirelate
           summary: "Leases on {{ $labels.instance }} end {{ $value | humanizeDuration }} after they have expired"
           description: Locks of dead clients are held so much longer. The leader is overloaded; its /dashboard names the reason.
       - alert: actdStorageBlocksWrites
@@ -159,6 +178,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdstorageblockswrites
           summary: "Commits on {{ $labels.instance }} wait for the storage engine {{ $value | humanizePercentage }} of the time"
           description: The disk is too slow to merge the engine's files while so much is written. Use a faster disk, or write less.
       - alert: actdThreadStalls
@@ -166,6 +186,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdthreadstalls
           summary: "Requests on the thread {{ $labels.thread }} of {{ $labels.instance }} wait up to {{ $value | humanizeDuration }} for others"
           description: The machine has too little CPU, or clients send very large requests. Compare with process_cpu_seconds_total.
       - alert: actdClusterSplit
@@ -173,13 +194,15 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdclustersplit
           summary: "{{ $labels.instance }}: Two clusters with different data have the same ID"
-          description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. DISASTERS.md has the details."
+          description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. config/manual/disasters.md has the details."
       - alert: actdDifferentRevisions
         expr: actd_problem{problem="different_revisions"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actddifferentrevisions
           summary: "{{ $labels.instance }}: Members have different revisions after the same log entry"
           description: "Their data differs, so answers depend on the member that a client asks. Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members."
       - alert: actdWrongAddress
@@ -187,6 +210,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdwrongaddress
           summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
           description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
       - alert: actdEntriesLost
@@ -194,6 +218,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdentrieslost
           summary: "{{ $labels.instance }}: The cluster has lost committed log entries that a member still has"
           description: "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads. Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories."
       - alert: actdCorruptAlarm
@@ -201,6 +226,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdcorruptalarm
           summary: "{{ $labels.instance }}: The data of the members differs (alarm CORRUPT)"
           description: "All changes of keys and leases fail. Find the wrong member with `actdctl endpoint hashkv --cluster` and replace it. Then run `actdctl alarm disarm`."
       - alert: actdStoreFull
@@ -208,6 +234,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdstorefull
           summary: "{{ $labels.instance }}: The store is full (alarm NOSPACE)"
           description: "Puts fail. Reads and deletions work. See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes. Then run `actdctl alarm disarm`."
       - alert: actdSpaceAlarmLeft
@@ -215,6 +242,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdspacealarmleft
           summary: "{{ $labels.instance }}: The store has space again, but the alarm NOSPACE is still active"
           description: "Puts fail. Reads and deletions work. Run `actdctl alarm disarm`."
       - alert: actdMemberTrouble
@@ -222,6 +250,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdmembertrouble
           summary: "{{ $labels.instance }}: Another member has a problem"
           description: "If that member leads the cluster, clients of all members notice it. Look at the dashboard of that member, or run `actdctl doctor`."
       - alert: actdDisksFull
@@ -229,6 +258,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actddisksfull
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
           description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, or free space on these disks, or enlarge them. Writes then go on by themselves."
       - alert: actdStoreDamaged
@@ -236,13 +266,15 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdstoredamaged
           summary: "{{ $labels.instance }}: A file of the store is damaged"
-          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. Move the data directory away and add this member to its cluster again, or restore a backup."
+          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup."
       - alert: actdDiskFull
         expr: actd_problem{problem="disk_full"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actddiskfull
           summary: "{{ $labels.instance }}: The disk is almost full"
           description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, deleting keys does not free it: while all other voters work, delete keys and run `actdctl compaction now` there. Then stop this member, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdWritesPaused
@@ -250,6 +282,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdwritespaused
           summary: "{{ $labels.instance }}: An operator has paused an actor that all writes need"
           description: "Writes wait, and fail after their timeout. Resume it on the dashboard, or with `actdctl actors set NAME state=running`."
       - alert: actdCertificateExpired
@@ -257,6 +290,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
+          runbook_url: config/manual/runbook.md#actdcertificateexpired
           summary: "{{ $labels.instance }}: A TLS certificate has expired"
           description: "Clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
       - alert: actdSlowRequests
@@ -264,6 +298,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
           description: "Requests wait longer than usual. The dashboard and `actdctl top` show which part they wait for, and why."
       - alert: actdPrefixFull
@@ -271,6 +306,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdprefixfull
           summary: "{{ $labels.instance }}: A prefix has reached its budget"
           description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
       - alert: actdVoterMissing
@@ -278,6 +314,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdvotermissing
           summary: "{{ $labels.instance }}: The cluster has fewer voters than it should have"
           description: "Clients notice nothing, but the cluster survives fewer failures. Start a new member with --standby. It votes as soon as it has all data."
       - alert: actdMemberBehind
@@ -285,6 +322,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdmemberbehind
           summary: "{{ $labels.instance }}: A member is behind the others"
           description: "Serializable reads and watches on this member are late. If another member fails, writes may wait for it. Compare its disk, CPU and network with those of the other members."
       - alert: actdMemberDiskFull
@@ -292,6 +330,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdmemberdiskfull
           summary: "{{ $labels.instance }}: The disk of another member is almost full"
           description: "That member refuses writes. The other members work. Free space on the disk of that member, or enlarge it."
       - alert: actdDiskFills
@@ -299,6 +338,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actddiskfills
           summary: "{{ $labels.instance }}: The disk has little space left"
           description: "Clients notice nothing yet. When it is almost full, this member refuses writes. Free space on this disk, or enlarge it."
       - alert: actdBackupLate
@@ -306,6 +346,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdbackuplate
           summary: "{{ $labels.instance }}: The continuous backup is late"
           description: "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too. Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself."
       - alert: actdBackupShared
@@ -313,6 +354,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdbackupshared
           summary: "{{ $labels.instance }}: Another cluster writes to the same backup"
           description: "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant. Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it."
       - alert: actdBackupSettingsDiffer
@@ -320,6 +362,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdbackupsettingsdiffer
           summary: "{{ $labels.instance }}: The members have different settings for the continuous backup"
           description: "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key. Start all members with the same --backup-url and the same key in --backup-key-file."
       - alert: actdRequestsRefused
@@ -327,6 +370,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdrequestsrefused
           summary: "{{ $labels.instance }}: Requests of clients are refused"
           description: "These clients get errors. The log and the error of the client have the reason."
       - alert: actdCertificateExpires
@@ -334,6 +378,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actdcertificateexpires
           summary: "{{ $labels.instance }}: A TLS certificate expires within 30 days"
           description: "Clients notice nothing yet. Afterwards, clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
       - alert: actdDifferentReleases
@@ -341,5 +386,6 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
+          runbook_url: config/manual/runbook.md#actddifferentreleases
           summary: "{{ $labels.instance }}: Members run different releases of actd"
           description: "Clients notice nothing. But do not run a cluster like this for long. Update the other members, too."

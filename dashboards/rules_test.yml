@@ -26,6 +26,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: actd}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#etcdinsufficientmembers
               summary: "actd: No quorum: too few members are connected"
               description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
       - eval_time: 5m
@@ -33,6 +34,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: actd, instance: a}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#etcdnoleader
               summary: "a: There is no leader"
               description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
   - name: an actor that hangs while its inbox fills up
@@ -47,6 +49,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: actd, instance: a, actor: wal}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#actdactorstuck
               summary: "a: The disk does not respond"
               description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - eval_time: 10m
@@ -54,6 +57,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: actd, instance: a, actor: wal}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#actdinboxfull
               summary: The inbox of wal on a is 100% full
               description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
   - name: a problem that a member has found
@@ -66,6 +70,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: actd, instance: a, problem: disk_full}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#actddiskfull
               summary: "a: The disk is almost full"
               description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, deleting keys does not free it: while all other voters work, delete keys and run `actdctl compaction now` there. Then stop this member, empty its data directory, and start it with --initial-cluster-state=auto."
   - name: a member whose data differs from that of the others
@@ -79,5 +84,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: actd}
             exp_annotations:
+              runbook_url: config/manual/runbook.md#actddifferentdata
               summary: Members of actd have different data at the same revision
               description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.

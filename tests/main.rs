@@ -10,6 +10,7 @@ mod config;
 mod differential;
 mod http;
 mod long_lists;
+mod manual;
 mod packages;
 mod prometheus;
 mod recovery;

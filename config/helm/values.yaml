@@ -142,6 +142,8 @@ metrics:
     # Create the recording rules and alerts. One release is enough for all clusters.
     enabled: false
     labels: {}
+    # Address at which your team reads the files of actd's repository. Each alert then links its entry in the runbook there.
+    repositoryUrl: ""
   dashboards:
     # Create ConfigMaps with the dashboards, for Grafana's sidecar. One release is enough for all clusters.
     enabled: false

@@ -149,6 +149,9 @@ fn values_select_the_objects() {
     find(&monitored, "ServiceMonitor", "db-actd");
     let rules = &find(&monitored, "PrometheusRule", "db-actd")["spec"]["groups"];
     assert!(rules.as_array().is_some_and(|groups| groups.len() > 1), "{rules}");
+    let linked = chart.render("metrics.prometheusRule.enabled=true,metrics.prometheusRule.repositoryUrl=https://a/b/");
+    let rules = find(&linked, "PrometheusRule", "db-actd").to_string();
+    assert!(rules.contains(r#""runbook_url":"https://a/b/config/manual/runbook.md#etcdnoleader""#), "{rules}");
     let dashboards = find(&monitored, "ConfigMap", "db-actd-dashboards")["data"].as_object().unwrap();
     for (name, text) in dashboards {
         serde_json::from_str::<Value>(text.as_str().unwrap()).unwrap_or_else(|e| panic!("{name}: {e}"));

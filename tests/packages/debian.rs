@@ -147,6 +147,7 @@ fn package_is_reproducible_and_complete() {
         "../bin/etcdutl",
         "../lib/systemd/system/actd.service",
         "doc/actd/changelog.gz",
+        "doc/actd/manual/README.md",
         "zsh/vendor-completions/_etcdctl",
         "fish/vendor_completions.d/etcdctl.fish",
     ] {

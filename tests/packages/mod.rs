@@ -5,7 +5,6 @@
 mod chart;
 mod container;
 mod debian;
-mod disasters;
 mod image;
 mod kubernetes;
 mod readme;

@@ -45,7 +45,7 @@ fn commands(readme: &str) -> String {
 #[test]
 #[ignore = "needs root"]
 fn all_commands_of_the_readme_work() {
-    // The commands use fixed ports and end processes by name, so they get a network and process ids of their own.
+    // The commands use fixed ports and leave a server running, so they get a network and process ids of their own.
     let isolated = || {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -56,7 +56,9 @@ fn all_commands_of_the_readme_work() {
         "`unshare` cannot create namespaces"
     );
     let commands = commands(include_str!("../../README.md"));
-    assert!(commands.lines().count() > 50, "the commands are not found:\n{commands}");
+    for command in ["cargo run --release", "actdctl blame", "actdctl limit", "cargo test"] {
+        assert!(commands.contains(command), "{command} is not among the commands:\n{commands}");
+    }
     let dir = tempfile::tempdir().expect("create a directory");
     let script = |name: &str, body: &str| {
         let path = dir.path().join(name);
@@ -94,12 +96,11 @@ fn all_commands_of_the_readme_work() {
     let log = |name: &str| fs::read(Path::new(dir.path()).join(name)).map(|text| tail(&text)).unwrap_or_default();
     assert!(
         run.status.success(),
-        "{}\n--- errors and commands ---\n{}\n--- output ---\n{}\n--- actd.log ---\n{}\n--- m3.log ---\n{}",
+        "{}\n--- errors and commands ---\n{}\n--- output ---\n{}\n--- actd.log ---\n{}",
         run.status,
         tail(&run.stderr),
         tail(&run.stdout),
-        log("actd.log"),
-        log("m3.log")
+        log("actd.log")
     );
     println!("replaced:\n{}", fs::read_to_string(replaced).expect("the list of replaced commands"));
 }

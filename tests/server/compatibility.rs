@@ -1,14 +1,11 @@
-//! Generates the section of the README that compares `actd` with etcd, and checks that it is up to date. The sources
+//! Generates the page of the manual that compares `actd` with etcd, and checks that it is up to date. The sources
 //! are the tables of etcd's RPCs and flags, the flags without effect in `src/config`, and `data/differences.tsv`, which
 //! contains the other differences and their reasons. Also checks that `actd` serves all RPCs and endpoints of etcd
-//! except those that the section lists as missing.
-//!
-//! `UPDATE_EXPECTED=1 cargo test --test integration readme` writes the section to the README.
+//! except those that the page lists as missing.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fmt::Write as _,
-    fs,
     io::{Read, Write as _},
     net::TcpStream,
     time::Duration,
@@ -22,9 +19,6 @@ use common::{
     raw::{self, RawCodec},
 };
 use tonic::{Code, Request, client::Grpc};
-
-const SECTION_BEGIN: &str = "<!-- made by tests/server/compatibility.rs: begin -->\n";
-const SECTION_END: &str = "<!-- made by tests/server/compatibility.rs: end -->";
 
 /// etcd's endpoints on the client port. A path that ends with a slash stands for all paths below it.
 const CLIENT_ENDPOINTS: [&str; 10] = [
@@ -53,7 +47,7 @@ const PEER_ENDPOINTS: [&str; 10] = [
     "/downgrade/enabled",
 ];
 
-/// A row of the table in the README: a difference between `actd` and etcd, and its reason.
+/// A row of the table in the page: a difference between `actd` and etcd, and its reason.
 struct Difference {
     names: Vec<String>,
     rating: String,
@@ -180,7 +174,7 @@ fn compare_endpoints(rows: &[Difference]) -> String {
     let differs = |path: &&&str| rows.iter().any(|row| row.lists_name(path));
     assert!(
         !PEER_ENDPOINTS.iter().any(|path| differs(&path)),
-        "the README says that all endpoints for members are the same"
+        "the page says that all endpoints for members are the same"
     );
     let same: Vec<_> = CLIENT_ENDPOINTS.iter().filter(|path| !differs(path)).map(|path| format!("`{path}`")).collect();
     format!(
@@ -190,7 +184,7 @@ fn compare_endpoints(rows: &[Difference]) -> String {
     )
 }
 
-fn readme_section() -> String {
+fn comparison() -> String {
     let rows = add_flags_without_effect(listed_differences());
     for row in &rows {
         assert!(!row.reason.is_empty(), "{:?} has an effect, but data/differences.tsv gives no reason", row.names);
@@ -212,26 +206,8 @@ fn readme_section() -> String {
 }
 
 #[test]
-fn the_readme_lists_all_differences() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
-    let readme = fs::read_to_string(path).expect("read the README");
-    let (before, rest) = readme.split_once(SECTION_BEGIN).expect("the mark where the section begins");
-    let (current, after) = rest.split_once(SECTION_END).expect("the mark where the section ends");
-    let readme_section = readme_section();
-    if current == readme_section {
-        return;
-    }
-    if std::env::var_os("UPDATE_EXPECTED").is_some() {
-        return fs::write(path, [before, SECTION_BEGIN, &readme_section, SECTION_END, after].concat())
-            .expect("write the README");
-    }
-    let (old, new): (BTreeSet<_>, BTreeSet<_>) = (current.lines().collect(), readme_section.lines().collect());
-    panic!(
-        "the README differs from the tables. To update it, run: UPDATE_EXPECTED=1 cargo test --test integration readme\n\
-         only in the README: {:#?}\nonly in the tables: {:#?}",
-        old.difference(&new).collect::<Vec<_>>(),
-        new.difference(&old).collect::<Vec<_>>()
-    );
+fn difference_reference_is_current() {
+    crate::manual::check_generated("differences.md", &comparison());
 }
 
 #[test]

@@ -62,14 +62,14 @@ const MISSING_METRICS: &[(&str, &[&str])] = &[
 ];
 
 #[derive(Debug, Default)]
-struct MetricFamily {
-    kind: String,
-    labels: BTreeSet<String>,
+pub(crate) struct MetricFamily {
+    pub kind: String,
+    pub labels: BTreeSet<String>,
     buckets: Vec<f64>,
 }
 
 /// Parses the metrics into families, with the labels and buckets of their samples.
-fn parse_families(text: &str) -> BTreeMap<String, MetricFamily> {
+pub(crate) fn parse_families(text: &str) -> BTreeMap<String, MetricFamily> {
     let mut families: BTreeMap<String, MetricFamily> = BTreeMap::new();
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -304,38 +304,4 @@ async fn metrics_match_the_table() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-}
-
-const BEGIN: &str = "<!-- made by tests/server/metrics_table.rs: begin -->\n";
-const END: &str = "<!-- made by tests/server/metrics_table.rs: end -->";
-
-/// Run `UPDATE_EXPECTED=1 cargo test --test integration our_own_metrics` to write the table to `dashboards/README.md`.
-#[test]
-fn our_own_metrics_are_documented() {
-    let program = common::server_under_test();
-    let server = Server::start(Path::new(&program), &[]);
-    common::calls::block_on(async { Client::connect(&server).await.set("k", "v").await });
-    let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
-    let mut table = "\n| metric | meaning |\n|---|---|\n".to_owned();
-    for help in text.lines().filter_map(|line| line.strip_prefix("# HELP actd_")) {
-        let (name, meaning) = help.split_once(' ').expect("a help text");
-        table += &format!("| `actd_{name}` | {meaning} |\n");
-    }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards/README.md");
-    let page = std::fs::read_to_string(&path).expect("read the page");
-    let (before, rest) = page.split_once(BEGIN).expect("the page has the begin of the table");
-    let (found, after) = rest.split_once(END).expect("the page has the end of the table");
-    if std::env::var_os("UPDATE_EXPECTED").is_some() {
-        return std::fs::write(path, format!("{before}{BEGIN}{table}{END}{after}")).expect("write the page");
-    }
-    // These metrics do not always exist, so the comparison ignores them.
-    let is_compared = |line: &&str| {
-        ["actd_bottleneck", "actd_lease_expiry_delay", "actd_problem"].iter().all(|name| !line.contains(name))
-    };
-    let lines = |text: &str| text.lines().filter(is_compared).map(str::to_owned).collect::<Vec<_>>();
-    assert_eq!(
-        lines(found),
-        lines(&table),
-        "to update the page, run: UPDATE_EXPECTED=1 cargo test --test integration our_own_metrics"
-    );
 }

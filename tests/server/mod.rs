@@ -12,7 +12,7 @@ mod ctl;
 mod du;
 mod etcd_wal;
 mod lock_election;
-mod metrics_table;
+pub(crate) mod metrics_table;
 mod migration;
 mod operator_output;
 mod owners;

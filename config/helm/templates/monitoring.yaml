@@ -33,7 +33,11 @@ metadata:
     {{- include "actd.labels" $ | nindent 4 }}
     {{- with .labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- $.Files.Get "dashboards/rules.yml" | nindent 2 }}
+  {{- $rules := $.Files.Get "dashboards/rules.yml" }}
+  {{- with .repositoryUrl }}
+  {{- $rules = replace "runbook_url: " (printf "runbook_url: %s/" (trimSuffix "/" .)) $rules }}
+  {{- end }}
+  {{- $rules | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- with .Values.metrics.dashboards }}

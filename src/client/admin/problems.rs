@@ -80,7 +80,7 @@ problems! {
     CLUSTER_SPLIT, Critical, "cluster_split", "actdClusterSplit",
         "Two clusters with different data have the same ID",
         "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
-        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. DISASTERS.md has the details.";
+        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. config/manual/disasters.md has the details.";
     ENTRIES_LOST, Critical, "entries_lost", "actdEntriesLost",
         "The cluster has lost committed log entries that a member still has",
         "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",
@@ -128,7 +128,7 @@ problems! {
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         "A file of the store is damaged",
         "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
-        "Check the disk. Move the data directory away and add this member to its cluster again, or restore a backup.";
+        "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout.",
@@ -152,7 +152,7 @@ problems! {
     MEMBER_AWAY, Warning, "member_away", "etcdMembersDown",
         "Not all members are connected",
         "Clients notice nothing while more than half of the members are connected.",
-        "Start the missing members, or check the network between the peer ports. If a machine is lost, remove its member and add a new one.";
+        "Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first.";
     VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
         "The cluster has fewer voters than it should have",
         "Clients notice nothing, but the cluster survives fewer failures.",

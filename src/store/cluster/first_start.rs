@@ -130,8 +130,8 @@ pub enum Wait {
     )]
     NoQuorum(String),
     #[error(
-        "two different clusters run at {0} and at {1}; stop the members of the one that you give up, as DISASTERS.md \
-         describes"
+        "two different clusters run at {0} and at {1}; stop the members of the one that you give up, as \
+         config/manual/disasters.md describes"
     )]
     TwoClusters(String, String),
 }

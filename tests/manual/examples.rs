@@ -1,14 +1,14 @@
-//! Runs the commands of `config/DISASTERS.md` as they stand there, and compares what they print.
+//! Runs the examples of the manual as they stand there, and compares what they print.
 //!
-//! The first section of the page starts a cluster. Each further section is an entry, which runs after the first section, in a
-//! shell and a directory of its own. To add an entry, append a section to the page.
+//! A section of a page is an example if it has a block that is marked as `console`. Each example runs after the commands of
+//! `examples.md`, which start a cluster, in a shell and a directory of its own.
 //!
 //! * A block that is marked as `sh` must succeed. Its output is ignored.
 //! * In a block that is marked as `console`, a line that begins with `$ ` is a command, and the lines below it are its whole
 //!   output, including errors. A command without such lines must succeed and print nothing.
 //! * In the output, `…` stands for any text within a line. A line with only `…` stands for any number of lines.
 //!
-//! `DISASTER=quorum` runs only the entries that have this word in their title.
+//! `EXAMPLE=quorum` runs only the examples that have this word in their title or in the name of their page.
 
 use std::{
     fs,
@@ -17,9 +17,10 @@ use std::{
     sync::Mutex,
 };
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config/DISASTERS.md");
-/// The entries mostly wait, so several run at the same time.
-const ENTRIES_AT_ONCE: usize = 3;
+use super::{pages, read_page};
+
+/// The examples mostly wait, so several run at the same time.
+const EXAMPLES_AT_ONCE: usize = 3;
 
 struct Step<'a> {
     command: &'a str,
@@ -40,6 +41,7 @@ fn steps(section: &str) -> Vec<Step<'_>> {
                     }
                 }
             }
+            ("text" | "yaml" | "json", _) => {}
             (kind, _) => panic!("a block is marked as {kind:?}, so its commands would not run"),
         }
     }
@@ -60,12 +62,14 @@ fn output_matches(expected: &[&str], lines: &[&str]) -> bool {
     }
 }
 
-/// Returns a command that runs its arguments with a network and process ids of their own, because the page uses fixed ports.
+/// Returns a command that runs its arguments with a network and process ids of their own, because the manual uses fixed ports.
 /// All their processes end with the first one.
 fn isolated() -> Command {
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", "120", "unshare", "--user", "--map-root-user", "--net", "--pid", "--fork"]);
     command.args(["--kill-child", "--mount-proc"]).stdin(Stdio::null());
+    // With the default cost, it can take seconds to check a password on a busy machine, and logins time out.
+    command.env("ETCD_BCRYPT_COST", "4");
     command
 }
 
@@ -76,6 +80,7 @@ fn run(steps: &[Step]) -> Result<(), String> {
     fs::create_dir(&work_dir).expect("create a directory");
     symlink(common::actd(), test_dir.join("actd")).expect("create a link");
     symlink(common::actdctl(), test_dir.join("actdctl")).expect("create a link");
+    symlink(common::tool("etcd"), test_dir.join("etcd")).expect("create a link");
     let mut script = format!("ip link set lo up\nTEST={}\nPATH=$TEST:$PATH\n", test_dir.display());
     for (n, Step { command, output }) in steps.iter().enumerate() {
         let (begin, end) = if output.is_none() { ("set -e", "set +e") } else { ("", "") };
@@ -104,27 +109,34 @@ fn run(steps: &[Step]) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "needs root"]
-fn all_commands_for_disasters_print_what_the_page_says() {
+#[ignore = "needs root and etcd"]
+fn all_examples_print_what_the_manual_says() {
     assert!(
         isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()),
         "`unshare` cannot create namespaces"
     );
-    let page = fs::read_to_string(PAGE).expect("read the page");
-    let mut sections = page.split("\n## ").skip(1);
-    let cluster = sections.next().expect("the page begins with its cluster");
-    let title = |entry: &str| entry.lines().next().unwrap_or_default().to_owned();
-    let word = std::env::var("DISASTER").unwrap_or_default();
-    let entries: Vec<&str> = sections.filter(|entry| title(entry).contains(&word)).collect();
-    assert!(!entries.is_empty() && entries.iter().all(|entry| !steps(entry).is_empty()), "an entry has no commands");
-    let (entries, failures) = (Mutex::new(entries), Mutex::new(Vec::new()));
-    let next = || entries.lock().expect("no panic while locked").pop();
+    let (cluster, pages) = (read_page("examples.md"), pages());
+    let word = std::env::var("EXAMPLE").unwrap_or_default();
+    let mut examples = Vec::new();
+    for (name, page) in &pages {
+        for section in page.split("\n## ") {
+            let title = format!("{name}: {}", section.lines().next().unwrap_or_default());
+            let is_example = section.contains("```console");
+            assert!(is_example || name != "disasters.md" || section.starts_with('#'), "{title} has no commands");
+            if is_example && title.contains(&word) {
+                examples.push((title, section));
+            }
+        }
+    }
+    assert!(!examples.is_empty(), "there is no such example");
+    let (examples, failures) = (Mutex::new(examples), Mutex::new(Vec::new()));
+    let next = || examples.lock().expect("no panic while locked").pop();
     std::thread::scope(|scope| {
-        for _ in 0..ENTRIES_AT_ONCE {
+        for _ in 0..EXAMPLES_AT_ONCE {
             scope.spawn(|| {
-                while let Some(entry) = next() {
-                    let steps: Vec<Step> = steps(cluster).into_iter().chain(steps(entry)).collect();
-                    let failure = run(&steps).err().map(|failure| format!("{failure}\nin: {}", title(entry)));
+                while let Some((title, section)) = next() {
+                    let steps: Vec<Step> = steps(&cluster).into_iter().chain(steps(section)).collect();
+                    let failure = run(&steps).err().map(|failure| format!("{failure}\nin {title}"));
                     failures.lock().expect("no panic while locked").extend(failure);
                 }
             });
