@@ -31,9 +31,15 @@ pub struct MemberStatus {
     pub lag_entries: Option<u64>,
     pub revision: i64,
     pub store_bytes: u64,
+    /// The limit for `store_bytes`. `None` if there is none.
+    pub quota_bytes: Option<u64>,
     pub disk_free_bytes: Option<u64>,
     pub disk_sync_p99_seconds: Option<f64>,
     pub requests_per_second: Option<f64>,
+    /// Requests that the member could not serve. Normal errors, such as an unknown lease, do not count.
+    pub failed_per_second: Option<f64>,
+    pub read_p99_seconds: Option<f64>,
+    pub write_p99_seconds: Option<f64>,
     pub connections: usize,
     pub problems: Vec<Problem>,
     /// The last index of this member's log.

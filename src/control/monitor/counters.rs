@@ -27,6 +27,10 @@ pub struct EarlierCounters {
     /// For each stage of a write, the number of writes and their total time.
     pub stages: [(u64, Duration); STAGE_NAMES.len()],
     pub calls: u64,
+    pub failed_calls: u64,
+    /// The numbers of reads and of writes, by duration.
+    pub read_times: BucketCounts,
+    pub write_times: BucketCounts,
     /// The number of log syncs, by duration.
     pub log_syncs: BucketCounts,
     /// Index of the newest applied log entry.

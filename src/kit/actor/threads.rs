@@ -18,7 +18,7 @@ use super::Registry;
 use crate::metrics::AtomicHistogram;
 
 /// Bounds of the histogram buckets for the time that a task waits for its thread, in seconds.
-const DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+const DELAY_BUCKETS: &[f64] = &[0.002, 0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 3.0, 10.0];
 
 /// The unit of the times in `/proc`.
 const MILLIS_PER_TICK: u64 = 10;

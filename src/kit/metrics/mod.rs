@@ -21,8 +21,16 @@ pub const fn doubling<const N: usize>(first: f64) -> [f64; N] {
     bounds
 }
 
-/// Histogram buckets from 10 µs to 10 s.
-pub const SHORT_TIME_BUCKETS: &[f64] = &[1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 1e-2, 3e-2, 0.1, 0.3, 1.0, 3.0, 10.0];
+/// Histogram buckets from 10 µs to 10 s. From 0.2 ms to 1 s, a bound is at most 1.67 times the one before, so that a quantile
+/// shows the effect of a changed limit. Each bucket is a series in Prometheus, so the other ranges have fewer.
+#[rustfmt::skip]
+pub const SHORT_TIME_BUCKETS: &[f64] = &[
+    0.00001, 0.00003, 0.0001, 0.0002, 0.0003, 0.0005, 0.0007,
+    0.001, 0.0015, 0.002, 0.003, 0.005, 0.007,
+    0.01, 0.015, 0.02, 0.03, 0.05, 0.07,
+    0.1, 0.15, 0.2, 0.3, 0.5, 0.7,
+    1.0, 2.0, 3.0, 5.0, 10.0,
+];
 /// Histogram buckets from 1 ms to 8.192 s.
 pub const DISK_TIME_BUCKETS: &[f64] = &doubling::<14>(0.001);
 /// Histogram buckets from 0.1 ms to 52.4288 s.

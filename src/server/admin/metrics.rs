@@ -198,8 +198,11 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         }
         for kind in &actor.kinds {
             let labels = [("actor", actor.name), ("message", kind.name)];
-            readings.actor_wait.add_existing(&labels, &kind.wait_times);
-            readings.actor_service.add_existing(&labels, &kind.service_times);
+            let histograms = [(&readings.actor_wait, &kind.wait_times), (&readings.actor_service, &kind.service_times)];
+            // Each histogram is more than 30 series, and many kinds of messages never occur.
+            for (family, times) in histograms.into_iter().filter(|(_, times)| times.counts().total() > 0) {
+                family.add_existing(&labels, times);
+            }
         }
         for (reason, count) in &actor.refusals {
             readings.actor_refusals.with(&[("actor", actor.name), ("reason", reason)]).absolute(*count);

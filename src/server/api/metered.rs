@@ -118,7 +118,7 @@ impl Call {
     }
 
     fn record_end(&self, code: Code, message: &str) {
-        self.method().record_completion(code, self.began.elapsed());
+        self.metrics.rpcs.record_completion(self.method_index, code, self.began.elapsed());
         self.span.end_call(code, message);
     }
 }

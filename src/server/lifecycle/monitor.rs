@@ -169,6 +169,9 @@ fn copy_counters(node: &Node) -> EarlierCounters {
         threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
         stages: replica.metrics().stages.write_totals(),
         calls: node.traffic.calls(),
+        failed_calls: replica.metrics().rpcs.failures(),
+        read_times: replica.metrics().read_times.counts(),
+        write_times: replica.metrics().write_times.counts(),
         log_syncs: replica.metrics().wal_sync_times.with(&[]).counts(),
         applied_index: replica.view().load().applied_index,
     }

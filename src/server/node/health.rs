@@ -56,6 +56,26 @@ impl Node {
         Some(calls as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
     }
 
+    /// Returns the average number of failed gRPC calls per second, in the last seconds.
+    pub(crate) fn failed_calls_per_second(&self) -> Option<f64> {
+        let health = self.health();
+        let earlier = health.load.earlier_counters()?;
+        let calls = self.replica.metrics.rpcs.failures().saturating_sub(earlier.failed_calls);
+        Some(calls as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
+    }
+
+    /// Returns the 99th percentile of the times of reads in the last seconds. `None` if there were no reads.
+    pub(crate) fn read_p99(&self) -> Option<f64> {
+        let (health, times) = (self.health(), &self.replica.metrics.read_times);
+        times.quantile(0.99, &times.counts().since(&health.load.earlier_counters()?.read_times))
+    }
+
+    /// Returns the 99th percentile of the times of writes in the last seconds. `None` if there were no writes.
+    pub(crate) fn write_p99(&self) -> Option<f64> {
+        let (health, times) = (self.health(), &self.replica.metrics.write_times);
+        times.quantile(0.99, &times.counts().since(&health.load.earlier_counters()?.write_times))
+    }
+
     /// Returns the 99th percentile of the log's sync times in the last seconds. `None` if there were no syncs.
     pub(crate) fn log_sync_p99(&self) -> Option<f64> {
         let (health, sync_times) = (self.health(), self.replica.metrics.wal_sync_times.with(&[]));

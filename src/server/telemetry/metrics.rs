@@ -16,8 +16,6 @@ use actd_store::request::{
 
 use super::rpcs::{CallsByClientVersion, Rpcs};
 
-/// Histogram buckets from 10 µs to 10.48576 s.
-const HISTORY_TIME_BUCKETS: &[f64] = &doubling::<21>(0.00001);
 /// Histogram buckets from 5 ms to 10 s.
 const RPC_TIME_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// Histogram buckets from 10 ms to 163.84 s.
@@ -37,6 +35,8 @@ actd_kit::metrics_table! {
             "Time from a request's arrival to its answer, by type of request.", DISK_TIME_BUCKETS;
         range_times: MetricFamily, "etcd_server_range_duration_seconds",
             "Time to read a range of keys from the store.", APPLY_TIME_BUCKETS;
+        key_request_times: MetricFamily, "actd_request_seconds",
+            "Time from the arrival of a read or write of keys to its answer. Has finer buckets than etcd_server_request_duration_seconds.", SHORT_TIME_BUCKETS;
         stage_times: MetricFamily, "actd_request_stage_seconds",
             "Time that requests spent in each stage: gate (waiting for admission), raft, wal (this member's disk), replicate (other members), apply, respond. All linearizable reads have the method Range.", SHORT_TIME_BUCKETS;
         reads_slow: Counter, "etcd_server_slow_read_indexes_total",
@@ -245,10 +245,10 @@ pub struct MetricsInner {
     pub stages: StageMetrics,
     /// Two histograms: the durations of failed range reads, and those of successful ones.
     pub range_times_by_success: [Arc<AtomicHistogram>; 2],
-    /// Durations of reads of keys, for the history. `requests` has too few buckets for short times.
-    pub read_times: AtomicHistogram,
-    /// Durations of puts, deletions and transactions that write, for the history.
-    pub write_times: AtomicHistogram,
+    /// Durations of reads of keys. `requests` has etcd's buckets, which are too coarse for short times.
+    pub read_times: Arc<AtomicHistogram>,
+    /// Durations of puts, deletions and transactions that write.
+    pub write_times: Arc<AtomicHistogram>,
 }
 
 impl Metrics {
@@ -264,8 +264,8 @@ impl Metrics {
             requests: RequestDurations::new(&handles.request_times, "type", None),
             stages: StageMetrics::new(&handles.stage_times),
             range_times_by_success: ["false", "true"].map(|success| handles.range_times.with(&[("success", success)])),
-            read_times: AtomicHistogram::new(HISTORY_TIME_BUCKETS),
-            write_times: AtomicHistogram::new(HISTORY_TIME_BUCKETS),
+            read_times: handles.key_request_times.with(&[("kind", "read")]),
+            write_times: handles.key_request_times.with(&[("kind", "write")]),
             handles,
             store,
             replica: Default::default(),

@@ -3,7 +3,10 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -11,6 +14,7 @@ use actd_kit::metrics::{AtomicHistogram, Labeled, MetricFamily};
 use metrics::Counter;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use tonic::Code;
 
 use super::metrics::Handles;
 
@@ -27,6 +31,8 @@ pub struct Rpcs {
     sent: (Labeled<Counter>, Counter),
     /// Durations of calls. `None` without `--metrics=extensive`.
     times: Option<MetricFamily>,
+    /// Number of calls for which [`is_failure`] was true.
+    failures: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -84,6 +90,7 @@ impl Rpcs {
             received: (handles.rpc_messages_received.clone(), handles.client_received_bytes.clone()),
             sent: (handles.rpc_messages_sent.clone(), handles.client_sent_bytes.clone()),
             times: extensive.then(|| handles.rpc_times.clone()),
+            failures: AtomicU64::new(0),
         };
         // Create the metrics of all methods now, so that `/metrics` shows them before the first call. As in etcd, the
         // methods of locks and elections appear only after their first call.
@@ -96,6 +103,23 @@ impl Rpcs {
     /// Returns the index of the method with this path, for example `/etcdserverpb.KV/Put`.
     pub(crate) fn method_index(&self, path: &str) -> Option<usize> {
         self.by_path.get(path).copied()
+    }
+
+    /// Returns the number of failed calls since the process started.
+    pub(crate) fn failures(&self) -> u64 {
+        self.failures.load(Relaxed)
+    }
+
+    /// Counts a call of the method with this index as completed.
+    pub(crate) fn record_completion(&self, index: usize, code: Code, duration: Duration) {
+        let method = self.method_metrics(index);
+        method.handled[code as usize].increment(1);
+        if let Some(times) = &method.times {
+            times.record(duration);
+        }
+        if is_failure(code, method.is_stream()) {
+            self.failures.fetch_add(1, Relaxed);
+        }
     }
 
     pub(crate) fn method_metrics(&self, index: usize) -> &MethodMetrics {
@@ -111,10 +135,10 @@ impl Rpcs {
                 kind: method.kind,
                 started: self.started.with(&labels),
                 handled: std::array::from_fn(|code| {
-                    let code = match tonic::Code::from(code as i32) {
+                    let code = match Code::from(code as i32) {
                         // Go spells these two names differently than Rust.
-                        tonic::Code::Cancelled => "Canceled".to_owned(),
-                        tonic::Code::Ok => "OK".to_owned(),
+                        Code::Cancelled => "Canceled".to_owned(),
+                        Code::Ok => "OK".to_owned(),
                         other => format!("{other:?}"),
                     };
                     self.handled.with(&[&labels[..], &[("grpc_code", &code)]].concat())
@@ -131,12 +155,15 @@ impl MethodMetrics {
     pub(crate) fn is_stream(&self) -> bool {
         self.kind != "unary"
     }
+}
 
-    pub(crate) fn record_completion(&self, code: tonic::Code, duration: Duration) {
-        self.handled[code as usize].increment(1);
-        if let Some(times) = &self.times {
-            times.record(duration);
-        }
+/// Returns whether the server has failed to serve a call. Errors such as an unknown lease or a compacted revision are normal
+/// answers. Clients cancel a stream to end it, but cancel a unary call because it takes too long.
+fn is_failure(code: Code, is_stream: bool) -> bool {
+    match code {
+        Code::Unknown | Code::Internal | Code::Unavailable | Code::ResourceExhausted | Code::DataLoss => true,
+        Code::Cancelled | Code::DeadlineExceeded => !is_stream,
+        _ => false,
     }
 }
 
