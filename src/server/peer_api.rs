@@ -16,7 +16,10 @@ use actd_client::pb::{
 use actd_kit::web::{self, BodyError, Response, method_not_allowed, not_found, ok, text_error};
 use actd_replica::peer::{
     CLUSTER_ID_HEADER, TrustedCertificate,
-    client::{AUTHORS_PATH, BUDGETS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH, V2_KEYS_PATH},
+    client::{
+        AUTHORS_PATH, BUDGETS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH,
+        V2_KEYS_PATH,
+    },
     errors,
     errors::{ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
 };
@@ -31,7 +34,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::{
-    admin::{cluster, version},
+    admin::{cluster, incidents, version},
     node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
 };
 
@@ -64,7 +67,7 @@ impl MemberEndpoints {
         let path = head.uri.path();
         let method = match path {
             "/members" | "/version" | "/members/hashkv" | "/downgrade/enabled" | V2_KEYS_PATH | STATUS_PATH
-            | BUDGETS_PATH | REPLACEMENTS_PATH => Method::GET,
+            | BUDGETS_PATH | REPLACEMENTS_PATH | INCIDENTS_PATH => Method::GET,
             "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH => Method::POST,
             path if path.starts_with(PROMOTE_PATH) => Method::POST,
             _ => return not_found(),
@@ -88,6 +91,10 @@ impl MemberEndpoints {
             BUDGETS_PATH => {
                 let budgets = serde_json::to_string(&**self.node.replica.accounts().budgets.current());
                 ok("application/json", budgets.expect("texts and numbers always encode"))
+            }
+            INCIDENTS_PATH => {
+                let answer = incidents::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers));
+                ok("application/json", serde_json::to_string(&answer).expect("texts and numbers always encode"))
             }
             REPLACEMENTS_PATH => {
                 let view = self.node.replica.view().load();

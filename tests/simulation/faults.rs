@@ -107,7 +107,9 @@ impl World {
                 let leader = (0..self.members.len()).find(|m| leads(self, *m) && *m != to);
                 leader.is_some_and(|m| {
                     self.transfer_target = Some(to);
-                    self.process(m).raft_tx.control(raft::Control::TransferLeadership { to: id });
+                    self.process(m)
+                        .raft_tx
+                        .control(raft::Control::TransferLeadership { to: id, cause: raft::ChangeCause::Operator });
                     self.process_effects(m);
                     true
                 })
@@ -120,7 +122,9 @@ impl World {
                 if self.process(member).raft_state().is_leader {
                     self.transfer_target = None;
                 }
-                self.process(member).raft_tx.control(raft::Control::TransferLeadership { to: 0 });
+                self.process(member)
+                    .raft_tx
+                    .control(raft::Control::TransferLeadership { to: 0, cause: raft::ChangeCause::Stop });
                 self.process_effects(member);
                 let epoch = self.members[member].epoch;
                 let transfer_time = self.random_number((MS, 500 * MS));

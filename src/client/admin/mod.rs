@@ -2,6 +2,7 @@
 //!
 //! Fields that an older server does not send get their default values.
 
+pub mod incidents;
 pub mod keys;
 pub mod limits;
 pub mod load;

@@ -15,9 +15,10 @@ use actd_store::{
 };
 
 use super::{
-    Effect, Handle, Health, Message, Period, Timer,
+    Control, Effect, Handle, Health, Message, Period, Timer,
+    incidents::{self, Log},
     load::{CLIENTS, SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
-    problems::{Bottleneck, Detector, DiskObservation, Observation, log_changes},
+    problems::{Bottleneck, Detector, DiskObservation, Observation, log_changes, silence::Silences},
 };
 use crate::monitor::{history::History, periods, periods::Recorder};
 
@@ -37,6 +38,7 @@ const ALARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Wiring {
     pub member_id: u64,
+    pub name: String,
     /// Limit on the size of the store. `None` means no limit.
     pub quota_bytes: Option<u64>,
     pub view: ViewCell,
@@ -50,16 +52,27 @@ pub struct Monitor {
     started_at: Instant,
     health: Health,
     detector: Detector,
+    silences: Silences,
     recorder: Recorder,
+    incidents: incidents::Recorder,
+    incidents_file: FileState,
     samples_since_search: usize,
     certificates: Vec<(String, Duration)>,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
     others_have_space: bool,
 }
 
+#[derive(PartialEq, Eq)]
+enum FileState {
+    Idle,
+    Writing,
+    /// The write is repeated in the next period of the history.
+    Failed,
+}
+
 impl Actor for Monitor {
     type Message = Message;
-    type Control = ();
+    type Control = Control;
     type Effect = Effect;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {
@@ -68,6 +81,7 @@ impl Actor for Monitor {
         }
         await_period_end(turn);
         self.await_exceeded_quota(turn);
+        self.save_incidents(turn);
     }
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
@@ -93,6 +107,12 @@ impl Actor for Monitor {
             Message::HistorySaved(records) => {
                 self.update(|health| Arc::make_mut(&mut health.history).mark_saved(&records));
             }
+            Message::IncidentsSaved(is_saved) => {
+                self.incidents_file = if is_saved { FileState::Idle } else { FileState::Failed };
+                self.incidents.has_news |= !is_saved;
+                self.save_incidents(turn);
+            }
+            Message::DeletionLocated(revision, Some(prefix)) => self.incidents.on_deletion_located(revision, &prefix),
             Message::PrefixesMeasured(sizes) => {
                 self.update(|health| Arc::make_mut(&mut health.growth).add_sample(sizes));
             }
@@ -102,12 +122,15 @@ impl Actor for Monitor {
                 }
                 self.await_exceeded_quota(turn);
             }
-            Message::NoResult => {}
+            Message::DeletionLocated(_, None) | Message::NoResult => {}
         }
     }
 
-    fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
-        Flow::Continue
+    fn on_control(&mut self, Control::Stop(_stopped): Control, turn: &mut Turn<Self>) -> Flow {
+        self.record_changes(false, turn);
+        self.incidents.mark_alive(unix_ms(turn), true);
+        self.publish_incidents();
+        Flow::Stop
     }
 }
 
@@ -134,19 +157,33 @@ fn on_timer(timer: Timer, recorder: &Recorder, turn: &mut Turn<Monitor>) {
     }
 }
 
+fn unix_ms(turn: &Turn<Monitor>) -> u64 {
+    turn.unix_time.as_millis() as u64
+}
+
 fn await_period_end(turn: &mut Turn<Monitor>) {
-    turn.after(periods::time_until_period_end(turn.unix_time.as_millis() as u64), Message::Timer(Timer::History));
+    turn.after(periods::time_until_period_end(unix_ms(turn)), Message::Timer(Timer::History));
 }
 
 impl Monitor {
     /// Protects `disks` at once: a member that starts with a full disk must not accept all entries that it has missed.
-    pub fn new(wiring: Wiring, history: History, disks: Vec<DiskObservation>, now: Instant) -> Self {
+    pub fn new(
+        wiring: Wiring,
+        (history, log): (History, Log),
+        disks: Vec<DiskObservation>,
+        now: Instant,
+        unix_time: Duration,
+    ) -> Self {
+        let incidents = incidents::Recorder::new(log, wiring.member_id, &wiring.name, unix_time.as_millis() as u64);
         let mut monitor = Self {
             recorder: Recorder::new(now, wiring.raft_status.leader_changes.load(Relaxed)),
             wiring,
             started_at: now,
-            health: Health { history: Arc::new(history), ..Health::default() },
+            health: Health { history: Arc::new(history), incidents: incidents.log().clone(), ..Health::default() },
             detector: Detector::default(),
+            silences: Silences::default(),
+            incidents,
+            incidents_file: FileState::Idle,
             samples_since_search: 0,
             certificates: Vec::new(),
             others_have_space: true,
@@ -174,10 +211,11 @@ impl Monitor {
         turn.at_next_tick(if is_busy { SAMPLE_INTERVAL } else { QUIET_INTERVAL }, Message::Timer(Timer::Load));
     }
 
-    fn search_problems(&mut self, observed: Observation, turn: &Turn<Self>) {
-        let now = self.complete(observed, turn);
+    fn search_problems(&mut self, observed: Observation, turn: &mut Turn<Self>) {
+        let mut now = self.complete(observed, turn);
+        self.silences.measure(&mut now);
         if let Some(to) = self.detector.slow_leader.update(&now) {
-            self.wiring.raft.control(raft::Control::TransferLeadership { to });
+            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::SlowLeader });
         }
         let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
         let before = self.update(|health| {
@@ -192,9 +230,51 @@ impl Monitor {
             && let Some((to, false)) = now.successor
         {
             tracing::info!(to = format!("{to:x}"), "transferring leadership, because the disk is almost full");
-            self.wiring.raft.control(raft::Control::TransferLeadership { to });
+            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::DiskFull });
         }
         log_changes(&before, &self.health.problems);
+        self.record_incidents(&now, turn);
+    }
+
+    fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
+        self.incidents.on_time(now.uptime, unix_ms(turn));
+        let with_age = |problem| Some((problem, self.detector.age_of(problem, now.uptime)?));
+        let problems: Vec<_> = self.health.problems.iter().filter_map(with_age).collect();
+        self.incidents.on_problems(&problems, now);
+        self.record_changes(now.has_joined, turn);
+        self.save_incidents(turn);
+    }
+
+    /// Records the changes of the leader, of the replicated state and of settings.
+    fn record_changes(&mut self, has_joined: bool, turn: &mut Turn<Self>) {
+        let (view, now_ms) = (self.wiring.view.load_full(), unix_ms(turn));
+        if let Some(revision) = self.incidents.on_view(&view, has_joined, now_ms) {
+            turn.run(Effect::LocateDeletion(revision), 3 * SHORT_TIMEOUT, Message::NoResult);
+        }
+        for change in self.wiring.raft_status.recent_leader_changes().iter() {
+            let age_ms = turn.now.saturating_duration_since(change.at).as_millis() as u64;
+            self.incidents.on_leader_change(change, now_ms.saturating_sub(age_ms), &view.members);
+        }
+        for event in self.wiring.handle.events.1.try_iter() {
+            self.incidents.on_event(event, now_ms);
+        }
+    }
+
+    fn publish_incidents(&mut self) {
+        if !Arc::ptr_eq(&self.health.incidents, self.incidents.log()) {
+            let log = self.incidents.log().clone();
+            self.update(|health| health.incidents = log);
+        }
+    }
+
+    /// Publishes the incidents, and writes them if there are news. There is one write at a time.
+    fn save_incidents(&mut self, turn: &mut Turn<Self>) {
+        if self.incidents.has_news && self.incidents_file == FileState::Idle {
+            (self.incidents.has_news, self.incidents_file) = (false, FileState::Writing);
+            self.incidents.mark_alive(unix_ms(turn), false);
+            turn.run(Effect::SaveIncidents(self.incidents.log().clone()), LONG_TIMEOUT, Message::IncidentsSaved(false));
+        }
+        self.publish_incidents();
     }
 
     /// Adds what the monitor knows itself to the result of [`Effect::Observe`].
@@ -280,10 +360,18 @@ impl Monitor {
         let longest_wait = self.health.load.take_longest_wait();
         let (status, store_bytes) = (&self.wiring.raft_status, self.wiring.view.load().store_bytes());
         let point = self.recorder.end_period(period, longest_wait, status, store_bytes, turn.now);
-        let start = periods::ended_period(turn.unix_time.as_millis() as u64);
+        let start = periods::ended_period(unix_ms(turn));
         self.update(|health| Arc::make_mut(&mut health.history).add(start, point));
         if self.recorder.begin_save(turn.now) {
             turn.run(Effect::SaveHistory(self.health.history.clone()), LONG_TIMEOUT, Message::NoResult);
+        }
+        match self.incidents_file {
+            FileState::Idle => {
+                self.incidents.mark_alive(unix_ms(turn), false);
+                turn.run(Effect::MarkAlive(self.incidents.log().clone()), SHORT_TIMEOUT, Message::NoResult);
+            }
+            FileState::Failed => self.incidents_file = FileState::Idle,
+            FileState::Writing => {}
         }
     }
 

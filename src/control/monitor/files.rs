@@ -1,17 +1,18 @@
 //! The files that the monitor reads and writes. All functions here may block, so only the environment calls them.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, Read},
     os::unix::fs::FileExt,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
 use actd_client::tls::certificate_ends;
+use actd_kit::disk::{RealDisk, replace_file};
 
-use super::problems::DiskObservation;
+use super::{incidents::Log, problems::DiskObservation};
 use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
 
 /// What is watched outside of this process.
@@ -105,10 +106,50 @@ fn open(path: &Path, now: i64) -> io::Result<(File, History)> {
     Ok((file, History::new(now)))
 }
 
+/// The file `member/incidents`. The member works without it.
+pub struct IncidentsFile {
+    path: PathBuf,
+    /// Whether the last write has failed. Only the first error in a row is logged.
+    has_failed: AtomicBool,
+}
+
+impl IncidentsFile {
+    /// Returns all that can be read from the file. If that is not all of it, keeps a copy.
+    pub fn open(path: PathBuf) -> (Self, Log) {
+        let mut content = Vec::new();
+        let read = File::open(&path).and_then(|file| file.take(Log::FILE_BYTES_MAX).read_to_end(&mut content));
+        let (log, is_complete) = Log::decode(&content);
+        if !is_complete && !read.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
+            let copy = path.with_extension("damaged");
+            let reason = read.map_or_else(|e| e.to_string(), |_| "it is damaged, or of a newer release".to_owned());
+            let copy = fs::copy(&path, &copy).map(|_| copy.display().to_string()).unwrap_or_default();
+            tracing::warn!(
+                path = %path.display(),
+                copy,
+                "cannot read the whole file of incidents: {reason}; continuing with the incidents that are readable"
+            );
+        }
+        (Self { path, has_failed: AtomicBool::new(false) }, log)
+    }
+
+    /// Replaces the file durably. Returns false after an error.
+    pub fn save(&self, log: &Log) -> bool {
+        let result = replace_file(&RealDisk, &self.path, log.encode().as_bytes());
+        if let (false, Err(e)) = (self.has_failed.swap(result.is_err(), Relaxed), &result) {
+            tracing::warn!("cannot save the incidents, so a restart would lose the newest ones: {e}; trying again");
+        }
+        result.is_ok()
+    }
+
+    /// Overwrites the header. An error only makes the time of a later crash less exact.
+    pub fn mark_alive(&self, log: &Log) {
+        let file = File::options().write(true).open(&self.path);
+        let _ = file.and_then(|file| file.write_all_at(log.encode_header().as_bytes(), 0));
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
     use crate::monitor::history::{HOUR_INTERVAL, Point};
 

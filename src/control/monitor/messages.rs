@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use actd_kit::actor;
+use actd_kit::actor::{self, placement::StopSignal};
 use actd_replica::raft::Inspection;
 
 use super::{
     Period,
     counters::EarlierCounters,
+    incidents::Log,
     load::Sample,
     problems::{DiskObservation, Observation},
 };
@@ -36,6 +37,10 @@ pub enum Message {
     PeriodMeasured(Period),
     /// The records that are in the file now.
     HistorySaved(Vec<Record>),
+    /// Whether the incidents are in the file now.
+    IncidentsSaved(bool),
+    /// The revision before a mass deletion, and the prefix of most of the deleted keys.
+    DeletionLocated(i64, Option<String>),
     PrefixesMeasured(BTreeMap<Vec<u8>, u64>),
     AlarmRaised(Result<(), String>),
     /// An effect has ended without a result. Its timer repeats it.
@@ -55,6 +60,11 @@ impl actor::Message for Message {
     }
 }
 
+pub enum Control {
+    /// Records the last incidents and the clean stop, and publishes them. The sender must save them.
+    Stop(StopSignal),
+}
+
 pub enum Effect {
     /// Asks raft for its state. Also measures the delays of the threads.
     InspectRaft,
@@ -71,6 +81,11 @@ pub enum Effect {
     /// Measures the period that follows this one.
     MeasurePeriod(Period),
     SaveHistory(Arc<History>),
+    SaveIncidents(Arc<Log>),
+    /// Writes only the header of the file of incidents, without a sync.
+    MarkAlive(Arc<Log>),
+    /// Finds the prefix of the keys that were deleted after this revision.
+    LocateDeletion(i64),
     MeasurePrefixes,
     /// Proposes the NOSPACE alarm of this member.
     RaiseSpaceAlarm,

@@ -1,4 +1,5 @@
-//! The actor `monitor`: measures the load, finds problems, guards the disks, and keeps the history of load and key sizes.
+//! The actor `monitor`: measures the load, finds problems, guards the disks, and keeps the history of load and key sizes, and
+//! remembers [`incidents`].
 //! It makes a leader hand over if its disk is full, or if it is much slower than the others.
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
@@ -6,15 +7,15 @@
 //!
 //! | timer | interval | effects |
 //! |---|---|---|
-//! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems |
+//! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems, and save new incidents |
 //! | disks | 1 s, or 100 ms while space is short | read the free space |
 //! | counters | 5 s | copy the counters for rates, tidy up the metrics |
-//! | history | 10 s | measure the period; once a minute, write the file |
+//! | history | 10 s | measure the period, note the time in the file of incidents; once a minute, write the file |
 //! | minute | 60 s | read the certificates, measure the largest prefixes |
 //!
 //! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::monitor`.
 //!
-//! - **An effect hangs.** No timer waits for the effects of another one, and disks, certificates and the history each have a
+//! - **An effect hangs.** No timer waits for the effects of another one, and disks, certificates, incidents and the history each have a
 //!   worker of their own. So the disk guard and the search for problems go on, with the last known values.
 //! - **A pause** is refused, because it would switch off the disk guard.
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
@@ -26,6 +27,7 @@ mod core;
 pub mod counters;
 pub mod files;
 pub mod history;
+pub mod incidents;
 pub mod load;
 mod messages;
 pub(crate) mod periods;
@@ -43,7 +45,7 @@ use tokio::sync::Notify;
 
 pub use self::{
     core::{Monitor, Wiring},
-    messages::{Effect, Message, Timer},
+    messages::{Control, Effect, Message, Timer},
 };
 use self::{load::Load, problems::DiskObservation};
 use crate::monitor::history::History;
@@ -67,6 +69,7 @@ pub struct Health {
     pub lacks_space_quorum: bool,
     /// The load in the last hour and the last day.
     pub history: Arc<History>,
+    pub incidents: Arc<incidents::Log>,
     /// The sizes of the largest prefixes in the last hour.
     pub growth: Arc<GrowthHistory>,
 }
@@ -101,6 +104,19 @@ pub struct Handle {
     /// Not a message, because thousands of refused writes must count as one notice.
     quota_exceeded: Notify,
     split: ArcSwapOption<String>,
+    events: Events,
+}
+
+/// The events that wait for the monitor's next observation.
+struct Events(flume::Sender<incidents::Event>, flume::Receiver<incidents::Event>);
+
+impl Default for Events {
+    fn default() -> Self {
+        /// Events come from operators, and the monitor takes them once a second.
+        const EVENTS_MAX: usize = 256;
+        let (sender, receiver) = flume::bounded(EVENTS_MAX);
+        Self(sender, receiver)
+    }
 }
 
 impl Handle {
@@ -112,6 +128,11 @@ impl Handle {
     /// Reports that a write was refused because of the quota, or has exceeded it. The monitor then raises the NOSPACE alarm.
     pub fn report_exceeded_quota(&self) {
         self.quota_exceeded.notify_one();
+    }
+
+    /// Adds an event to the incidents. Never waits, and wakes nobody.
+    pub fn report(&self, event: incidents::Event) {
+        let _ = self.events.0.try_send(event);
     }
 
     /// Sets the description of another cluster that has the id of this one.

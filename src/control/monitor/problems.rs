@@ -17,6 +17,7 @@
 
 mod detector;
 pub(crate) mod memory;
+pub(crate) mod silence;
 mod slow_leader;
 #[cfg(test)]
 mod tests;

@@ -53,6 +53,7 @@ impl World {
                 ("period", Message::PeriodMeasured(Period { calls: self.sample.calls, ..Period::default() }))
             }
             Effect::SaveHistory(history) => ("save", Message::HistorySaved(history.unsaved())),
+            Effect::SaveIncidents(_) => ("incidents", Message::IncidentsSaved(self.free_bytes > 0)),
             Effect::RaiseSpaceAlarm => ("alarm", Message::AlarmRaised(Ok(()))),
             _ => ("other", Message::NoResult),
         };
@@ -84,6 +85,7 @@ impl Run {
             (Inbox::new("raft", 10, 1 << 20), Arc::<Handle>::default(), Instant::now());
         let wiring = Wiring {
             member_id: 1,
+            name: "a".to_owned(),
             quota_bytes: None,
             view: ViewCell::new(View::empty()),
             raft,
@@ -91,7 +93,7 @@ impl Run {
             handle: handle.clone(),
         };
         let world = Rc::new(RefCell::new(World { free_bytes, ..World::default() }));
-        let monitor = Monitor::new(wiring, History::default(), world.borrow().disks(), now);
+        let monitor = Monitor::new(wiring, Default::default(), world.borrow().disks(), now, Duration::ZERO);
         let actor = SteppedActor::with_effects(Inbox::new("monitor", 1, 1).1, monitor, world.clone());
         Self { actor, world, handle, raft_inbox, now }
     }
@@ -135,7 +137,8 @@ fn a_full_disk_is_protected_before_the_first_turn() {
 #[test]
 fn the_disk_guard_is_fast_while_all_other_effects_hang() {
     let mut run = Run::new(2 * RESERVE);
-    run.world.borrow_mut().hanging = vec!["inspect", "sample", "observe", "period", "save", "alarm", "other"];
+    run.world.borrow_mut().hanging =
+        vec!["inspect", "sample", "observe", "period", "save", "incidents", "alarm", "other"];
     run.handle.report_exceeded_quota();
     run.pass(0);
     run.pass(600_000);
@@ -200,6 +203,28 @@ fn the_history_grows_while_its_file_hangs_and_is_saved_later() {
     run.world.borrow_mut().hanging.clear();
     run.pass(40_000);
     assert!(run.handle.health().history.unsaved().is_empty());
+}
+
+#[test]
+fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
+    let mut run = Run::new(100 * RESERVE);
+    run.pass(0);
+    run.pass(60_000);
+    assert_eq!(run.count("incidents"), 0, "a quiet member syncs nothing");
+    run.world.borrow_mut().hanging = vec!["incidents"];
+    for text in ["first", "second"] {
+        run.handle.report(incidents::Event::Setting { text: text.to_owned(), public_text: String::new() });
+        run.pass(2_000);
+        assert!(run.handle.health().incidents.encode().contains(text));
+        assert_eq!(run.count("incidents"), usize::from(text == "first"), "one write at a time");
+    }
+    run.world.borrow_mut().hanging.clear();
+    run.pass(120_000);
+    assert_eq!(run.count("incidents"), 1);
+    // Writes to a full disk fail.
+    run.world.borrow_mut().free_bytes = 0;
+    run.pass(60_000);
+    assert!((5..=7).contains(&run.count("incidents")), "{}", run.count("incidents"));
 }
 
 #[test]

@@ -172,6 +172,8 @@ pub const STATUS_PATH: &str = "/members/status";
 pub const AUTHORS_PATH: &str = "/members/authors";
 /// HTTP path with the member's budgets. Members that run etcd do not know this path.
 pub const BUDGETS_PATH: &str = "/members/budgets";
+/// HTTP path with the incidents that the member has recorded. It does not exist on members that run etcd.
+pub const INCIDENTS_PATH: &str = "/members/incidents";
 /// HTTP path through which a member joins the cluster. It does not exist on members that run etcd.
 pub const JOIN_PATH: &str = "/members/join";
 /// HTTP path with the records of replaced members. It does not exist on members that run etcd.
@@ -290,6 +292,12 @@ impl Client {
     pub async fn budgets<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
         let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(BUDGETS_PATH) }, timeout).await?;
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
+    }
+
+    /// Returns the incidents that the member has recorded. `secret` is [`super::MemberConnections::own_secret`].
+    pub async fn incidents<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
+        let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(INCIDENTS_PATH) }, timeout).await?;
+        from_json(url, &body)
     }
 
     /// Returns the records of the members that the cluster has replaced. Members that run etcd have none.

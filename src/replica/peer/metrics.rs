@@ -59,6 +59,8 @@ pub struct PeerMetrics {
     pub status: ConnectionStatus,
     pub sent_bytes: Counter,
     pub received_bytes: Counter,
+    /// Grows whenever a stream from the member opens or delivers something.
+    pub signs_of_life: AtomicU64,
     pub sent_failures: Counter,
     pub received_failures: Counter,
     pub round_trip: Histogram,
@@ -101,6 +103,7 @@ impl PeerMetrics {
             status: ConnectionStatus::new(metrics.active_peers.with(&labels), metrics.disconnected_peers.with(&labels)),
             sent_bytes: metrics.peer_sent_bytes.with(&to_label),
             received_bytes: metrics.peer_received_bytes.with(&from_label),
+            signs_of_life: AtomicU64::new(0),
             sent_failures: metrics.peer_sent_failures.with(&to_label),
             received_failures: metrics.peer_received_failures.with(&from_label),
             round_trip: metrics.peer_round_trips.with(&to_label),

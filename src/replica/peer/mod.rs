@@ -156,6 +156,12 @@ pub trait MemberConnections: Send + Sync + 'static {
     /// Returns the time at which the member `id` connected, or `None` if it is not connected.
     fn connected_since(&self, id: u64) -> Option<Instant>;
 
+    /// Returns a number that grows at least every 1.7 s while the process of the member `id` runs, because streams carry
+    /// heartbeats of their own. `None` if no stream from there is open.
+    fn signs_of_life(&self, _id: u64) -> Option<u64> {
+        None
+    }
+
     /// Returns the last report of the member `id` about itself.
     fn report(&self, _id: u64) -> MemberReport {
         MemberReport::default()

@@ -2,7 +2,7 @@
 
 use std::{
     io::ErrorKind,
-    sync::{Arc, PoisonError},
+    sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -164,6 +164,7 @@ impl StreamReader {
     async fn read(&self, mut body: body::Incoming) -> StreamFailure {
         let mut decoder = Decoder::new(self.kind, self.id, self.shared.member_id);
         loop {
+            self.metrics.signs_of_life.fetch_add(1, Relaxed);
             let chunk = match body.frame().await {
                 None => return StreamFailure::Other("the peer closed the stream".to_owned()),
                 Some(Err(e)) => return StreamFailure::Other(dial::error_chain(&e)),

@@ -262,6 +262,12 @@ impl MemberConnections for Transport {
         self.peers.load().get(&id)?.metrics.status.connected_since()
     }
 
+    fn signs_of_life(&self, id: u64) -> Option<u64> {
+        let peers = self.peers.load();
+        let metrics = &peers.get(&id)?.metrics;
+        metrics.answers_at_url().then(|| metrics.signs_of_life.load(Relaxed))
+    }
+
     fn report(&self, id: u64) -> MemberReport {
         let peers = self.peers.load();
         let report =

@@ -26,7 +26,7 @@ use actd_store::{
 
 use super::{
     Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
-    clock::Clock, write_times::WriteTimes,
+    clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
 };
 use crate::wal;
 
@@ -63,6 +63,7 @@ pub struct RaftActor {
     dropped_message_log_limiter: LogRateLimiter,
     /// Whether this member was a candidate at the end of the last turn.
     was_candidate: bool,
+    leader_changes: LeaderChanges,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that raft sends no
     /// more messages to the log writer and the applier, and can stop them, too.
     stopped_tx: Option<StopSignal>,
@@ -84,6 +85,7 @@ impl RaftActor {
             write_times: WriteTimes::default(),
             dropped_message_log_limiter: LogRateLimiter::default(),
             was_candidate: false,
+            leader_changes: LeaderChanges::default(),
             stopped_tx: None,
             send_commit_at: None,
             collect_until: None,
@@ -213,7 +215,10 @@ impl Actor for RaftActor {
             }
             Input::Read(request) => self.core.read(request),
             Input::Step(message, _) => self.step(*message),
-            Input::ConnectionRefused(id) => self.core.on_connection_refused(id),
+            Input::ConnectionRefused(id) => {
+                self.leader_changes.on_connection_refused(id, turn.now);
+                self.core.on_connection_refused(id);
+            }
         }
     }
 
@@ -236,7 +241,10 @@ impl Actor for RaftActor {
             Control::StoreIdle(synced) if self.core.should_truncate_log_while_idle() => self.truncate_log(synced),
             Control::StoreIdle(_) => {}
             Control::CompactLog(index) => self.core.compact_log(index),
-            Control::TransferLeadership { to } => self.core.transfer_leadership(to),
+            Control::TransferLeadership { to, cause } => {
+                self.leader_changes.on_transfer_requested(cause);
+                self.core.transfer_leadership(to);
+            }
             Control::LimitEntries(bytes) => self.core.entry_bytes_left = bytes,
             Control::Inspect(answer) => {
                 let _ = answer.send(self.core.inspect());
@@ -276,6 +284,9 @@ impl Actor for RaftActor {
         // term from another member, and then get an older status from this member (H-41).
         let state = self.core.current_state();
         self.log_elections(&state);
+        if let Some(change) = self.leader_changes.update(&state, || self.core.is_disk_stalled(), turn.now) {
+            self.wiring.status.add_leader_change(change);
+        }
         self.wiring.status.update(&state, turn.now);
         self.carry_out_effects(turn.now);
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);

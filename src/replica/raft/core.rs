@@ -219,6 +219,11 @@ impl Core {
         self.silence.is_cut_off(&self.node.raft)
     }
 
+    /// Whether a write of the log has taken an election timeout so far.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.writes.is_disk_stuck(self.ticks, self.options.election_ticks as u64)
+    }
+
     pub fn propose(&mut self, proposal: Proposal) {
         if self.is_stopping {
             self.answers.push((proposal.ticket.reply, Err(Error::Stopped)));
@@ -376,7 +381,7 @@ impl Core {
         self.election.tick();
         let election_ticks = self.options.election_ticks as u64;
         let is_disk_stuck = self.writes.is_disk_stuck(self.ticks, DISK_STUCK_ELECTION_TIMEOUTS * election_ticks);
-        if self.is_leader() && self.writes.is_disk_stuck(self.ticks, election_ticks) {
+        if self.is_leader() && self.is_disk_stalled() {
             self.hand_over_from_slow_disk(now);
         }
         if is_disk_stuck && !membership::is_sole_voter(&self.node.raft) {

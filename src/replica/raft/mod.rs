@@ -79,6 +79,7 @@ mod election;
 mod forwarded;
 mod group_commit;
 mod inspection;
+mod leader_changes;
 mod log;
 mod logger;
 mod lost_entries;
@@ -96,6 +97,7 @@ mod write_times;
 mod writes;
 
 pub use core::{Core, InboxRoom, Options, Output, Recovered};
+pub use leader_changes::{ChangeCause, LeaderChange};
 
 use actd_client::pb::raftpb;
 use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
@@ -197,7 +199,7 @@ pub enum Control {
     CompactLog(u64),
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
     /// member is not the leader. The new leader appears in [`Status`].
-    TransferLeadership { to: u64 },
+    TransferLeadership { to: u64, cause: ChangeCause },
     /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
     /// `None` ends the limit.
     LimitEntries(Option<usize>),

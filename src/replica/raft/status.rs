@@ -14,13 +14,17 @@ use std::{
 };
 
 use actd_store::apply::ViewCell;
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_util::future::select;
 use tokio::sync::Notify;
+
+use super::LeaderChange;
 
 /// If raft got no tick for this many tick intervals, this process was paused. During the pause, the other members may
 /// have elected another leader (L-11).
 const PAUSE_TICKS: u32 = 3;
+/// The monitor reads the changes of the leader once a second.
+const RECENT_CHANGES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Status {
@@ -58,6 +62,8 @@ pub struct Status {
     pub heartbeat_send_failures: AtomicU64,
     /// Time at which this member learned of the current leader.
     leader_since: ArcSwapOption<Instant>,
+    /// The last changes of the leader, the oldest first.
+    recent_changes: ArcSwap<Vec<LeaderChange>>,
     /// Time of the last raft tick.
     last_tick: ArcSwapOption<Instant>,
     /// Notified when there has been no leader for several election timeouts, and again after each further election
@@ -126,6 +132,16 @@ impl Status {
 
     pub fn leader_since(&self) -> Option<Instant> {
         self.leader_since.load().as_deref().copied()
+    }
+
+    pub fn recent_leader_changes(&self) -> Arc<Vec<LeaderChange>> {
+        self.recent_changes.load_full()
+    }
+
+    pub(crate) fn add_leader_change(&self, change: LeaderChange) {
+        let old = self.recent_changes.load();
+        let kept = &old[old.len().saturating_sub(RECENT_CHANGES_MAX - 1)..];
+        self.recent_changes.store(Arc::new([kept, &[change]].concat()));
     }
 
     pub fn update(&self, state: &CurrentState, now: Instant) {

@@ -1,8 +1,11 @@
 //! The health checks `/health`, `/livez` and `/readyz`.
 
-use std::fmt::Write;
+use std::{fmt::Write, time::Duration};
 
-use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
+use actd_client::{
+    admin::problems::{Problem, Severity},
+    pb::etcdserverpb::AlarmType,
+};
 use actd_kit::{
     logs::PerCauseLogLimiter,
     web::{self, PLAIN_TEXT, Response, not_found, text_error},
@@ -87,10 +90,15 @@ pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Re
             None => return not_found(),
         },
     };
+    let verbose = !query_values(query, "verbose").is_empty();
     let mut lines = String::new();
     let mut failed = false;
     for check in selected {
-        let result = run_check(handler, check).await;
+        let result = tokio::select! {
+            biased;
+            result = run_check(handler, check) => result,
+            () = until_critical(handler), if verbose => Err("no answer yet, and this member has a critical problem".to_owned()),
+        };
         let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let (metrics, labels) = (handler.node.replica.metrics(), [("type", endpoint), ("name", check)]);
         metrics.check_results.with(&labels).set(u8::from(result.is_ok()));
@@ -106,7 +114,6 @@ pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Re
             }
         }
     }
-    let verbose = !query_values(query, "verbose").is_empty();
     let problems = if verbose { problem_lines(&handler.node.health().problems) } else { String::new() };
     if failed {
         return text_error(StatusCode::SERVICE_UNAVAILABLE, &(lines + &problems));
@@ -127,6 +134,15 @@ fn problem_lines(problems: &[Problem]) -> String {
         format!("[!]{} since {since}: {text}. {effect} {advice}\n", severity.name())
     };
     problems.iter().map(line).collect()
+}
+
+/// Waits for a second, and then until this member has a critical problem. A caller that asks for the problems should not have to
+/// wait for the timeout of a read, which takes seven seconds.
+async fn until_critical(handler: &Handler) {
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    while handler.node.health().problems.iter().all(|problem| problem.severity != Severity::Critical) {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {

@@ -47,9 +47,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_control::{
-    backup::recorder::BackupSender, membership::identity_file::OwnIdentity, monitor::files::HistoryFile,
-};
+use actd_control::{backup::recorder::BackupSender, membership::identity_file::OwnIdentity};
 use actd_kit::{
     actor::{
         self, Worker,
@@ -76,6 +74,7 @@ pub use default_host::default_host;
 use descriptors::Descriptors;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use membership::RunningMembership;
+use monitor::RunningMonitor;
 use pipeline::{Pipeline, StartedPipeline};
 use rustix::fs::Mode;
 use security::Security;
@@ -120,7 +119,7 @@ pub struct RunningMember {
     runtimes: Arc<Runtimes>,
     actor_threads: ActorThreads,
     wal: WalSender,
-    history: Arc<HistoryFile>,
+    monitor: RunningMonitor,
     listeners: Vec<tokio::task::JoinHandle<()>>,
     clients: Clients,
     transport: Arc<Transport>,
@@ -199,7 +198,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         accounts,
     )?;
     // IMPORTANT: the disk guard must be in effect before other members can send log entries.
-    let history = monitor::start(&mut actor_threads, config, &handles, &node);
+    let monitor = monitor::start(&mut actor_threads, config, &handles, &node);
     let (snapshotter, store) =
         ((handles.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store);
@@ -266,7 +265,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         runtimes,
         actor_threads,
         wal,
-        history,
+        monitor,
         listeners,
         clients,
         transport,
@@ -343,7 +342,7 @@ impl RunningMember {
         tracing::info!(connections = self.runtimes.connection_count(), "stopping");
         self.node.members.hand_over_leadership().await;
         self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
-        let RunningMember { node, actor_threads, wal, history, transport, peer_port, backup, .. } = self;
+        let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, .. } = self;
         let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
@@ -355,6 +354,7 @@ impl RunningMember {
             if !stopped {
                 return;
             }
+            monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
             let (worker, storage) = (Worker::default(), node.replica.storage().clone());
             let synced = worker.run(move || storage.sync()).await;
             transport.stop();
@@ -378,7 +378,6 @@ impl RunningMember {
                         );
                     }
                 }
-                history.save(&node.health().history);
             };
             worker.run(close).await;
         };

@@ -9,15 +9,22 @@ use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::Alar
 use actd_control::{
     accounts::owners,
     monitor::{
-        Effect, Message, Monitor, Period, Wiring,
+        Control, Effect, Message, Monitor, Period, Wiring,
         counters::{EarlierCounters, Work},
-        files::{HistoryFile, WatchedFiles},
+        files::{HistoryFile, IncidentsFile, WatchedFiles},
+        incidents,
         load::Sample,
         problems::{MemberObservation, Observation},
     },
 };
 use actd_kit::{
-    actor::{Environment, Inbox, Worker, placement::ActorThreads, threads::ThreadStats, timers::unix_time, watchdog},
+    actor::{
+        Environment, Inbox, Sender, Worker,
+        placement::{ActorThreads, stop_actor},
+        threads::ThreadStats,
+        timers::unix_time,
+        watchdog,
+    },
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
@@ -29,16 +36,42 @@ use crate::{
     node::{Caller, Handles, Node},
 };
 
-/// Starts the monitor. When this returns, the disk guard is in effect. The caller must save the history once more at the stop.
+/// The monitor, and what its stop needs.
+pub(crate) struct RunningMonitor {
+    actor: Sender<Message, Control>,
+    history_file: Arc<HistoryFile>,
+    incidents_file: Arc<IncidentsFile>,
+    /// The actor's worker for that file, so that the last write cannot overtake another one.
+    incidents_worker: Worker,
+}
+
+impl RunningMonitor {
+    /// Stops the monitor, and saves what it knows. Must be called before the connections to other members are closed, or the
+    /// monitor would record their loss.
+    pub(crate) async fn stop(self, node: &Node, deadline: Instant) {
+        let Self { actor, history_file, incidents_file, incidents_worker } = self;
+        stop_actor(&actor, Control::Stop, deadline).await;
+        let health = node.health();
+        let save = move || {
+            incidents_file.save(&health.incidents);
+            history_file.save(&health.history);
+        };
+        // The store must be synced even if these files hang.
+        let _ = tokio::time::timeout_at(deadline.into(), incidents_worker.run(save)).await;
+    }
+}
+
+/// Starts the monitor. When this returns, the disk guard is in effect.
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
     handles: &Handles,
     node: &Arc<Node>,
-) -> Arc<HistoryFile> {
+) -> RunningMonitor {
     let replica = &node.replica;
     let wiring = Wiring {
         member_id: replica.settings().member_id,
+        name: config.name.clone(),
         quota_bytes: replica.settings().quota_bytes,
         view: replica.view().clone(),
         raft: handles.raft.clone(),
@@ -48,11 +81,19 @@ pub(crate) fn start(
     let (history_file, history) =
         HistoryFile::open(&config.member_path().join("history"), unix_time().as_secs() as i64);
     let (files, history_file) = (Arc::new(watched_files(config)), Arc::new(history_file));
-    let monitor = Monitor::new(wiring, history, files.read_disks(), Instant::now());
-    let effects = Effects { node: node.clone(), files, history_file: history_file.clone(), workers: Workers::new() };
-    let (_, inbox) = Inbox::new("monitor", 1, usize::MAX);
+    let (incidents_file, log) = IncidentsFile::open(config.member_path().join("incidents"));
+    let monitor = Monitor::new(wiring, (history, log), files.read_disks(), Instant::now(), unix_time());
+    let (incidents_file, workers) = (Arc::new(incidents_file), Workers::new());
+    let (actor, inbox) = Inbox::new("monitor", 1, usize::MAX);
+    let running = RunningMonitor {
+        actor,
+        history_file: history_file.clone(),
+        incidents_file: incidents_file.clone(),
+        incidents_worker: workers.incidents.clone(),
+    };
+    let effects = Effects { node: node.clone(), files, history_file, incidents_file, workers };
     actor_threads.start(inbox, effects, move || monitor);
-    history_file
+    running
 }
 
 fn watched_files(config: &Config) -> WatchedFiles {
@@ -74,6 +115,7 @@ struct Effects {
     node: Arc<Node>,
     files: Arc<WatchedFiles>,
     history_file: Arc<HistoryFile>,
+    incidents_file: Arc<IncidentsFile>,
     workers: Workers,
 }
 
@@ -82,18 +124,20 @@ struct Workers {
     disks: Worker,
     certificates: Worker,
     history: Worker,
+    incidents: Worker,
     /// For computations that can take milliseconds.
     computing: Worker,
 }
 
 impl Workers {
     fn new() -> Self {
-        // The stop of the member must not wait for a read from a file system that hangs.
-        let reader = |name| Worker::with_thread(name).unwrap_or_default();
+        // The stop of the member must not wait for a file system that hangs.
+        let with_thread = |name| Worker::with_thread(name).unwrap_or_default();
         Self {
-            disks: reader("read-disks"),
-            certificates: reader("read-certs"),
+            disks: with_thread("read-disks"),
+            certificates: with_thread("read-certs"),
             history: Worker::default(),
+            incidents: with_thread("incidents"),
             computing: Worker::default(),
         }
     }
@@ -101,7 +145,7 @@ impl Workers {
 
 impl Environment<Monitor> for Effects {
     async fn run(&self, effect: Effect) -> Message {
-        let Self { node, files, history_file, workers } = self;
+        let Self { node, files, history_file, incidents_file, workers } = self;
         let replica = &node.replica;
         match effect {
             Effect::InspectRaft => {
@@ -133,6 +177,20 @@ impl Environment<Monitor> for Effects {
             Effect::SaveHistory(history) => {
                 let file = history_file.clone();
                 Message::HistorySaved(workers.history.run(move || file.save(&history)).await)
+            }
+            Effect::SaveIncidents(log) => {
+                let file = incidents_file.clone();
+                Message::IncidentsSaved(workers.incidents.run(move || file.save(&log)).await)
+            }
+            Effect::MarkAlive(log) => {
+                let file = incidents_file.clone();
+                workers.incidents.run(move || file.mark_alive(&log)).await;
+                Message::NoResult
+            }
+            Effect::LocateDeletion(revision) => {
+                let view = replica.view().clone();
+                let locate = move || incidents::deleted_prefix(&view.load_full().kv, revision);
+                Message::DeletionLocated(revision, workers.computing.run(locate).await)
             }
             Effect::MeasurePrefixes => {
                 let view = replica.view().clone();
@@ -211,6 +269,8 @@ fn observe(node: &Node) -> Observation {
             is_standby: replica.is_standby(member),
             is_connected: is_self || replica.connected_since(member.id).is_some(),
             connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
+            signs_of_life: replica.member_connections().signs_of_life(member.id),
+            silent_for: Duration::ZERO,
             round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
             speed: report.speed,
             matched: None,
@@ -238,6 +298,7 @@ fn observe(node: &Node) -> Observation {
     let shows_keys = !view.auth.is_enabled();
     Observation {
         members: members.collect(),
+        has_joined: node.has_joined.initialized(),
         successor: replica.successor(|_| ()),
         store_damage: replica.storage().damage().as_deref().cloned(),
         main_writer: owners::main_writer(&owners),

@@ -62,7 +62,7 @@ impl Membership {
         let reports = self.current_reports().await;
         let Some((to, _)) = self.replica.successor(|id| Plan::of(id, &reports)) else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
-        self.replica.raft.control(raft::Control::TransferLeadership { to });
+        self.replica.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Stop });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);
         if tokio::time::timeout(timeout, transferred).await.is_err() {
             tracing::warn!("leadership was not transferred in time");

@@ -146,7 +146,8 @@ impl Maintenance {
         }
         self.replica.audit_administration(caller, "MoveLeader");
         if target != self.replica.settings.member_id {
-            self.replica.raft.control(raft::Control::TransferLeadership { to: target });
+            let cause = raft::ChangeCause::Operator;
+            self.replica.raft.control(raft::Control::TransferLeadership { to: target, cause });
             // This wait has no timeout. It ends early only if the client cancels the call (M-39).
             self.replica.raft_status.until(|now| now.leader == target).await;
         }

@@ -91,6 +91,8 @@ pub struct Node {
     pub traffic: Traffic,
     /// The last response about all members, and its time. Clients that ask at the same time get the same response.
     pub cluster_status: tokio::sync::Mutex<Option<(Instant, String)>>,
+    /// Limits the requests for `/incidents` that ask other members.
+    pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
     pub registry: Registry,
     /// `None` if calls are not traced.
@@ -165,6 +167,7 @@ impl Node {
         let watches = Arc::new(Watches { replica: replica.clone(), hubs });
         Self {
             cluster_status: tokio::sync::Mutex::default(),
+            incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, defragmenter },
             recipes: Arc::new(Recipes { keys: keys.clone(), leases: leases.clone(), watches: watches.clone() }),

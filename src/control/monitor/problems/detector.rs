@@ -14,7 +14,7 @@ use actd_client::admin::{
 use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
-use super::{IndexHistory, LeaderChanges, format_bytes, format_time, slow_leader::SlowLeader};
+use super::{IndexHistory, LeaderChanges, format_bytes, format_time, silence, slow_leader::SlowLeader};
 
 /// Refusals of the last minute count.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
@@ -55,6 +55,8 @@ pub struct Observation {
     /// Time since 1970.
     pub unix_time: Duration,
     pub own_id: u64,
+    /// Whether this member has caught up with its cluster once since the start.
+    pub has_joined: bool,
     /// Id of the leader, or 0 if no leader is known.
     pub leader: u64,
     /// Whether the current leader was chosen by the previous one, for example because that one stopped.
@@ -124,6 +126,10 @@ pub struct MemberObservation {
     pub is_connected: bool,
     /// The age of the connection to the member, if there is one.
     pub connected_for: Option<Duration>,
+    /// See [`actd_replica::peer::MemberConnections::signs_of_life`].
+    pub signs_of_life: Option<u64>,
+    /// For how long that number has not changed.
+    pub silent_for: Duration,
     /// The duration of the last probe of the member, unless it has failed.
     pub round_trip: Option<Duration>,
     /// Unknown for this member.
@@ -252,11 +258,12 @@ impl Detector {
         found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
+            let age = silence::age_of(kind, now);
             let new = Observed {
                 details: String::new(),
-                first: now.uptime,
+                first: now.uptime.saturating_sub(age),
                 last: now.uptime,
-                first_unix_time: now.unix_time,
+                first_unix_time: now.unix_time.saturating_sub(age),
             };
             let observed = self.observed.entry(position).or_insert(new);
             (observed.details, observed.last) = (details, now.uptime);
@@ -266,6 +273,12 @@ impl Detector {
         let reported =
             reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
         reported.map(|(kind, o)| Problem::new(kind, format_time(o.first_unix_time), &o.details)).collect()
+    }
+
+    /// Returns for how long a problem has existed. `None` if the last observation, at `uptime`, has not found it.
+    pub(crate) fn age_of(&self, problem: &Problem, uptime: Duration) -> Option<Duration> {
+        let observed = self.observed.get(&PROBLEM_KINDS.iter().position(|kind| kind.id == problem.id)?)?;
+        (observed.last == uptime).then(|| uptime - observed.first)
     }
 
     /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
@@ -449,7 +462,7 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
         members.iter().map(|member| now.name_of(member.id)).collect::<Vec<_>>().join(", ")
     };
     let voters = now.members.iter().filter(|member| !member.is_learner);
-    let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| member.is_connected);
+    let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| !member.is_away());
     let quorum = (connected.len() + missing.len()) / 2 + 1;
     let is_voter = connected.iter().any(|member| member.id == now.own_id);
     if connected.len() < quorum && is_voter {
@@ -459,7 +472,7 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
         if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
             found.push((&kinds::NO_LEADER, String::new()));
         }
-        let away: Vec<_> = now.members.iter().filter(|member| !member.is_connected).collect();
+        let away: Vec<_> = now.members.iter().filter(|member| member.is_away()).collect();
         if !away.is_empty() {
             let details = match connected.len() - quorum.min(connected.len()) {
                 0 => "if one more fails, all writes fail".to_owned(),

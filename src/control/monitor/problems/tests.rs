@@ -3,7 +3,10 @@ use std::time::Duration;
 use actd_client::admin::problems::{PROBLEM_KINDS, Problem, Severity};
 use actd_store::cluster::repair::Replacement;
 
-use super::detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
+use super::{
+    detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation},
+    silence::Silences,
+};
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
 const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
@@ -83,6 +86,30 @@ fn members_that_are_not_connected() {
         disconnect(now, &["c"]);
     });
     assert!(text.contains("c missing"), "{text}");
+}
+
+/// Returns the first second with a problem, and its id. `signs` returns the signs of life of a member in a second.
+fn first_problem(seconds: impl Iterator<Item = u64>, signs: impl Fn(u64, u64) -> u64) -> Option<(u64, String)> {
+    let (mut detector, mut silences) = (Detector::default(), Silences::default());
+    for second in seconds {
+        let mut now = Observation { uptime: Duration::from_secs(second), ..healthy() };
+        now.members[1..].iter_mut().for_each(|member| member.signs_of_life = Some(signs(member.id, second)));
+        silences.measure(&mut now);
+        if let Some(problem) = detector.update(&now).pop() {
+            return Some((second, problem.id));
+        }
+    }
+    None
+}
+
+#[test]
+fn a_frozen_member_is_found_three_seconds_after_its_last_sign_of_life() {
+    let one_freezes = |id, second: u64| if id == 2 { second.min(20) } else { second };
+    assert_eq!(first_problem(1..60, one_freezes), Some((23, "member_away".to_owned())));
+    assert_eq!(first_problem(1..60, |_, second| second.min(20)), Some((23, "no_quorum".to_owned())));
+    assert_eq!(first_problem(1..60, |_, second| second * 3 / 5), None, "idle followers send only heartbeats");
+    let own_pause = (1..=20).chain(40..60);
+    assert_eq!(first_problem(own_pause, |_, second| if second == 40 { 20 } else { second }), None);
 }
 
 #[test]

@@ -1,0 +1,231 @@
+//! Makes one story of the logs of several members. Records are about the same incident if:
+//!
+//! | kind | they have the same | and |
+//! |---|---|---|
+//! | problem | id and member | their times overlap |
+//! | deletion | | their revisions overlap |
+//! | change of the leader | term | |
+//! | change of members | id and member | they come from different members |
+//! | change of a setting | public text | they come from different members |
+//!
+//! Only problems depend on clocks. So a member that learns of a change hours later does not make it happen twice.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use actd_client::admin::{
+    incidents::{Incident, Kind, Story, Witness},
+    problems::{MEMBER_AWAY, Severity},
+};
+use actd_replica::raft::ChangeCause;
+use serde::{Deserialize, Serialize};
+
+use super::{Log, Record, log::printable};
+
+/// Members notice the same thing at different times, but usually within this one.
+const SLACK_MS: u64 = 3_000;
+/// A smaller difference between two clocks is not corrected, because the time of the call hides it.
+const CLOCK_DIFFERENCE_MS_MIN: u64 = 1_000;
+
+/// The answer of a member that is asked for its log.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Answer {
+    pub member_id: u64,
+    /// The time by its clock.
+    pub now_ms: u64,
+    pub log: Log,
+}
+
+pub struct Account {
+    pub name: String,
+    /// The time at which the answer has arrived, by the clock of the member that tells the story.
+    pub received_ms: u64,
+    pub answer: Result<Answer, String>,
+}
+
+/// The id of each cause for a change of the leader, and the words for it.
+const CAUSES: [(&str, Severity, &str); 13] = [
+    ("operator", Severity::Note, "an operator moved the leadership"),
+    ("stop", Severity::Note, "the former leader was stopped"),
+    ("removed", Severity::Note, "the former leader was removed from the cluster"),
+    ("transfer", Severity::Note, "the former leader handed over, and only it knows why"),
+    ("first", Severity::Note, "no leader was known since its start"),
+    ("slow_leader", Severity::Warning, "the former leader was much slower than the others"),
+    ("disk_full", Severity::Warning, "the disk of the former leader was almost full"),
+    ("disk_stalled", Severity::Warning, "the disk of the former leader stood still"),
+    ("no_quorum", Severity::Warning, "the former leader lost contact with a quorum"),
+    ("crash", Severity::Warning, "the process of the former leader ended without a hand-over"),
+    ("silence", Severity::Warning, "the former leader fell silent"),
+    ("frozen", Severity::Warning, "the process of the former leader stood still"),
+    ("unknown", Severity::Warning, "the cause is unknown"),
+];
+
+pub(super) fn cause_id(cause: ChangeCause) -> &'static str {
+    match cause {
+        ChangeCause::Operator => "operator",
+        ChangeCause::Stop => "stop",
+        ChangeCause::SlowLeader => "slow_leader",
+        ChangeCause::DiskFull => "disk_full",
+        ChangeCause::DiskStalled => "disk_stalled",
+        ChangeCause::NoQuorum => "no_quorum",
+        ChangeCause::Transfer => "transfer",
+        ChangeCause::Crash => "crash",
+        ChangeCause::Silence => "silence",
+        ChangeCause::First => "first",
+        ChangeCause::Unknown => "unknown",
+    }
+}
+
+/// The records of one incident, combined into one.
+struct Merged {
+    record: Record,
+    /// Positions in the list of members.
+    seen_by: Vec<usize>,
+}
+
+/// Returns the incidents that had not ended at `since_ms`. Names keys and users only if `shows_names` is true.
+pub fn tell(accounts: Vec<Account>, since_ms: u64, now_ms: u64, shows_names: bool) -> Story {
+    let (mut members, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for (position, Account { name, received_ms, answer }) in accounts.into_iter().enumerate() {
+        let Answer { now_ms: its_now_ms, mut log, .. } = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                members.push(Witness { name, error: Some(error), ..Witness::default() });
+                continue;
+            }
+        };
+        let offset = (received_ms as i64).saturating_sub(its_now_ms as i64);
+        let offset = if offset.unsigned_abs() < CLOCK_DIFFERENCE_MS_MIN { 0 } else { offset };
+        let convert = |time: u64| time.saturating_add_signed(offset).min(now_ms);
+        let (since, dropped) = (convert(log.header.since_ms), log.header.dropped_until_ms.map(convert));
+        members.push(Witness { name, error: None, recorded_since_ms: Some(since), dropped_until_ms: dropped });
+        if !shows_names {
+            log.make_public();
+        }
+        for mut record in log.records {
+            (record.start_ms, record.end_ms) = (convert(record.start_ms), record.end_ms.map(convert));
+            groups.entry(group_of(&record)).or_default().push((record, position));
+        }
+    }
+    let mut merged: Vec<Merged> = groups.into_values().flat_map(merge_group).collect();
+    explain_by_processes(&mut merged);
+    merged.retain(|merged| end_of(&merged.record) >= since_ms);
+    merged.sort_by_key(|merged| merged.record.start_ms);
+    let incidents = merged.into_iter().map(|merged| describe(merged, &members)).collect();
+    Story { now_ms, since_ms, members, incidents }
+}
+
+/// Only records of the same group can be about the same incident.
+fn group_of(record: &Record) -> (Kind, u64, String) {
+    match record.kind {
+        Kind::Leader => (record.kind, record.range.0, String::new()),
+        Kind::Setting => (record.kind, 0, record.public_text.as_ref().unwrap_or(&record.text).clone()),
+        _ => (record.kind, record.member, record.id.clone()),
+    }
+}
+
+fn end_of(record: &Record) -> u64 {
+    record.end_ms.unwrap_or(u64::MAX)
+}
+
+fn merge_group(mut records: Vec<(Record, usize)>) -> Vec<Merged> {
+    records.sort_by_key(|(record, _)| record.start_ms);
+    let mut incidents: Vec<Vec<(Record, usize)>> = Vec::new();
+    for (record, witness) in records {
+        let is_same = |known: &[(Record, usize)]| match record.kind {
+            Kind::Problem => known.iter().any(|(known, _)| record.start_ms <= end_of(known).saturating_add(SLACK_MS)),
+            // A member that catches up can see several deletions as one. Its record must not join them.
+            Kind::Deletion => record.range.0 <= known[0].0.range.1 && known[0].0.range.0 <= record.range.1,
+            Kind::Leader => true,
+            _ => known.iter().all(|(_, other)| *other != witness) && has_same_names(&known[0].0, &record),
+        };
+        match incidents.iter().rposition(|known| is_same(known)) {
+            Some(position) => incidents[position].push((record, witness)),
+            None => incidents.push(vec![(record, witness)]),
+        }
+    }
+    incidents.iter().filter_map(|records| combine(records)).collect()
+}
+
+/// Two settings of different prefixes have the same public text. A member may have sent only that one.
+fn has_same_names(a: &Record, b: &Record) -> bool {
+    a.kind != Kind::Setting || a.text == b.text || a.public_text.is_none() || b.public_text.is_none()
+}
+
+/// Takes the record with the highest rank, and of these the earliest one.
+fn combine(records: &[(Record, usize)]) -> Option<Merged> {
+    let all = || records.iter().map(|(record, _)| record);
+    let mut record = all().max_by_key(|record| (record.rank, Reverse(record.start_ms)))?.clone();
+    match record.kind {
+        Kind::Problem => {
+            // What a member has only heard of ends late. It counts if the member with the problem has not seen the end.
+            let best = || all().filter(|other| other.rank == record.rank);
+            let last = best().max_by_key(|other| end_of(other)).filter(|last| !last.is_cut_short);
+            let last = last.or_else(|| all().max_by_key(|other| end_of(other)))?;
+            let count = best().map(|other| other.count).max()?;
+            (record.end_ms, record.is_cut_short, record.count) = (last.end_ms, last.is_cut_short, count);
+            record.start_ms = all().map(|other| other.start_ms).min()?;
+        }
+        Kind::Leader => {
+            record.start_ms = all().map(|other| other.start_ms).min()?;
+            record.end_ms = Some(record.start_ms);
+        }
+        _ => {}
+    }
+    Some(Merged { record, seen_by: records.iter().map(|(_, witness)| *witness).collect() })
+}
+
+/// A member knows why it was gone: it was stopped, has crashed or was frozen. This replaces the record in which the others have
+/// missed it, and can explain a change of the leader.
+fn explain_by_processes(merged: &mut Vec<Merged>) {
+    let is_outage = |record: &Record| ["stopped", "crashed", "frozen"].contains(&record.id.as_str());
+    let (mut outages, others): (Vec<_>, Vec<_>) = std::mem::take(merged)
+        .into_iter()
+        .partition(|merged| merged.record.kind == Kind::Process && is_outage(&merged.record));
+    let covers = |outage: &Merged, other: &Record| {
+        let Record { member, start_ms, .. } = outage.record;
+        member == other.member
+            && start_ms <= other.start_ms.saturating_add(SLACK_MS)
+            && end_of(other) <= end_of(&outage.record).saturating_add(SLACK_MS)
+    };
+    for Merged { mut record, seen_by } in others {
+        // A crash explains no silence, because its time is not exact: the member may have been cut off before.
+        if record.kind == Kind::Leader {
+            let cause = outages.iter().filter(|outage| covers(outage, &record)).find_map(|outage| {
+                match (outage.record.id.as_str(), record.id.as_str()) {
+                    ("frozen", "silence" | "no_quorum" | "unknown") if outage.record.start_ms <= record.start_ms => {
+                        Some("frozen")
+                    }
+                    ("stopped", "crash" | "silence" | "unknown") => Some("stop"),
+                    _ => None,
+                }
+            });
+            record.id = cause.map_or(record.id, str::to_owned);
+        }
+        let is_away = record.kind == Kind::Problem && record.id == MEMBER_AWAY.id && record.count == 1;
+        match outages.iter_mut().find(|outage| is_away && covers(outage, &record)) {
+            Some(outage) => {
+                if outage.record.id == "crashed" {
+                    outage.record.start_ms = record.start_ms.min(end_of(&outage.record));
+                }
+                outage.seen_by.extend(seen_by);
+            }
+            None => merged.push(Merged { record, seen_by }),
+        }
+    }
+    merged.append(&mut outages);
+}
+
+fn describe(Merged { record, mut seen_by }: Merged, members: &[Witness]) -> Incident {
+    let Record { kind, id, mut severity, start_ms, end_ms, count, text, is_cut_short, .. } = record;
+    let mut text = printable(&text);
+    if let Some((_, cause_severity, cause)) = CAUSES.iter().find(|cause| kind == Kind::Leader && cause.0 == id) {
+        (severity, text) = (*cause_severity, format!("{text}: {cause}"));
+    }
+    if is_cut_short {
+        text += " (it still went on when the last member that saw it stopped)";
+    }
+    seen_by.sort_unstable();
+    seen_by.dedup();
+    let seen_by = seen_by.into_iter().map(|position| members[position].name.clone()).collect();
+    Incident { kind, id, severity, start_ms, end_ms, text, count, seen_by }
+}
