@@ -11,6 +11,7 @@ mod compatibility;
 mod ctl;
 mod du;
 mod etcd_wal;
+mod incidents;
 mod lock_election;
 pub(crate) mod metrics_table;
 mod migration;

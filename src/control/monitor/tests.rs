@@ -208,7 +208,7 @@ fn the_history_grows_while_its_file_hangs_and_is_saved_later() {
 #[test]
 fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
     let mut run = Run::new(100 * RESERVE);
-    run.pass(0);
+    run.pass(10_000);
     run.pass(60_000);
     assert_eq!(run.count("incidents"), 0, "a quiet member syncs nothing");
     run.world.borrow_mut().hanging = vec!["incidents"];

@@ -29,12 +29,14 @@ use futures_util::future::join_all;
 use http::{Method, header};
 use serde::Serialize;
 
+use super::incidents;
 use crate::{connect::Call, output::Format};
 
 pub(crate) static DOCTOR: Command = Command::new(
     "doctor",
     "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work. \
-     While authentication is enabled, only root sees the prefixes behind problems.\n\n\
+     While authentication is enabled, only root sees the prefixes behind problems. With --since, it also tells \
+     what has happened, as far as the members remember.\n\n\
      Exit codes: 0 no problems, 1 warnings, 2 clients are affected now.",
 )
 .remote(|| Task::with_flags(doctor));
@@ -44,6 +46,8 @@ struct DoctorFlags {
     /// also connect to the members that are not in --endpoints
     #[arg(default_value = "true")]
     cluster: bool,
+    /// also tell the incidents of this period, for example 10m, 1h or 7d
+    since: String,
 }
 
 /// Exit code if clients are affected now.
@@ -311,6 +315,7 @@ fn add_port_problems(endpoint: &str, port: &(Option<f64>, Versions), uses_tls: b
 
 async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let (format, is_whole_cluster) = (Format::of(&call)?, flags.cluster);
+    let period = incidents::parse_period(&flags.since)?;
     let target = call.target().await?;
     let (listed, prober) = (target.endpoints.clone(), Prober { call, target });
     let answers = join_all(listed.iter().map(|endpoint| prober.ask(endpoint))).await;
@@ -341,12 +346,16 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
 
     let answered = |endpoint: &&String| errors.iter().all(|(failed, _)| failed != endpoint);
     let mut endpoints: Vec<String> = listed.iter().filter(answered).cloned().collect();
+    let answering_endpoints = endpoints.clone();
     if is_whole_cluster {
         let urls = members.iter().filter(|member| member.answers).flat_map(|member| &member.client_urls);
         let is_listed = |url: &&String| listed.iter().any(|known| url.ends_with(known.as_str()));
         endpoints.extend(urls.filter(|url| !is_listed(url)).cloned());
     }
-    let ports = join_all(endpoints.iter().map(|endpoint| prober.check_port(endpoint))).await;
+    let (ports, story) = tokio::join!(
+        join_all(endpoints.iter().map(|endpoint| prober.check_port(endpoint))),
+        incidents::fetch(&prober.call, &prober.target, &answering_endpoints, period)
+    );
     let mut outside = Findings::default();
     for (endpoint, port) in endpoints.iter().zip(&ports) {
         match port {
@@ -371,16 +380,22 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let outside_text = outside.text();
     found.0.extend(outside.0);
     if format == Format::Json {
-        let report = serde_json::json!({ "members": members, "problems": found.0 });
+        let report = serde_json::json!({ "members": members, "problems": found.0, "incidents": story.ok() });
         write(format!("{report}\n").as_bytes())?;
     } else {
         let answering = members.iter().filter(|member| member.answers).count();
+        let past = match (&story, period) {
+            (Ok(story), Some(_)) => format!("\n{}", incidents::tell(story)),
+            (Err(error), Some(_)) => format!("Cannot tell the incidents: {error}\n"),
+            (story, None) => story.as_ref().map(incidents::reminder).unwrap_or_default(),
+        };
         let summary = match (found.0.len(), members.len()) {
             (_, 0) => String::new(),
-            (0, all) => format!("No problems found: {answering} of {all} members checked.\n"),
+            (0, all) if past.is_empty() => format!("No problems found: {answering} of {all} members checked.\n"),
+            (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
             (_, all) => format!("{answering} of {all} members checked.\n"),
         };
-        write((outside_text + &summary).as_bytes())?;
+        write((outside_text + &summary + &past).as_bytes())?;
     }
     match found.exit_code() {
         0 => Ok(()),

@@ -3,5 +3,6 @@
 pub(crate) mod blame;
 pub(crate) mod doctor;
 pub(crate) mod du;
+mod incidents;
 pub(crate) mod limits;
 pub(crate) mod top;

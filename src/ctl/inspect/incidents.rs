@@ -1,0 +1,187 @@
+//! Fetches the story of a cluster's incidents, and tells it. For `doctor` and `bundle`.
+
+use std::{cmp::Reverse, fmt::Write, time::Duration};
+
+use actd_cli::{
+    Exit,
+    connect::Target,
+    http::{NO_SUCH_PAGE, parse_json, request},
+};
+use actd_client::admin::{
+    incidents::{Incident, Story, Witness},
+    problems::Severity,
+};
+use actd_kit::go::GoDuration;
+use actd_replica::backup::{format_second, settings::parse_seconds};
+use futures_util::future::join_all;
+use http::Method;
+
+use crate::connect::Call;
+
+/// Without `--since`, `doctor` mentions the incidents of this period.
+const RECENT: Duration = Duration::from_secs(3600);
+/// A member waits for the others for a second.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Parses the value of `--since`. Returns `None` if it is empty.
+pub(crate) fn parse_period(text: &str) -> Result<Option<Duration>, Exit> {
+    let period = text.parse().ok().and_then(GoDuration::if_positive);
+    match period.or_else(|| parse_seconds(text).map(Duration::from_secs)) {
+        None if !text.is_empty() => {
+            Err(Exit::bad_args(format!("--since: cannot read {text:?}; write a duration such as 10m, 1h30m or 7d")))
+        }
+        period => Ok(period),
+    }
+}
+
+/// Asks all `endpoints`, because some of them may be cut off from the other members. Returns the story with most members.
+/// Logs in only if there is a `period`, and goes on without a login if that fails.
+pub(crate) async fn fetch(
+    call: &Call,
+    target: &Target,
+    endpoints: &[String],
+    period: Option<Duration>,
+) -> Result<Story, String> {
+    let mut client = None;
+    if period.is_some() && !endpoints.is_empty() {
+        let login = call.client_of(Target { endpoints: endpoints.to_vec(), ..target.clone() });
+        client = tokio::time::timeout(TIMEOUT, login).await.ok().and_then(Result::ok);
+    }
+    let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
+    let ask = async |endpoint: &String| {
+        let target = Target { endpoints: vec![endpoint.clone()], ..target.clone() };
+        let answer = request(None, &target, client.as_ref(), (Method::GET, &path), String::new());
+        match tokio::time::timeout(TIMEOUT, answer).await {
+            Ok(Err(exit)) if exit.text.ends_with(NO_SUCH_PAGE) => {
+                Err(format!("{endpoint} keeps none, because it runs etcd or an older release"))
+            }
+            Ok(answer) => answer.and_then(|body| parse_json::<Story>(&body)).map_err(|exit| exit.text),
+            Err(_) => Err(format!("{endpoint}: no answer within {TIMEOUT:?}")),
+        }
+    };
+    let answers = join_all(endpoints.iter().map(ask)).await;
+    let witnesses = |story: &Story| story.members.iter().filter(|member| member.error.is_none()).count();
+    let best = answers.into_iter().min_by_key(|answer| Reverse(answer.as_ref().map_or(0, witnesses)));
+    best.unwrap_or_else(|| Err("no endpoint answers".to_owned()))
+}
+
+/// Returns the lines that point to the incidents that have ended in the last hour. Empty if there are only notes.
+pub(crate) fn reminder(story: &Story) -> String {
+    let is_past = |incident: &&Incident| incident.severity != Severity::Note && incident.end_ms.is_some();
+    let past: Vec<_> = story.incidents.iter().filter(is_past).collect();
+    let Some(worst) = past.iter().min_by_key(|incident| (incident.severity, Reverse(incident.end_ms))) else {
+        return String::new();
+    };
+    let ago = format_duration(story.now_ms.saturating_sub(worst.end_ms.unwrap_or_default()));
+    let summary = match past.len() {
+        1 => format!("There was an incident in the last hour. It ended {ago} ago"),
+        count => format!("There were {count} incidents in the last hour. The worst one ended {ago} ago"),
+    };
+    format!("{summary}:\n  {}\n`actdctl doctor --since=1h` tells the whole story.\n", worst.text)
+}
+
+/// Returns all incidents, the oldest first, and what may be missing.
+pub(crate) fn tell(story: &Story) -> String {
+    let since = if story.since_ms == 0 { String::new() } else { format!(" since {}", format_time(story.since_ms)) };
+    let mut text = match story.incidents.is_empty() {
+        true => format!("No incidents{since}.\n"),
+        false => format!("Incidents{since}:\n"),
+    };
+    for Incident { severity, start_ms, end_ms, text: what, count, seen_by, .. } in &story.incidents {
+        let duration = match end_ms.map(|end| end.saturating_sub(*start_ms)) {
+            None => "goes on".to_owned(),
+            Some(0) => String::new(),
+            Some(millis) => format_duration(millis),
+        };
+        let times = if *count > 1 { format!("{count} times; ") } else { String::new() };
+        let (start, severity, seen_by) = (format_time(*start_ms), severity.name(), seen_by.join(", "));
+        let _ = writeln!(text, "  {start}  {duration:>8}  {severity:<8}  {what} ({times}seen by {seen_by})");
+    }
+    for Witness { name, error, recorded_since_ms, dropped_until_ms } in &story.members {
+        if let Some(error) = error {
+            let _ = writeln!(text, "The records of {name} are missing: {error}");
+        }
+        if let Some(time) = recorded_since_ms.filter(|time| *time > story.since_ms) {
+            let _ = writeln!(text, "The records of {name} begin at {}.", format_time(time));
+        }
+        if let Some(time) = dropped_until_ms.filter(|time| *time > story.since_ms) {
+            let _ = writeln!(text, "{name} has dropped some of its most frequent records up to {}.", format_time(time));
+        }
+    }
+    text
+}
+
+fn format_time(unix_ms: u64) -> String {
+    format_second(unix_ms / 1000)
+}
+
+/// Rounds up to seconds, and leaves these out after an hour: `1m5s`, `2h10m`.
+fn format_duration(millis: u64) -> String {
+    match millis.div_ceil(1000) {
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3600 => format!("{}m{}s", seconds / 60, seconds % 60),
+        seconds => format!("{}h{}m", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_client::admin::incidents::Kind;
+
+    use super::*;
+
+    const START_MS: u64 = 1_800_000_000_000;
+
+    fn story() -> Story {
+        let incident = |severity, start: u64, end: Option<u64>, text: &str, count| Incident {
+            kind: Kind::Problem,
+            id: String::new(),
+            severity,
+            start_ms: START_MS + 1000 * start,
+            end_ms: end.map(|end| START_MS + 1000 * end),
+            text: text.to_owned(),
+            count,
+            seen_by: vec!["a".to_owned(), "b".to_owned()],
+        };
+        let witness =
+            |name: &str, since| Witness { name: name.to_owned(), recorded_since_ms: since, ..Witness::default() };
+        Story {
+            now_ms: START_MS + 600_000,
+            since_ms: START_MS,
+            members: vec![
+                Witness { dropped_until_ms: Some(START_MS - 1), ..witness("a", Some(5)) },
+                witness("b", Some(START_MS + 5_000)),
+                Witness { error: Some("connection refused".to_owned()), ..witness("c", None) },
+            ],
+            incidents: vec![
+                incident(Severity::Note, 7, Some(7), "A limit changed", 1),
+                incident(Severity::Critical, 10, Some(75), "No quorum", 2),
+                incident(Severity::Warning, 80, Some(90), "The disk is slow", 1),
+                incident(Severity::Critical, 100, None, "The store is full", 1),
+            ],
+        }
+    }
+
+    #[test]
+    fn the_story_says_what_is_missing() {
+        let expected = "\
+Incidents since 2027-01-15T08:00:00Z:
+  2027-01-15T08:00:07Z            note      A limit changed (seen by a, b)
+  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times; seen by a, b)
+  2027-01-15T08:01:20Z       10s  warning   The disk is slow (seen by a, b)
+  2027-01-15T08:01:40Z   goes on  critical  The store is full (seen by a, b)
+The records of b begin at 2027-01-15T08:00:05Z.
+The records of c are missing: connection refused
+";
+        assert_eq!(tell(&story()), expected);
+    }
+
+    #[test]
+    fn the_reminder_names_the_worst_incident_that_has_ended() {
+        let mut story = story();
+        let expected = "There were 2 incidents in the last hour. The worst one ended 8m45s ago:\n  No quorum\n";
+        assert!(reminder(&story).starts_with(expected), "{}", reminder(&story));
+        story.incidents.drain(1..3);
+        assert_eq!(reminder(&story), "");
+    }
+}
