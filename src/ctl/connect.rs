@@ -23,7 +23,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_millis(1500);
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GlobalFlags {
     /// token to send with each request, instead of a user and password
-    auth_jwt_token: String,
+    pub auth_jwt_token: String,
     /// file with the CA certificates that verify servers
     cacert: Option<String>,
     /// file with the client's TLS certificate

@@ -7,6 +7,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a command line tool runs no actors, so it may use clocks and block")]
 
+mod admin;
 mod backup;
 mod bench;
 mod cluster;

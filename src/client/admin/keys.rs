@@ -11,6 +11,19 @@ pub struct PrefixSizes {
     /// The largest children, in descending order of their size.
     pub children: Vec<ChildSize>,
     pub others: OtherChildren,
+    /// Who has written these bytes, in descending order of their shares. Only set with `writers=true`.
+    pub writers: Vec<Writer>,
+    /// The members that could not be asked for writers.
+    pub missing_members: Vec<MissingMember>,
+}
+
+/// An owner, and the part of the stored bytes that it has written. The part is estimated from a sample.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Writer {
+    /// `None` stands for all bytes whose author no member knows.
+    pub name: Option<String>,
+    pub share: f64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -68,7 +81,7 @@ pub struct KeyChange {
     pub from: Option<String>,
 }
 
-/// A member that could not be asked for the authors of changes.
+/// A member that could not be asked.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MissingMember {

@@ -14,8 +14,10 @@ pub struct LoadReport {
     pub problems: Vec<Problem>,
     pub bottleneck: Option<Bottleneck>,
     pub actors: Vec<ActorLoad>,
-    /// The owners with the highest rates.
+    /// The owners with the highest rates, those with the highest cost first.
     pub owners: Vec<OwnerLoad>,
+    /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
+    pub prefixes: Vec<PrefixLoad>,
 }
 
 /// The member that has answered the request.
@@ -35,6 +37,8 @@ pub struct MemberLoad {
     pub writes_per_second: Option<f64>,
     /// Applied log entries. They contain the writes of all members' clients.
     pub entries_per_second: f64,
+    /// The sum of [`OwnerLoad::cost`] over all owners.
+    pub cost: f64,
 }
 
 /// A member, as the answering member sees it.
@@ -43,6 +47,7 @@ pub struct MemberLoad {
 pub struct MemberConnection {
     pub id: String,
     pub name: String,
+    pub client_urls: Vec<String>,
     pub role: String,
     pub is_self: bool,
     pub connected: bool,
@@ -103,7 +108,77 @@ pub struct OwnerLoad {
     /// The part of the time in which the applier worked for this owner.
     pub apply: f64,
     pub rows_per_second: f64,
+    /// Size of responses and events.
     pub bytes_per_second: f64,
+    pub written_bytes_per_second: f64,
+    /// The estimated number of cores that the owner's requests keep busy. It serves to compare owners.
+    pub cost: f64,
     pub watchers: f64,
     pub requests: f64,
+}
+
+impl OwnerLoad {
+    /// Adds the load of the same owner on another member.
+    pub fn add(&mut self, other: &Self) {
+        self.requests_per_second += other.requests_per_second;
+        self.refused_per_second += other.refused_per_second;
+        self.apply += other.apply;
+        self.rows_per_second += other.rows_per_second;
+        self.bytes_per_second += other.bytes_per_second;
+        self.written_bytes_per_second += other.written_bytes_per_second;
+        self.cost += other.cost;
+        self.watchers += other.watchers;
+        self.requests += other.requests;
+    }
+}
+
+/// The name for all keys whose prefix has no counters of its own.
+pub const OTHER_KEYS: &str = "(other)";
+
+/// The load that the clients of one member cause below a prefix. Each operation of a transaction counts as a request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefixLoad {
+    pub prefix: String,
+    /// Reads of a single key.
+    pub reads_per_second: f64,
+    /// Reads of a range.
+    pub lists_per_second: f64,
+    pub writes_per_second: f64,
+    pub deletes_per_second: f64,
+    /// Requests that the budget of a prefix has refused.
+    pub refused_per_second: f64,
+    pub written_bytes_per_second: f64,
+    /// Size of the rows in responses, and of events.
+    pub sent_bytes_per_second: f64,
+    pub events_per_second: f64,
+    pub watchers: u64,
+    /// Number of keys that are not deleted. It is the same on all members, and so is `bytes`.
+    pub keys: u64,
+    /// Includes old revisions that are not compacted yet.
+    pub bytes: u64,
+    /// Like [`OwnerLoad::cost`].
+    pub cost: f64,
+}
+
+impl PrefixLoad {
+    pub fn requests_per_second(&self) -> f64 {
+        self.reads_per_second + self.lists_per_second + self.writes_per_second + self.deletes_per_second
+    }
+
+    /// Adds the load of the same prefix on another member.
+    pub fn add(&mut self, other: &Self) {
+        self.reads_per_second += other.reads_per_second;
+        self.lists_per_second += other.lists_per_second;
+        self.writes_per_second += other.writes_per_second;
+        self.deletes_per_second += other.deletes_per_second;
+        self.refused_per_second += other.refused_per_second;
+        self.written_bytes_per_second += other.written_bytes_per_second;
+        self.sent_bytes_per_second += other.sent_bytes_per_second;
+        self.events_per_second += other.events_per_second;
+        self.watchers += other.watchers;
+        self.cost += other.cost;
+        // Members can have counters for different prefixes. Then the size of the other keys differs.
+        (self.keys, self.bytes) = (self.keys.min(other.keys), self.bytes.min(other.bytes));
+    }
 }

@@ -8,6 +8,7 @@ pub mod limits;
 pub mod load;
 pub mod problems;
 
+use load::{OwnerLoad, PrefixLoad};
 use problems::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +44,10 @@ pub struct MemberStatus {
     pub write_p99_seconds: Option<f64>,
     pub connections: usize,
     pub problems: Vec<Problem>,
+    /// Like the fields of `/actors` for a caller without a login.
+    pub cost: f64,
+    pub owners: Vec<OwnerLoad>,
+    pub prefixes: Vec<PrefixLoad>,
     /// The last index of this member's log.
     pub last_index: u64,
     /// The term of the entry at `last_index`.

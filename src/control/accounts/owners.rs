@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_client::admin::load::OwnerLoad;
 use actd_kit::{
     actor::{Owner, tuning::OwnerBudget},
     web::clients::source_address,
@@ -25,6 +26,14 @@ const OWNERS_MAX: usize = 10_000;
 const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
 const HEAVY_APPLY_SHARE: f64 = 0.2;
+/// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
+/// it, stores it, and copies it again when files are merged.
+pub(super) const REQUEST_COST: f64 = 25e-6;
+pub(super) const WRITTEN_BYTE_COST: f64 = 10e-9;
+pub(super) const SENT_BYTE_COST: f64 = 1e-9;
+const ROW_COST: f64 = 200e-9;
+/// Number of owners that are shown for each kind of load.
+const OWNERS_PER_RANK: usize = 10;
 
 #[derive(Default)]
 pub struct Owners {
@@ -61,7 +70,8 @@ pub struct Totals {
 }
 
 /// The kinds of load by which owners are ranked, the most important one first.
-pub const RANKS: [fn(&Totals) -> f64; 5] = [
+const RANKS: [fn(&Totals) -> f64; 6] = [
+    Totals::cost,
     |totals| totals.apply_seconds,
     |totals| totals.requests,
     |totals| totals.sent_bytes,
@@ -70,6 +80,15 @@ pub const RANKS: [fn(&Totals) -> f64; 5] = [
 ];
 
 impl Totals {
+    /// Returns the estimated CPU time in seconds. For rates, this is a number of cores.
+    pub fn cost(&self) -> f64 {
+        self.requests * REQUEST_COST
+            + self.written_bytes * WRITTEN_BYTE_COST
+            + self.sent_bytes * SENT_BYTE_COST
+            + self.rows_read * ROW_COST
+            + self.apply_seconds
+    }
+
     fn of(owner: &Owner) -> Self {
         let usage = &owner.usage;
         Self {
@@ -189,6 +208,32 @@ pub fn highest(reports: &[Report], rank: impl Fn(&Report) -> f64, count: usize) 
     let mut ranked: Vec<_> = reports.iter().map(|report| (rank(report), report)).filter(|(n, _)| *n > 0.0).collect();
     ranked.sort_by(|(a, first), (b, second)| b.total_cmp(a).then_with(|| first.name.cmp(&second.name)));
     ranked.into_iter().take(count).map(|(_, report)| report)
+}
+
+/// Returns the cost of all owners, and the owners with the highest rates of each kind, those with the highest cost first.
+pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
+    let mut found: Vec<&Report> = Vec::new();
+    for rank in RANKS {
+        for owner in highest(reports, |owner| rank(&owner.per_second), OWNERS_PER_RANK) {
+            if !found.iter().any(|other| other.name == owner.name) {
+                found.push(owner);
+            }
+        }
+    }
+    found.sort_by(|a, b| b.per_second.cost().total_cmp(&a.per_second.cost()));
+    let owner_load = |Report { name, totals, per_second, .. }: &Report| OwnerLoad {
+        name: name.clone(),
+        requests_per_second: per_second.requests,
+        refused_per_second: per_second.refused,
+        apply: per_second.apply_seconds,
+        rows_per_second: per_second.rows_read,
+        bytes_per_second: per_second.sent_bytes,
+        written_bytes_per_second: per_second.written_bytes,
+        cost: per_second.cost(),
+        watchers: totals.watchers,
+        requests: totals.requests,
+    };
+    (reports.iter().map(|report| report.per_second.cost()).sum(), found.into_iter().map(owner_load).collect())
 }
 
 /// Returns the owner that has at least `min`, and more than all others together.
@@ -329,6 +374,20 @@ mod tests {
         assert_eq!(main_writer(&owners.reports(start)), Some("b".to_owned()), "a full store takes no more writes");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
+    }
+
+    #[test]
+    fn many_bytes_cost_more_than_some_time_in_the_applier() {
+        let (owners, start) = (Owners::default(), Instant::now());
+        let (small, large) = (owners.by_name("small"), owners.by_name("large"));
+        owners.sample(start);
+        small.usage.requests.store(100, Relaxed);
+        small.usage.add_write(2_000, Duration::from_millis(20));
+        large.usage.requests.store(1_300, Relaxed);
+        large.usage.add_write(1_400_000, Duration::from_millis(10));
+        let (total, ranked) = load(&owners.reports(start + Duration::from_secs(1)));
+        assert_eq!([&ranked[0].name, &ranked[1].name], ["large", "small"]);
+        assert_eq!(total, ranked[0].cost + ranked[1].cost);
     }
 
     #[test]

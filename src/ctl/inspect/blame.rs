@@ -1,16 +1,15 @@
 //! The command `blame`: shows who has changed a key, and when.
 
-use actd_cli::{
-    Command, Exit, Task,
-    exit::write,
-    http::{parse_json, request},
-};
-use actd_client::admin::keys::{KeyChange, KeyChanges, MissingMember};
+use actd_cli::{Command, Exit, Task, exit::write};
+use actd_client::admin::keys::{KeyChange, KeyChanges};
 use clap::Args;
-use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use crate::{connect::Call, output::Format};
+use crate::{
+    admin::{Admin, missing_text},
+    connect::Call,
+    output::Format,
+};
 
 pub(crate) static BLAME: Command = Command::new(
     "blame KEY",
@@ -31,16 +30,12 @@ struct BlameFlags {
 async fn blame(call: Call, flags: BlameFlags) -> Result<(), Exit> {
     let [key] = &call.given.args[..] else { return Err(Exit::bad_args("expected: blame KEY")) };
     let format = Format::of(&call)?;
-    let target = call.target().await?;
-    // The client is only used to log in. Its token is sent with the request.
-    let client = call.client_of(target.clone()).await?;
     let (is_prefix, limit) = (flags.prefix, flags.limit);
     let path = format!("/blame?key={}&prefix={is_prefix}&limit={limit}", percent_encode(key, NON_ALPHANUMERIC));
-    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
+    let found: KeyChanges = Admin::connect(&call).await?.get(&path).await?;
     if format == Format::Json {
-        return write(&body);
+        return write(format!("{}\n", serde_json::json!(found)).as_bytes());
     }
-    let found = parse_json(&body)?;
     write(changes_table(&found, is_prefix).as_bytes())
 }
 
@@ -62,10 +57,7 @@ fn changes_table(found: &KeyChanges, with_keys: bool) -> String {
     if found.changes.iter().any(|change| change.by.is_none()) {
         table += "?: no member knows who has made this change.\n";
     }
-    for MissingMember { name, reason } in &found.missing_members {
-        table += &format!("Cannot ask member {name}: {reason}\n");
-    }
-    table
+    table + &missing_text(&found.missing_members)
 }
 
 #[cfg(test)]

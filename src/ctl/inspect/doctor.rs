@@ -29,8 +29,11 @@ use futures_util::future::join_all;
 use http::{Method, header};
 use serde::Serialize;
 
-use super::incidents;
-use crate::{connect::Call, output::Format};
+use super::{
+    incidents,
+    load::{ClusterLoad, MemberShare},
+};
+use crate::{admin, connect::Call, output::Format};
 
 pub(crate) static DOCTOR: Command = Command::new(
     "doctor",
@@ -81,6 +84,34 @@ static ENDPOINT_AWAY: ProblemKind = kind(
     "An address for clients does not answer",
     "Clients use the other members.",
     "Start the member, or check the network between it and this machine.",
+);
+static CERTIFICATE_NEEDED: ProblemKind = kind(
+    "certificate_needed",
+    Warning,
+    "Cannot check a member without a client certificate that it accepts",
+    "The member runs, and may be healthy. Clients with a valid certificate are not affected.",
+    "Run this command with --cert and --key. The member's --trusted-ca-file must have signed the certificate.",
+);
+static TLS_FLAGS_WRONG: ProblemKind = kind(
+    "tls_flags_wrong",
+    Warning,
+    "Cannot check a member, because the TLS settings of this command do not fit it",
+    "The member runs, and may be healthy.",
+    "Check whether the endpoint needs http:// or https://, and name the authority of its certificate with --cacert.",
+);
+static DOMINANT_OWNER: ProblemKind = kind(
+    "dominant_owner",
+    Note,
+    "One client causes most of the load",
+    "Other clients still get their share, but may be slower.",
+    "Nothing, if this is intended. `actdctl top` shows all clients, and `actdctl limit owner` gives one a budget.",
+);
+static DOMINANT_PREFIX: ProblemKind = kind(
+    "dominant_prefix",
+    Note,
+    "One prefix gets most of the load",
+    "Requests for other keys may be slower.",
+    "Nothing, if this is intended. `actdctl top` shows all prefixes, and `actdctl limit prefix` gives one a budget.",
 );
 static MEMBER_SILENT: ProblemKind = kind(
     "member_silent",
@@ -202,7 +233,10 @@ impl Prober {
     async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
         // Looking up a name can take longer than the timeouts of the request.
         let answer = tokio::time::timeout(TIMEOUT, self.ask_without_timeout(endpoint)).await;
-        answer.unwrap_or_else(|_| Err(format!("{endpoint}: no answer within {TIMEOUT:?}")))
+        match answer.unwrap_or_else(|_| Err(format!("{endpoint}: no answer within {TIMEOUT:?}"))) {
+            Err(error) => Err(admin::explain(&self.call, &self.target, endpoint, error).await),
+            answer => answer,
+        }
     }
 
     async fn ask_without_timeout(&self, endpoint: &str) -> Result<Answer, String> {
@@ -229,7 +263,10 @@ impl Prober {
         let page = (Method::GET, "/version");
         let response =
             request_full_response(Some(TIMEOUT), &self.target_for(endpoint), None, page, String::new()).await;
-        let response = response.map_err(|exit| exit.text.replace("/version: ", ": "))?;
+        let response = match response.map_err(|exit| exit.text.replace("/version: ", ": ")) {
+            Ok(response) => response,
+            Err(error) => return Err(admin::explain(&self.call, &self.target, endpoint, error).await),
+        };
         let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
         let date = date.and_then(|date| time::PrimitiveDateTime::parse(date, &HTTP_DATE).ok());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
@@ -245,12 +282,6 @@ impl Prober {
         let body =
             request(Some(TIMEOUT), &target, Some(&client), (Method::GET, "/causes"), String::new()).await.ok()?;
         serde_json::from_slice(&body).ok()
-    }
-
-    fn uses_tls(&self, endpoint: &str) -> bool {
-        endpoint.starts_with("https://")
-            || endpoint.starts_with("unixs")
-            || !endpoint.contains("://") && matches!(self.target.tls(), Ok(Some(_)))
     }
 }
 
@@ -278,6 +309,27 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
         2 => found.add_own("all", &TWO_VOTERS, ""),
         voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
         _ => {}
+    }
+}
+
+/// Adds the owner and the prefix that cause most of the load of the whole cluster.
+fn add_load_problems(members: &[MemberStatus], found: &mut Findings) {
+    let load = ClusterLoad::of(members.iter().map(|member| {
+        let MemberStatus { name, cost, owners, prefixes, .. } = member;
+        MemberShare { name, cost: *cost, owners, prefixes }
+    }));
+    for (kind, details) in [(&DOMINANT_OWNER, load.dominant_owner()), (&DOMINANT_PREFIX, load.dominant_prefix())] {
+        details.into_iter().for_each(|details| found.add_own("all", kind, &details));
+    }
+}
+
+/// Returns the kind of problem if an error shows that a member runs, but that the flags of this command do not fit it.
+fn wrong_flags(error: &str) -> Option<&'static ProblemKind> {
+    let mismatches = ["signed by unknown authority", "requires TLS", "does not look like a TLS handshake"];
+    if error.split_once("remote error: tls: ").is_some_and(|(_, alert)| alert.contains("certificate")) {
+        Some(&CERTIFICATE_NEEDED)
+    } else {
+        mismatches.iter().any(|text| error.contains(text)).then_some(&TLS_FLAGS_WRONG)
     }
 }
 
@@ -336,8 +388,9 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         }
     }
     let kind = if members.is_empty() { &NO_ANSWER } else { &ENDPOINT_AWAY };
-    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, kind, error));
+    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, wrong_flags(error).unwrap_or(kind), error));
     add_member_problems(&members, &mut found);
+    add_load_problems(&members, &mut found);
     let first_text = found.text();
     if format != Format::Json {
         // Print what is known before the next requests, which may have to wait for their timeout.
@@ -359,8 +412,8 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let mut outside = Findings::default();
     for (endpoint, port) in endpoints.iter().zip(&ports) {
         match port {
-            Ok(port) => add_port_problems(endpoint, port, prober.uses_tls(endpoint), &mut outside),
-            Err(error) => outside.add_own(endpoint, &ENDPOINT_AWAY, error),
+            Ok(port) => add_port_problems(endpoint, port, admin::uses_tls(&prober.target, endpoint), &mut outside),
+            Err(error) => outside.add_own(endpoint, wrong_flags(error).unwrap_or(&ENDPOINT_AWAY), error),
         }
     }
     let omits_keys = |Finding { problem, .. }: &Finding| {

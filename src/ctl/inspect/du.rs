@@ -1,27 +1,28 @@
 //! The command `du`: shows which keys fill the store, like the tool of this name for disks.
 
-use actd_cli::{
-    Command, Exit, Task,
-    exit::write,
-    go,
-    http::{parse_json, request},
-};
-use actd_client::admin::keys::{OtherChildren, PrefixSize, PrefixSizes};
+use actd_cli::{Command, Exit, Task, exit::write, go};
+use actd_client::admin::keys::{OtherChildren, PrefixSize, PrefixSizes, Writer};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use crate::{connect::Call, output::Format};
+use super::load::percent;
+use crate::{
+    admin::{Admin, missing_text},
+    connect::Call,
+    output::Format,
+};
 
 pub(crate) static DU: Command = Command::new(
     "du [PREFIX]",
-    "Shows which keys fill the store, and how fast they grow.\n\nFor example: du /registry/\n\
+    "Shows which keys fill the store, how fast they grow, and who has written them.\n\nFor example: du /registry/\n\
             Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are compacted.",
 )
 .remote(|| Task::new(du));
 
 /// Length of the bar of the largest child.
 const BAR_LEN: usize = 10;
+/// Number of writers that are named.
+const WRITERS_MAX: usize = 5;
 
 async fn du(call: Call) -> Result<(), Exit> {
     let prefix = match &call.given.args[..] {
@@ -30,16 +31,25 @@ async fn du(call: Call) -> Result<(), Exit> {
         _ => return Err(Exit::bad_args("expected: du [PREFIX]")),
     };
     let format = Format::of(&call)?;
-    let target = call.target().await?;
-    // The client is only used to log in. Its token is sent with the request.
-    let client = call.client_of(target.clone()).await?;
-    let path = format!("/du?prefix={}", percent_encode(prefix, NON_ALPHANUMERIC));
-    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
-    if format == Format::Json {
-        return write(&body);
+    let admin = Admin::connect(&call).await?;
+    let path = format!("/du?prefix={}&writers=true", percent_encode(prefix, NON_ALPHANUMERIC));
+    let sizes: PrefixSizes = admin.get(&path).await?;
+    if admin.report().member.leader == "0" {
+        eprintln!("warning: the member that has answered has no leader, so these sizes may be old");
     }
-    let sizes = parse_json(&body)?;
-    write(sizes_table(&sizes).as_bytes())
+    if format == Format::Json {
+        return write(format!("{}\n", serde_json::json!(sizes)).as_bytes());
+    }
+    write((sizes_table(&sizes) + &writers_text(&sizes.writers) + &missing_text(&sizes.missing_members)).as_bytes())
+}
+
+/// Names those who have written most of the bytes.
+fn writers_text(writers: &[Writer]) -> String {
+    let describe = |Writer { name, share }: &Writer| {
+        format!("{} ({})", name.as_deref().unwrap_or("unknown clients"), percent(*share))
+    };
+    let texts: Vec<_> = writers.iter().take(WRITERS_MAX).map(describe).collect();
+    if texts.is_empty() { String::new() } else { format!("Written by {}.\n", texts.join(", ")) }
 }
 
 /// Formats the response of the endpoint `/du`.

@@ -1,28 +1,19 @@
 //! The commands `actors` and `gates`: show the load of a member's actors and gates, and change their limits. A gate
 //! limits how many requests are in progress. The command `limit` does the same for the budgets of users and prefixes.
 
-use actd_cli::{
-    Command, Exit, Task,
-    exit::write,
-    go,
-    http::{parse_json, request},
-};
-use actd_client::admin::{
-    limits::{BudgetReport, ChangedSettings, GateLoad, OwnerLimits, PrefixReport},
-    load::{ActorLoad, Bottleneck, LoadReport},
-};
+use actd_cli::{Command, Exit, Task, exit::write, go, http::parse_json};
+use actd_client::admin::limits::{BudgetReport, ChangedSettings, OwnerLimits, PrefixReport};
 use actd_kit::go::GoDuration;
-use bytes::Bytes;
 use clap::Args;
 use http::Method;
 use serde_json::{Map, Value, json};
 
-use super::top::format_seconds;
-use crate::{connect::Call, output::Format, table};
+use super::actors::{show_actors, show_gates};
+use crate::{admin::Admin, connect::Call, output::Format, table};
 
 pub(crate) static ACTORS: Command = Command::new(
     "actors [set NAME KEY=VALUE...]",
-    "Shows the load of a member's actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
+    "Shows the load of all members' actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
             Settings are capacity, bytes, batch, and state (running, paused or draining).",
 )
 .remote(|| Task::with_flags(actors));
@@ -49,10 +40,6 @@ pub(crate) static LIMIT: Command = Command::new(
 )
 .remote(|| Task::new(limit));
 
-async fn get(call: &Call, path: &str) -> Result<Bytes, Exit> {
-    request(call.timeout(), &call.target().await?, None, (Method::GET, path), String::new()).await
-}
-
 /// Handles `set NAME KEY=VALUE...`. Returns false if there are no arguments.
 async fn change_settings_if_given(call: &Call, kind: &str) -> Result<bool, Exit> {
     let args: Vec<String> = (0..call.given.args.len()).map(|i| call.given.arg(i)).collect();
@@ -68,13 +55,9 @@ async fn change_settings_if_given(call: &Call, kind: &str) -> Result<bool, Exit>
         let value = value.parse::<u64>().map_or_else(|_| Value::from(value), Value::from);
         new_settings.insert(key.to_owned(), value);
     }
-    let target = call.target().await?;
-    // The client is only used to log in. Its token is sent with the request.
-    let client = call.client_of(target.clone()).await?;
     let path = format!("/{kind}/{name}");
     let answer =
-        request(call.timeout(), &target, Some(&client), (Method::PATCH, &path), Value::from(new_settings).to_string())
-            .await?;
+        Admin::connect(call).await?.request(Method::PATCH, &path, Value::from(new_settings).to_string()).await?;
     let changed = parse_json::<ChangedSettings>(&answer)?.changed;
     let lines =
         changed.iter().map(|(key, change)| format!("{name}: {key} is {:?} (was {:?})\n", change.new, change.old));
@@ -83,47 +66,11 @@ async fn change_settings_if_given(call: &Call, kind: &str) -> Result<bool, Exit>
     Ok(true)
 }
 
-fn actors_table(report: &LoadReport) -> String {
-    let row = |actor: &ActorLoad| {
-        vec![
-            actor.name.clone(),
-            actor.settings.state.clone().unwrap_or_default(),
-            actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
-            format!("{:.1}", actor.per_second),
-            format!("{:.0}%", actor.busy * 100.0),
-            format_seconds(actor.wait_p99_seconds),
-            format_seconds(actor.service_p99_seconds),
-        ]
-    };
-    let rows: Vec<_> = report.actors.iter().map(row).collect();
-    let mut shown = table::render(&["actor", "state", "waiting", "messages/s", "busy", "wait p99", "work p99"], &rows);
-    if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
-        shown += &format!("Most requests wait for {actor}: {text}\n");
-    }
-    shown
-}
-
 async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
-    let format = Format::of(&call)?;
     if change_settings_if_given(&call, "actors").await? {
         return Ok(());
     }
-    let interval = flags.watch.to_std();
-    loop {
-        let answer = get(&call, "/actors").await?;
-        let shown = if format == Format::Json {
-            String::from_utf8_lossy(&answer).into_owned()
-        } else {
-            actors_table(&parse_json(&answer)?)
-        };
-        if interval.is_zero() {
-            return write(shown.as_bytes());
-        }
-        // These escape codes clear the screen.
-        let clear_screen = if format == Format::Json { "" } else { "\x1b[2J\x1b[H" };
-        write(format!("{clear_screen}{shown}").as_bytes())?;
-        tokio::time::sleep(interval).await;
-    }
+    show_actors(&call, flags.watch.to_std()).await
 }
 
 /// Returns the request body that changes a budget. `settings` are pairs such as `keys=5`, or the word `none`.
@@ -160,10 +107,7 @@ async fn limit(call: Call) -> Result<(), Exit> {
         }
         _ => return Err(Exit::bad_args("expected: limit owner|prefix NAME KEY=VALUE...")),
     };
-    let target = call.target().await?;
-    // The client is only used to log in. Its token is sent with the request.
-    let client = call.client_of(target.clone()).await?;
-    let answer = request(call.timeout(), &target, Some(&client), (method, "/budgets"), body).await?;
+    let answer = Admin::connect(&call).await?.request(method, "/budgets", body).await?;
     if format == Format::Json {
         return write(&answer);
     }
@@ -204,26 +148,10 @@ fn budgets_tables(budgets: &BudgetReport) -> String {
 }
 
 async fn gates(call: Call) -> Result<(), Exit> {
-    let format = Format::of(&call)?;
     if change_settings_if_given(&call, "gates").await? {
         return Ok(());
     }
-    let answer = get(&call, "/gates").await?;
-    if format == Format::Json {
-        return write(&answer);
-    }
-    let row = |gate: GateLoad| {
-        vec![
-            gate.name,
-            gate.slots_used.to_string(),
-            gate.settings.slots.to_string(),
-            go::format_size(gate.bytes_used as u64),
-            go::format_size(gate.settings.bytes as u64),
-            gate.waiting.to_string(),
-        ]
-    };
-    let rows: Vec<_> = parse_json::<Vec<GateLoad>>(&answer)?.into_iter().map(row).collect();
-    write(table::render(&["gate", "used", "slots", "bytes used", "bytes", "waiting"], &rows).as_bytes())
+    show_gates(&call).await
 }
 
 #[cfg(test)]

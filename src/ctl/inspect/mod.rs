@@ -1,8 +1,10 @@
 //! Commands that look inside a running cluster, or change its limits. They use the admin API, which etcd does not have.
 
+mod actors;
 pub(crate) mod blame;
 pub(crate) mod doctor;
 pub(crate) mod du;
 mod incidents;
 pub(crate) mod limits;
+mod load;
 pub(crate) mod top;

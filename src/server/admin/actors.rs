@@ -16,7 +16,7 @@ use actd_client::admin::{
         ActorLimits, BudgetReport, ChangedSettings, ChangedValue, GateLimits, GateLoad, OwnerLimits, PrefixAmounts,
         PrefixReport,
     },
-    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, OwnerLoad, SenderWait},
+    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, SenderWait},
 };
 use actd_control::{
     accounts::{budgets::BudgetChange, owners},
@@ -58,9 +58,6 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Time limit for checking whether the user of the dashboard may make changes.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// Number of owners that are shown for each kind of load.
-const OWNERS_PER_RANK: usize = 5;
 
 /// The status and the text of an error response.
 type Refusal = (StatusCode, String);
@@ -286,6 +283,7 @@ impl StatusReport<'_> {
             MemberConnection {
                 id: hex(member.id),
                 name: member.name.clone(),
+                client_urls: member.client_urls.clone(),
                 role: match member.id {
                     id if id == raft.leader => "leader",
                     _ if node.replica.is_standby(member) => "standby",
@@ -303,6 +301,7 @@ impl StatusReport<'_> {
         let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
         let writes = write_count(&node.replica.metrics().stages.write_totals());
         let own_member = view.members.get(node.replica.settings().member_id);
+        let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(self.now));
         let report = LoadReport {
             member: MemberLoad {
                 id: hex(node.replica.settings().member_id),
@@ -316,6 +315,7 @@ impl StatusReport<'_> {
                 requests_per_second: node.calls_per_second(),
                 writes_per_second: self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
                 entries_per_second: applied_per_second,
+                cost,
             },
             members: members.collect(),
             problems: self.health.problems.clone(),
@@ -329,7 +329,8 @@ impl StatusReport<'_> {
                 text: load.explain_wait(actor),
             }),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
-            owners: self.owners(),
+            owners,
+            prefixes: Vec::new(),
         };
         // Only the dashboard reads the other fields.
         let mut overview = json!(report);
@@ -340,30 +341,6 @@ impl StatusReport<'_> {
             threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
         overview["gates"] = node.registry.gates().iter().map(gate_json).collect();
         overview
-    }
-
-    /// Returns the owners with the highest rates of each kind, those with most time in the applier first.
-    fn owners(&self) -> Vec<OwnerLoad> {
-        let reports = self.node.replica.accounts().owners.reports(self.now);
-        let mut found: Vec<&owners::Report> = Vec::new();
-        for rank in owners::RANKS {
-            for owner in owners::highest(&reports, |owner| rank(&owner.per_second), OWNERS_PER_RANK) {
-                if !found.iter().any(|other| other.name == owner.name) {
-                    found.push(owner);
-                }
-            }
-        }
-        let owner_load = |owners::Report { name, totals, per_second, .. }: &owners::Report| OwnerLoad {
-            name: name.clone(),
-            requests_per_second: per_second.requests,
-            refused_per_second: per_second.refused,
-            apply: per_second.apply_seconds,
-            rows_per_second: per_second.rows_read,
-            bytes_per_second: per_second.sent_bytes,
-            watchers: totals.watchers,
-            requests: totals.requests,
-        };
-        found.into_iter().map(owner_load).collect()
     }
 
     /// Returns how much a counter has grown per second since `earlier`, from `old_value` to `new_value`.

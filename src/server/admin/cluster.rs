@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actd_client::admin::{ClusterStatus, MemberStatus};
+use actd_control::accounts::owners;
 use actd_kit::web::{self, Response};
 use actd_replica::peer::client;
 use actd_store::cluster::{
@@ -26,6 +27,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
     let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
     let health = node.health();
     let unlisted = Member { id: settings.member_id, ..Member::default() };
+    let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(Instant::now()));
     MemberStatus {
         answers: true,
         version: ETCD_VERSION.to_owned(),
@@ -41,6 +43,8 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         write_p99_seconds: node.write_p99(),
         connections: node.traffic.connections(),
         problems: health.problems.clone(),
+        cost,
+        owners,
         last_index: raft.last_index,
         last_term: raft.last_term,
         identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),

@@ -73,6 +73,7 @@ fn to_json(prefix: &[u8], sum: &Summary, children: &Children, growth: &GrowthHis
         total: size(prefix, sum.live_keys as u64, sum.stored_bytes()),
         children: listed.collect(),
         others: OtherChildren { count: children.other_count, keys: children.other_keys, bytes: children.other_bytes },
+        ..PrefixSizes::default()
     })
 }
 

@@ -1,0 +1,344 @@
+//! Sends requests to the admin API of any member that answers, or of all members.
+//!
+//! [`Admin::connect`] asks all endpoints at once for `/actors`, which each member answers without the others. So an endpoint
+//! that is frozen delays a command no longer than one that refuses the connection. The answer also lists the members.
+//!
+//! A client URL can lead to another process than its member, for example `localhost:2379`. So an answer counts for a member
+//! only if the process there has the member's ID.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use actd_cli::{
+    Exit,
+    connect::Target,
+    http::{NO_SUCH_PAGE, parse_json, request},
+};
+use actd_client::{
+    Client,
+    admin::{
+        ClusterStatus,
+        keys::MissingMember,
+        load::{LoadReport, MemberConnection},
+    },
+    pb::etcdserverpb::StatusRequest,
+};
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use http::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+
+use crate::connect::Call;
+
+/// An endpoint is preferred to the later ones in `--endpoints` if it answers within this time.
+const HEAD_START: Duration = Duration::from_millis(300);
+/// A learner, or a member without a leader, is chosen only if no other endpoint answers within this time.
+const WAIT_FOR_VOTER: Duration = Duration::from_secs(1);
+/// A member counts as missing after this time, unless `--command-timeout` is set.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+/// [`Admin::reconnect`] logs in again after this time, because tokens expire.
+const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
+/// Timeout for finding out why a connection has failed.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The connection to a member that has answered.
+pub(crate) struct Admin {
+    call: Call,
+    /// Has the endpoints that the user has named.
+    target: Target,
+    endpoint: String,
+    /// The answer of this endpoint to `/actors`, without a login.
+    report: LoadReport,
+    login: OnceCell<(Instant, Result<Client, Exit>)>,
+}
+
+/// The answers of all members to the same request.
+pub(crate) struct Answers<T> {
+    /// The name and the answer of each member, in the order of the names.
+    pub members: Vec<(String, T)>,
+    pub missing: Vec<MissingMember>,
+}
+
+impl<T> Answers<T> {
+    pub(crate) fn missing_text(&self) -> String {
+        missing_text(&self.missing)
+    }
+}
+
+impl Answers<Value> {
+    /// Returns the output for `-w json`. Each member's answer is in the field `field`.
+    pub(crate) fn to_json(&self, field: &str) -> Value {
+        let members: Vec<_> = self.members.iter().map(|(name, value)| json!({ "name": name, field: value })).collect();
+        json!({ "members": members, "missing_members": self.missing })
+    }
+
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<Answers<T>, Exit> {
+        let parse = |(name, value): &(String, Value)| match T::deserialize(value) {
+            Ok(answer) => Ok((name.clone(), answer)),
+            Err(e) => Err(Exit::failed(format!("invalid answer of member {name}: {e}"))),
+        };
+        Ok(Answers {
+            members: self.members.iter().map(parse).collect::<Result<_, _>>()?,
+            missing: self.missing.clone(),
+        })
+    }
+}
+
+/// Returns a line for each missing member.
+pub(crate) fn missing_text(missing: &[MissingMember]) -> String {
+    missing.iter().map(|MissingMember { name, reason }| format!("Cannot ask member {name}: {reason}\n")).collect()
+}
+
+impl Admin {
+    /// Chooses one of the endpoints. Fails if none of them answers.
+    pub(crate) async fn connect(call: &Call) -> Result<Self, Exit> {
+        let target = call.target().await?;
+        let (endpoint, report) = choose(call, &target, &target.endpoints).await?;
+        Ok(Self { call: call.clone(), target, endpoint, report, login: OnceCell::new() })
+    }
+
+    /// Chooses a member again, and reads the member list again. Also tries the members that are not in `--endpoints`.
+    pub(crate) async fn reconnect(&self) -> Result<Self, Exit> {
+        let (call, target) = (self.call.clone(), self.target.clone());
+        let (endpoint, report) = choose(&call, &target, &self.known_endpoints()).await?;
+        let login = self.login.get().filter(|(time, _)| time.elapsed() < LOGIN_AGE_MAX).cloned();
+        Ok(Self { call, target, endpoint, report, login: OnceCell::new_with(login) })
+    }
+
+    /// Returns the chosen member's answer to `/actors`, without a login.
+    pub(crate) fn report(&self) -> &LoadReport {
+        &self.report
+    }
+
+    /// Sends a request to the chosen member, once.
+    pub(crate) async fn request(&self, method: Method, path: &str, body: String) -> Result<Bytes, Exit> {
+        let client = self.log_in().await?;
+        send(self.call.timeout(), &self.target, &self.endpoint, Some(client), (method, path), body).await
+    }
+
+    /// Asks the chosen member. If it has failed in the meantime, asks another one.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Exit> {
+        let body = match self.request(Method::GET, path, String::new()).await {
+            Ok(body) => body,
+            Err(error) => match self.reconnect().await {
+                Ok(other) if other.report.member.id != self.report.member.id => {
+                    other.request(Method::GET, path, String::new()).await?
+                }
+                _ => return Err(error),
+            },
+        };
+        parse_json(&body)
+    }
+
+    /// Asks all members. Fails only if none of them answers.
+    pub(crate) async fn get_from_all<T: DeserializeOwned>(&self, path: &str) -> Result<Answers<T>, Exit> {
+        // A login needs a quorum, but operators need these answers most when there is none.
+        let (client, endpoints) = tokio::join!(self.log_in(), self.find_members());
+        let client = client.ok();
+        let ask = async |(member, endpoint): (&MemberConnection, Result<String, String>)| {
+            let answer = async {
+                let (timeout, page) = (self.call.timeout(), (Method::GET, path));
+                let body = send(timeout, &self.target, &endpoint?, client, page, String::new()).await;
+                body.and_then(|body| parse_json::<T>(&body)).map_err(|exit| exit.text)
+            };
+            (name_of(member), answer.await)
+        };
+        let mut results = join_all(self.report.members.iter().zip(endpoints).map(ask)).await;
+        results.sort_by(|a, b| a.0.cmp(&b.0));
+        let mut answers = Answers { members: Vec::new(), missing: Vec::new() };
+        for (name, result) in results {
+            match result {
+                Ok(answer) => answers.members.push((name, answer)),
+                Err(reason) => answers.missing.push(MissingMember { name, reason }),
+            }
+        }
+        match answers.members.is_empty() {
+            true => Err(Exit::failed(format!("no member answers\n{}", answers.missing_text().trim_end()))),
+            false => Ok(answers),
+        }
+    }
+
+    /// Returns the reason if the login has failed.
+    pub(crate) fn login_error(&self) -> Option<&str> {
+        self.login.get()?.1.as_ref().err().map(|exit| exit.text.as_str())
+    }
+
+    /// Logs in at the first call, if there is a user. The token is valid on all members.
+    async fn log_in(&self) -> Result<&Client, Exit> {
+        let target = Target { endpoints: vec![self.endpoint.clone()], ..self.target.clone() };
+        let log_in = || async { (Instant::now(), self.call.client_of(target).await) };
+        self.login.get_or_init(log_in).await.1.as_ref().map_err(Exit::clone)
+    }
+
+    /// Returns the chosen endpoint, the other ones in `--endpoints`, and the client URLs of the other members.
+    fn known_endpoints(&self) -> Vec<String> {
+        let others = self.report.members.iter().filter(|member| !member.is_self);
+        // A token that the user sends with TLS must not be sent without it.
+        let needs_tls = uses_tls(&self.target, &self.endpoint) && self.sends_token();
+        let urls =
+            others.flat_map(|member| &member.client_urls).filter(|url| !needs_tls || uses_tls(&self.target, url));
+        let mut known = vec![self.endpoint.clone()];
+        for endpoint in self.target.endpoints.iter().chain(urls) {
+            if !known.iter().any(|other| is_same_endpoint(endpoint, other)) {
+                known.push(endpoint.clone());
+            }
+        }
+        known
+    }
+
+    fn sends_token(&self) -> bool {
+        self.target.user.is_some() || !self.call.flags.auth_jwt_token.is_empty()
+    }
+
+    /// Returns for each member an endpoint at which it answers, or the reason why there is none.
+    async fn find_members(&self) -> Vec<Result<String, String>> {
+        let timeout = if self.call.is_timeout_set { self.call.timeout() } else { Some(MEMBER_TIMEOUT) };
+        let ask = async |endpoint: String| {
+            let id = probe(&self.call, &self.target, &endpoint, timeout).await.map(|report| report.member.id);
+            (endpoint, id)
+        };
+        let mut probes: FuturesUnordered<_> = self.known_endpoints().into_iter().skip(1).map(ask).collect();
+        let mut found = BTreeMap::from([(self.report.member.id.clone(), self.endpoint.clone())]);
+        let mut errors = Vec::new();
+        while self.report.members.iter().any(|member| !found.contains_key(&member.id))
+            && let Some((endpoint, id)) = probes.next().await
+        {
+            match id {
+                Ok(id) => _ = found.entry(id).or_insert(endpoint),
+                Err(error) => errors.push((endpoint, error)),
+            }
+        }
+        let reason = |member: &MemberConnection| {
+            let is_own = |endpoint: &str| member.client_urls.iter().any(|url| is_same_endpoint(url, endpoint));
+            match errors.iter().find(|(endpoint, _)| is_own(endpoint)) {
+                Some((_, error)) if error.ends_with(NO_SUCH_PAGE) => "it runs etcd".to_owned(),
+                Some((_, error)) => error.clone(),
+                None if member.client_urls.is_empty() => "it has not started yet".to_owned(),
+                None => {
+                    format!("it cannot be asked at {}; add its address to --endpoints", member.client_urls.join(" "))
+                }
+            }
+        };
+        self.report.members.iter().map(|member| found.get(&member.id).cloned().ok_or_else(|| reason(member))).collect()
+    }
+}
+
+/// A member has no name before its first start.
+pub(crate) fn name_of(member: &MemberConnection) -> String {
+    if member.name.is_empty() { member.id.clone() } else { member.name.clone() }
+}
+
+/// An endpoint can omit the scheme.
+fn is_same_endpoint(a: &str, b: &str) -> bool {
+    let adds_scheme = |url: &str, address| url.split_once("://").is_some_and(|(_, rest)| rest == address);
+    a == b || adds_scheme(a, b) || adds_scheme(b, a)
+}
+
+pub(crate) fn uses_tls(target: &Target, endpoint: &str) -> bool {
+    endpoint.starts_with("https://")
+        || endpoint.starts_with("unixs")
+        || !endpoint.contains("://") && matches!(target.tls(), Ok(Some(_)))
+}
+
+/// Returns the best endpoint that answers, and its answer to `/actors`.
+async fn choose(call: &Call, target: &Target, endpoints: &[String]) -> Result<(String, LoadReport), Exit> {
+    // Report a missing file once, and not for each endpoint.
+    target.tls()?;
+    let began = tokio::time::Instant::now();
+    let ask = async |(position, endpoint): (usize, &String)| {
+        let report = probe(call, target, endpoint, call.timeout()).await?;
+        let is_voter = |own: &MemberConnection| own.is_self && ["leader", "follower"].contains(&own.role.as_str());
+        let serves_all = report.member.leader != "0" && report.members.iter().any(is_voter);
+        let wait = if serves_all || endpoints.len() == 1 { Duration::ZERO } else { WAIT_FOR_VOTER };
+        tokio::time::sleep_until(began + wait + if position == 0 { Duration::ZERO } else { HEAD_START }).await;
+        Ok::<_, String>((endpoint.clone(), report))
+    };
+    let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(ask).collect();
+    let mut errors = Vec::new();
+    while let Some(result) = probes.next().await {
+        match result {
+            Ok((endpoint, mut report)) => {
+                complete_members(call, target, &endpoint, &mut report).await;
+                return Ok((endpoint, report));
+            }
+            Err(error) => errors.push(error),
+        }
+    }
+    Err(Exit::failed(format!("no endpoint answers: {}", errors.join("; "))))
+}
+
+/// Adds what the member list in `report` lacks: a member that has not joined yet does not list itself, and older releases
+/// have the client URLs only in `/cluster`.
+async fn complete_members(call: &Call, target: &Target, endpoint: &str, report: &mut LoadReport) {
+    if !report.members.iter().any(|member| member.is_self) {
+        let id = report.member.id.clone();
+        report.members.push(MemberConnection { id, is_self: true, connected: true, ..MemberConnection::default() });
+    }
+    if report.members.len() > 1
+        && report.members.iter().all(|member| member.client_urls.is_empty())
+        && let Ok(body) = send(call.timeout(), target, endpoint, None, (Method::GET, "/cluster"), String::new()).await
+        && let Ok(status) = parse_json::<ClusterStatus>(&body)
+    {
+        for member in &mut report.members {
+            let known = status.members.iter().find(|known| known.id == member.id);
+            member.client_urls = known.map(|known| known.client_urls.clone()).unwrap_or_default();
+        }
+    }
+}
+
+async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, String> {
+    match send(timeout, target, endpoint, None, (Method::GET, "/actors"), String::new()).await {
+        Ok(body) => parse_json(&body).map_err(|exit| format!("{endpoint}: {}", exit.text)),
+        Err(exit) => Err(explain(call, target, endpoint, exit.text.replace("/actors: ", ": ")).await),
+    }
+}
+
+async fn send(
+    timeout: Option<Duration>,
+    target: &Target,
+    endpoint: &str,
+    client: Option<&Client>,
+    page: (Method, &str),
+    body: String,
+) -> Result<Bytes, Exit> {
+    let target = Target { endpoints: vec![endpoint.to_owned()], ..target.clone() };
+    let answer = request(None, &target, client, page, body);
+    let Some(timeout) = timeout else { return answer.await };
+    let late = |_| Err(Exit::failed(format!("{endpoint}: no answer within {timeout:?}")));
+    tokio::time::timeout(timeout, answer).await.unwrap_or_else(late)
+}
+
+/// Returns a better text for the error of an HTTP request if TLS is its cause. A server refuses a client's certificate after
+/// the handshake, and the HTTP library then only says that the connection was closed. The gRPC client finds the reason.
+pub(crate) async fn explain(call: &Call, target: &Target, endpoint: &str, error: String) -> String {
+    if ["refused", "no answer within", "timeout", "tls: ", NO_SUCH_PAGE].iter().any(|clear| error.contains(clear)) {
+        return error;
+    }
+    let Ok(client) = call.lazy_client(Target { endpoints: vec![endpoint.to_owned()], user: None, ..target.clone() })
+    else {
+        return error;
+    };
+    let Err(status) = client.with_timeout(Some(EXPLANATION_TIMEOUT)).status(StatusRequest {}).await else {
+        return error;
+    };
+    let reason = status.message();
+    let start = ["remote error: tls: ", "the server requires TLS"].iter().find_map(|text| reason.find(text));
+    start.map_or(error, |start| format!("{endpoint}: {}", &reason[start..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_the_same_with_and_without_a_scheme() {
+        assert!(is_same_endpoint("http://10.0.0.1:2379", "10.0.0.1:2379"));
+        assert!(is_same_endpoint("10.0.0.1:2379", "https://10.0.0.1:2379"));
+        assert!(!is_same_endpoint("http://110.0.0.1:2379", "10.0.0.1:2379"));
+        assert!(!is_same_endpoint("http://10.0.0.1:2379", "https://10.0.0.1:2379"));
+    }
+}

@@ -1,0 +1,101 @@
+//! Shows the load of the actors and gates of all members, for the commands `actors` and `gates`.
+
+use std::time::Duration;
+
+use actd_cli::{Exit, exit::write, go};
+use actd_client::admin::{
+    limits::GateLoad,
+    load::{ActorLoad, Bottleneck, LoadReport},
+};
+use serde_json::Value;
+
+use super::top::format_seconds;
+use crate::{
+    admin::{Admin, Answers},
+    connect::Call,
+    output::Format,
+    table,
+};
+
+/// Repeats the output after each `interval`, unless this is zero.
+pub(super) async fn show_actors(call: &Call, interval: Duration) -> Result<(), Exit> {
+    let format = Format::of(call)?;
+    let mut admin = Admin::connect(call).await?;
+    loop {
+        let answers = admin.get_from_all::<Value>("/actors").await?;
+        let shown = match format {
+            Format::Json => format!("{}\n", answers.to_json("load")),
+            _ => actors_tables(&answers.parse()?),
+        };
+        if interval.is_zero() {
+            return write(shown.as_bytes());
+        }
+        // These escape codes clear the screen.
+        let clear_screen = if format == Format::Json { "" } else { "\x1b[2J\x1b[H" };
+        write(format!("{clear_screen}{shown}").as_bytes())?;
+        tokio::time::sleep(interval).await;
+        admin = admin.reconnect().await?;
+    }
+}
+
+/// Each actor has a row for each member, so that members are easy to compare.
+fn actors_tables(answers: &Answers<LoadReport>) -> String {
+    let row = |member: &str, actor: &ActorLoad| {
+        vec![
+            actor.name.clone(),
+            member.to_owned(),
+            actor.settings.state.clone().unwrap_or_default(),
+            actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
+            format!("{:.1}", actor.per_second),
+            format!("{:.0}%", actor.busy * 100.0),
+            format_seconds(actor.wait_p99_seconds),
+            format_seconds(actor.service_p99_seconds),
+        ]
+    };
+    let rows =
+        answers.members.iter().flat_map(|(name, report)| report.actors.iter().map(move |actor| row(name, actor)));
+    let headings = ["actor", "member", "state", "waiting", "messages/s", "busy", "wait p99", "work p99"];
+    let mut shown = table::render(&headings, &group_by_name(rows));
+    for (name, report) in &answers.members {
+        if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
+            shown += &format!("{name}: Most requests wait for {actor}: {text}\n");
+        }
+    }
+    shown + &answers.missing_text()
+}
+
+pub(super) async fn show_gates(call: &Call) -> Result<(), Exit> {
+    let format = Format::of(call)?;
+    let answers = Admin::connect(call).await?.get_from_all::<Value>("/gates").await?;
+    if format == Format::Json {
+        return write(format!("{}\n", answers.to_json("gates")).as_bytes());
+    }
+    write(gates_table(&answers.parse()?).as_bytes())
+}
+
+fn gates_table(answers: &Answers<Vec<GateLoad>>) -> String {
+    let row = |member: &str, gate: &GateLoad| {
+        vec![
+            gate.name.clone(),
+            member.to_owned(),
+            gate.slots_used.to_string(),
+            gate.settings.slots.to_string(),
+            go::format_size(gate.bytes_used as u64),
+            go::format_size(gate.settings.bytes as u64),
+            gate.waiting.to_string(),
+        ]
+    };
+    let rows = answers.members.iter().flat_map(|(name, gates)| gates.iter().map(move |gate| row(name, gate)));
+    let headings = ["gate", "member", "used", "slots", "bytes used", "bytes", "waiting"];
+    table::render(&headings, &group_by_name(rows)) + &answers.missing_text()
+}
+
+/// Puts each row below the earlier ones with the same first cell.
+fn group_by_name(rows: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
+    let mut grouped: Vec<Vec<String>> = Vec::new();
+    for row in rows {
+        let end = grouped.iter().rposition(|other| other[0] == row[0]).map_or(grouped.len(), |last| last + 1);
+        grouped.insert(end, row);
+    }
+    grouped
+}

@@ -1,0 +1,209 @@
+//! Adds up the load of owners and prefixes over all members, and formats it for `top` and `doctor`. Each member counts only
+//! the requests of its own clients.
+
+use actd_cli::go::format_size;
+use actd_client::admin::load::{OTHER_KEYS, OwnerLoad, PrefixLoad};
+use serde::Serialize;
+
+/// An owner or a prefix dominates if it causes more than this share of the cost.
+const DOMINANT_SHARE: f64 = 2.0 / 3.0;
+/// Below this cost, in cores, nothing dominates. It equals about 400 small requests or 1 MB of writes a second.
+const DOMINANT_COST_MIN: f64 = 0.01;
+
+pub(super) const OWNER_HEADINGS: [&str; 10] =
+    ["owner", "share", "requests/s", "written/s", "sent/s", "refused/s", "rows/s", "applier", "watchers", "through"];
+pub(super) const PREFIX_HEADINGS: [&str; 13] = [
+    "prefix",
+    "share",
+    "reads/s",
+    "lists/s",
+    "writes/s",
+    "deletes/s",
+    "written/s",
+    "sent/s",
+    "size",
+    "events/s",
+    "watchers",
+    "refused/s",
+    "keys",
+];
+
+/// The load of an owner or a prefix on all members.
+#[derive(Debug, Serialize)]
+pub(super) struct Sum<T> {
+    #[serde(flatten)]
+    pub load: T,
+    /// Its part of the cost of all requests.
+    pub share: f64,
+    /// The members that serve its requests.
+    pub members: Vec<String>,
+}
+
+/// The load of one member.
+pub(super) struct MemberShare<'a> {
+    pub name: &'a str,
+    /// Also includes the owners that are not listed.
+    pub cost: f64,
+    pub owners: &'a [OwnerLoad],
+    pub prefixes: &'a [PrefixLoad],
+}
+
+/// The owners and prefixes of a cluster, those with the highest cost first.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct ClusterLoad {
+    pub owners: Vec<Sum<OwnerLoad>>,
+    pub prefixes: Vec<Sum<PrefixLoad>>,
+}
+
+impl ClusterLoad {
+    pub(super) fn of<'a>(members: impl IntoIterator<Item = MemberShare<'a>>) -> Self {
+        let (mut load, mut cost) = (Self::default(), 0.0);
+        for member in members {
+            cost += member.cost;
+            for new in member.owners {
+                add(&mut load.owners, member.name, new, |known| known.name == new.name, OwnerLoad::add);
+            }
+            for new in member.prefixes {
+                add(&mut load.prefixes, member.name, new, |known| known.prefix == new.prefix, PrefixLoad::add);
+            }
+        }
+        rank(&mut load.owners, |owner| owner.cost, cost);
+        // Listed prefixes can overlap others, so the sum of all prefixes is no base for a share.
+        rank(&mut load.prefixes, |prefix| prefix.cost, cost);
+        load
+    }
+
+    /// Describes the owner that causes most of the load, if there is one and it is not alone.
+    pub(super) fn dominant_owner(&self) -> Option<String> {
+        let Sum { load, share, members } = dominant(&self.owners, |owner| owner.cost)?;
+        let traffic = traffic(load.requests_per_second, load.written_bytes_per_second, load.bytes_per_second);
+        Some(format!("{} causes {} with {traffic}, through {}", load.name, percent(*share), members.join(", ")))
+    }
+
+    /// Describes the prefix that gets most of the load, if there is one and it is not alone.
+    pub(super) fn dominant_prefix(&self) -> Option<String> {
+        let Sum { load, share, .. } = dominant(&self.prefixes, |prefix| prefix.cost)?;
+        let traffic = traffic(load.requests_per_second(), load.written_bytes_per_second, load.sent_bytes_per_second);
+        (load.prefix != OTHER_KEYS).then(|| format!("{} gets {} with {traffic}", load.prefix, percent(*share)))
+    }
+
+    pub(super) fn owner_rows(&self) -> Vec<Vec<String>> {
+        let row = |Sum { load, share, members }: &Sum<OwnerLoad>| {
+            vec![
+                load.name.clone(),
+                percent(*share),
+                rate(load.requests_per_second),
+                format_size(load.written_bytes_per_second as u64),
+                format_size(load.bytes_per_second as u64),
+                rate(load.refused_per_second),
+                rate(load.rows_per_second),
+                percent(load.apply),
+                format!("{:.0}", load.watchers),
+                members.join(" "),
+            ]
+        };
+        self.owners.iter().map(row).collect()
+    }
+
+    pub(super) fn prefix_rows(&self) -> Vec<Vec<String>> {
+        let row = |Sum { load, share, .. }: &Sum<PrefixLoad>| {
+            vec![
+                load.prefix.clone(),
+                percent(*share),
+                rate(load.reads_per_second),
+                rate(load.lists_per_second),
+                rate(load.writes_per_second),
+                rate(load.deletes_per_second),
+                format_size(load.written_bytes_per_second as u64),
+                format_size(load.sent_bytes_per_second as u64),
+                format_size(load.bytes),
+                rate(load.events_per_second),
+                load.watchers.to_string(),
+                rate(load.refused_per_second),
+                load.keys.to_string(),
+            ]
+        };
+        self.prefixes.iter().map(row).collect()
+    }
+}
+
+fn add<T: Clone>(sums: &mut Vec<Sum<T>>, member: &str, new: &T, is_same: impl Fn(&T) -> bool, add: fn(&mut T, &T)) {
+    match sums.iter_mut().find(|sum| is_same(&sum.load)) {
+        Some(sum) => {
+            add(&mut sum.load, new);
+            sum.members.push(member.to_owned());
+        }
+        None => sums.push(Sum { load: new.clone(), share: 0.0, members: vec![member.to_owned()] }),
+    }
+}
+
+fn rank<T>(sums: &mut [Sum<T>], cost: fn(&T) -> f64, total: f64) {
+    sums.sort_by(|a, b| cost(&b.load).total_cmp(&cost(&a.load)));
+    // The periods of the rates differ by some seconds.
+    let total = total.max(sums.first().map_or(0.0, |first| cost(&first.load)));
+    for sum in sums.iter_mut().filter(|_| total > 0.0) {
+        sum.share = cost(&sum.load) / total;
+    }
+}
+
+fn dominant<T>(sums: &[Sum<T>], cost: fn(&T) -> f64) -> Option<&Sum<T>> {
+    let [first, second, ..] = sums else { return None };
+    (first.share > DOMINANT_SHARE && cost(&first.load) >= DOMINANT_COST_MIN && cost(&second.load) > 0.0)
+        .then_some(first)
+}
+
+fn traffic(requests: f64, written: f64, sent: f64) -> String {
+    let [written, sent] = [written, sent].map(|bytes| format_size(bytes as u64));
+    format!("{} requests, {written} written and {sent} sent a second", rate(requests))
+}
+
+pub(super) fn rate(rate: f64) -> String {
+    if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
+}
+
+pub(super) fn percent(share: f64) -> String {
+    format!("{:.0} %", share * 100.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each member has a total cost, and owners with their costs.
+    fn load_of(members: &[(f64, &[(&str, f64)])]) -> ClusterLoad {
+        let owner = |(name, cost): &(&str, f64)| OwnerLoad { name: (*name).into(), cost: *cost, ..Default::default() };
+        let owners: Vec<Vec<_>> = members.iter().map(|(_, owners)| owners.iter().map(owner).collect()).collect();
+        let members = ["a", "b", "c"].into_iter().zip(members).zip(&owners);
+        ClusterLoad::of(members.map(|((name, (cost, _)), owners)| MemberShare {
+            name,
+            cost: *cost,
+            owners,
+            prefixes: &[],
+        }))
+    }
+
+    #[test]
+    fn owners_are_ranked_by_their_cost_on_all_members() {
+        let load = load_of(&[(0.5, &[("x", 0.3), ("y", 0.2)]), (0.25, &[("y", 0.25)]), (0.25, &[("y", 0.25)])]);
+        let rows: Vec<_> = load.owner_rows().into_iter().map(|row| [0, 1, 9].map(|i| row[i].clone())).collect();
+        assert_eq!(rows, [["y", "70 %", "a b c"], ["x", "30 %", "a"]]);
+        let expected = "y causes 70 % with 0 requests, 0 B written and 0 B sent a second, through a, b, c";
+        assert_eq!(load.dominant_owner().unwrap(), expected);
+    }
+
+    #[test]
+    fn an_owner_does_not_dominate_an_idle_cluster_or_itself_or_a_crowd() {
+        assert_eq!(load_of(&[(0.001, &[("x", 0.0009), ("y", 0.0001)])]).dominant_owner(), None);
+        assert_eq!(load_of(&[(0.5, &[("x", 0.5)]), (0.5, &[("x", 0.5)])]).dominant_owner(), None);
+        assert_eq!(load_of(&[(1.0, &[("x", 0.1), ("y", 0.001)])]).dominant_owner(), None);
+    }
+
+    #[test]
+    fn the_size_of_a_prefix_counts_once() {
+        let prefixes = [PrefixLoad { writes_per_second: 2.0, watchers: 3, bytes: 70, ..PrefixLoad::default() }];
+        let load =
+            ClusterLoad::of(["a", "b"].map(|name| MemberShare { name, cost: 0.0, owners: &[], prefixes: &prefixes }));
+        let sum = &load.prefixes[0].load;
+        assert_eq!((sum.writes_per_second, sum.watchers, sum.bytes), (4.0, 6, 70));
+    }
+}
