@@ -47,9 +47,13 @@ groups:
           runbook_url: config/manual/runbook.md#etcdhighnumberofleaderchanges
           summary: "{{ $labels.job }}: The leader changes often"
           description: "At each change, writes wait for up to two seconds. Check the disks, the CPUs and the network of the members that lost the leadership."
+      # Calls that a budget has refused do not count: an operator has asked for that. actdBudgetReached reports them.
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: >
-          sum by (job, instance, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+          (
+            sum by (job, instance, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            - (sum by (job, instance, grpc_method) (rate(actd_budget_refusals_total[5m])) or 0 * sum by (job, instance, grpc_method) (rate(grpc_server_handled_total[5m])))
+          )
           / sum by (job, instance, grpc_method) (rate(grpc_server_handled_total[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
@@ -57,9 +61,13 @@ groups:
           runbook_url: config/manual/runbook.md#etcdhighnumberoffailedgrpcrequests
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} fail"
           description: The code of the errors is in grpc_server_handled_total. The server's log has the reason.
+      # It does not fire while waits for a rate limit explain at least half of the slow calls.
       - alert: etcdGRPCRequestsSlow
         expr: >
           histogram_quantile(0.99, sum by (le, job, instance, grpc_method) (rate(grpc_server_handling_seconds_bucket{grpc_type="unary",grpc_method!~"Defragment|Hash|HashKV"}[5m]))) > 0.15
+          unless on (job, instance) 2 * sum by (job, instance) (rate(actd_budget_delays_total[5m]))
+            >= sum by (job, instance) (rate(grpc_server_handling_seconds_bucket{grpc_type="unary",le="+Inf"}[5m]))
+            - sum by (job, instance) (rate(grpc_server_handling_seconds_bucket{grpc_type="unary",le="0.1"}[5m]))
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -309,6 +317,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdprefixfull
           summary: "{{ $labels.instance }}: A prefix has reached its budget"
           description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
+      - alert: actdBudgetReached
+        expr: actd_problem{problem="budget_reached"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdbudgetreached
+          summary: "{{ $labels.instance }}: A budget refuses requests"
+          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
       - alert: actdVoterMissing
         expr: actd_problem{problem="voter_missing"} == 1
         for: 5m

@@ -87,3 +87,38 @@ tests:
               runbook_url: config/manual/runbook.md#actddifferentdata
               summary: Members of actd have different data at the same revision
               description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
+  - name: budgets raise no critical alert, but failed and slow calls beside them do
+    interval: 30s
+    input_series:
+      # A budget explains all failed and slow calls.
+      - {series: 'grpc_server_handled_total{job="actd", instance="a", grpc_method="Put", grpc_code="OK"}', values: "0+100x60"}
+      - {series: 'grpc_server_handled_total{job="actd", instance="a", grpc_method="Put", grpc_code="Unknown"}', values: "0+900x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="a", grpc_method="Put", grpc_type="unary", le="0.1"}', values: "0+950x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="a", grpc_method="Put", grpc_type="unary", le="1"}', values: "0+1000x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="a", grpc_method="Put", grpc_type="unary", le="+Inf"}', values: "0+1000x60"}
+      - {series: 'actd_budget_refusals_total{job="actd", instance="a", grpc_method="Put"}', values: "0+900x60"}
+      - {series: 'actd_budget_delays_total{job="actd", instance="a"}', values: "0+60x60"}
+      # A budget explains some of them.
+      - {series: 'grpc_server_handled_total{job="actd", instance="b", grpc_method="Put", grpc_code="OK"}', values: "0+100x60"}
+      - {series: 'grpc_server_handled_total{job="actd", instance="b", grpc_method="Put", grpc_code="Unknown"}', values: "0+900x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="b", grpc_method="Put", grpc_type="unary", le="0.1"}', values: "0+950x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="b", grpc_method="Put", grpc_type="unary", le="1"}', values: "0+1000x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="b", grpc_method="Put", grpc_type="unary", le="+Inf"}', values: "0+1000x60"}
+      - {series: 'actd_budget_refusals_total{job="actd", instance="b", grpc_method="Put"}', values: "0+300x60"}
+      - {series: 'actd_budget_delays_total{job="actd", instance="b"}', values: "0+10x60"}
+      # This member runs etcd.
+      - {series: 'grpc_server_handled_total{job="actd", instance="c", grpc_method="Put", grpc_code="OK"}', values: "0+100x60"}
+      - {series: 'grpc_server_handled_total{job="actd", instance="c", grpc_method="Put", grpc_code="Unknown"}', values: "0+900x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="0.1"}', values: "0+950x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="1"}', values: "0+1000x60"}
+      - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="+Inf"}', values: "0+1000x60"}
+      - {series: 'actd_problem{job="actd", instance="a", problem="budget_reached", severity="warning"}', values: "1x60"}
+    promql_expr_test:
+      - expr: count by (instance, alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{instance="a", alertname="actdBudgetReached", severity="warning"}', value: 1}
+          - {labels: '{instance="b", alertname="etcdHighNumberOfFailedGRPCRequests", severity="critical"}', value: 1}
+          - {labels: '{instance="b", alertname="etcdGRPCRequestsSlow", severity="critical"}', value: 1}
+          - {labels: '{instance="c", alertname="etcdHighNumberOfFailedGRPCRequests", severity="critical"}', value: 1}
+          - {labels: '{instance="c", alertname="etcdGRPCRequestsSlow", severity="critical"}', value: 1}

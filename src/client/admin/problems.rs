@@ -193,6 +193,10 @@ problems! {
         "A prefix has reached its budget",
         "Puts below this prefix fail. All other keys work.",
         "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
+    BUDGET_REACHED, Warning, "budget_reached", "actdBudgetReached",
+        "A budget refuses requests",
+        "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
+        "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",

@@ -164,11 +164,32 @@ impl RawEvent {
         }
         Self(buf.into())
     }
+
+    /// Returns the key of an event that [`Self::new`] has encoded, without decoding the rest.
+    pub fn key(&self) -> Option<&[u8]> {
+        // The bytes of the kind `delete`, and the tags of the record and of its key.
+        let event = self.0.strip_prefix(&[0x08, 1]).unwrap_or(&self.0);
+        let mut record = event.strip_prefix(&[0x12])?;
+        decode_varint(&mut record).ok()?;
+        let mut key = record.strip_prefix(&[0x0a])?;
+        let len = decode_varint(&mut key).ok()?;
+        key.get(..usize::try_from(len).ok()?)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_key_of_an_event_is_found() {
+        let key = vec![b'k'; 300];
+        let record = KeyValue { key: key.clone().into(), value: "v".into(), ..KeyValue::default() }.to_raw();
+        for is_delete in [false, true] {
+            assert_eq!(RawEvent::new(is_delete, &record, Some(&record)).key(), Some(&key[..]));
+        }
+        assert_eq!(RawEvent::default().key(), None);
+    }
 
     #[test]
     fn raw_messages_are_encoded_like_the_messages_that_they_replace() {

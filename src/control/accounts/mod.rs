@@ -6,6 +6,7 @@
 //! | a request | how |
 //! |---|---|
 //! | checks budgets | reads an immutable published value, and the atomics of its owner |
+//! | counts for its [`prefixes`] | reads immutable published tables, and adds to atomics in them |
 //! | notes its author, or that a prefix was full | adds one of the [`records`], which the actor takes once a second |
 //! | is audited | adds a record, too. Only the first record of a batch wakes the actor |
 //!
@@ -25,6 +26,7 @@ pub mod authors;
 pub mod budgets;
 pub mod core;
 pub mod owners;
+pub mod prefixes;
 pub(crate) mod records;
 #[cfg(test)]
 mod tests;
@@ -41,6 +43,7 @@ use self::{
     budgets::{BudgetChange, PublishedBudgets},
     core::{Control, Message, Queues, Refusal, Search, Update},
     owners::Owners,
+    prefixes::Prefixes,
     records::{Added, RecordSender},
 };
 
@@ -55,6 +58,7 @@ const TOO_MANY_UPDATES: &str = "too many changes of budgets are waiting; check t
 /// The access of requests to the actor.
 pub struct Accounts {
     pub owners: Owners,
+    pub prefixes: Prefixes,
     pub budgets: Arc<PublishedBudgets>,
     pub actor: Sender<Message, Control>,
     changes: RecordSender<Change>,
@@ -75,7 +79,7 @@ impl Accounts {
         let (refusals, refusals_rx) = records::queue(REFUSALS_MAX, |_| 1);
         let (audit_log, lines_rx) = audit.map(|(filter, dropped)| AuditLog::new(filter, dropped)).unzip();
         let queues = Queues { changes: changes_rx, refusals: refusals_rx, audit_lines: lines_rx };
-        (Self { owners, budgets, actor, changes, refusals, audit_log }, inbox, queues)
+        (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, inbox, queues)
     }
 
     /// Changes budgets on this member. The others follow within seconds.

@@ -12,7 +12,7 @@ use std::{
 
 use actd_client::admin::load::OwnerLoad;
 use actd_kit::{
-    actor::{Owner, tuning::OwnerBudget},
+    actor::{Owner, ReachedLimit, tuning::OwnerBudget},
     web::clients::source_address,
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -126,6 +126,8 @@ pub struct Report {
     /// The prefix of most of the owner's recent lists, and of most of its recent watchers.
     pub listed_prefix: Option<String>,
     pub watched_prefix: Option<String>,
+    /// The limit that has refused a request in the last minute.
+    pub reached_limit: Option<ReachedLimit>,
 }
 
 impl Owners {
@@ -197,6 +199,7 @@ impl Owners {
                 per_second: totals.per_second_since(&before, period),
                 listed_prefix: owner.usage.listed_prefix.get(),
                 watched_prefix: owner.usage.watched_prefix.get(),
+                reached_limit: owner.limits.reached(now),
             }
         };
         known.by_name.iter().map(report).collect()
@@ -242,10 +245,13 @@ fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> O
     reports.iter().find(|report| value(report) >= min && value(report) > total / 2.0)
 }
 
-/// Returns the owner that writes most of the data now. If there is none, returns the one that has written most so far.
-pub fn main_writer(reports: &[Report]) -> Option<String> {
-    let now = main_cause(reports, |report| report.per_second.written_bytes, 0.0);
-    now.or_else(|| main_cause(reports, |report| report.totals.written_bytes, 0.0)).map(|owner| owner.name.clone())
+pub fn describe_limit(owner: &str, limit: ReachedLimit) -> String {
+    format!("the owner {owner} has reached {limit}")
+}
+
+/// Describes the rate limits that have refused a request in the last minute.
+pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = String> {
+    reports.iter().filter_map(|report| Some(describe_limit(&report.name, report.reached_limit?)))
 }
 
 /// Names the owner whose writes keep the applier busy.
@@ -359,7 +365,7 @@ mod tests {
         assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
         assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
         assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
-        assert_eq!((heavy_reads(&reports, true).len(), heavy_writes(&reports), main_writer(&reports)), (0, None, None));
+        assert_eq!((heavy_reads(&reports, true).len(), heavy_writes(&reports)), (0, None));
         a.usage.rows_read.store(5_000_000, Relaxed);
         (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
@@ -369,9 +375,6 @@ mod tests {
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(heavy_reads(&reports_under_load, true), expected);
         assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");
-        owners.sample(start);
-        owners.sample(start);
-        assert_eq!(main_writer(&owners.reports(start)), Some("b".to_owned()), "a full store takes no more writes");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
     }

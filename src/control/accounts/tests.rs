@@ -123,7 +123,7 @@ fn a_prefix_is_full_for_a_minute_or_until_its_budget_changes() {
     let mut member = Member::new(0);
     member.accounts.add_refusal("/a/", Some(&Owner::new(1, "alice")));
     member.accounts.add_refusal("/b/", None);
-    let prefixes = [("/b/".to_owned(), PrefixBudget { keys: Some(9), bytes: None })].into();
+    let prefixes = [("/b/".to_owned(), PrefixBudget { keys: Some(9), ..PrefixBudget::default() })].into();
     member.accounts.configure_budgets(Tuning { prefixes, ..Tuning::default() });
     member.turn([]);
     member.turn([Message::BudgetsSaved(Ok(()))]);

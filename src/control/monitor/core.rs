@@ -18,6 +18,7 @@ use super::{
     Control, Effect, Handle, Health, Message, Period, Timer,
     incidents::{self, Log},
     load::{CLIENTS, SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
+    main_writer::{MainWriter, Store},
     problems::{Bottleneck, Detector, DiskObservation, Observation, log_changes, silence::Silences},
 };
 use crate::monitor::{history::History, periods, periods::Recorder};
@@ -56,6 +57,7 @@ pub struct Monitor {
     recorder: Recorder,
     incidents: incidents::Recorder,
     incidents_file: FileState,
+    main_writer: MainWriter,
     samples_since_search: usize,
     certificates: Vec<(String, Duration)>,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
@@ -116,6 +118,7 @@ impl Actor for Monitor {
             Message::PrefixesMeasured(sizes) => {
                 self.update(|health| Arc::make_mut(&mut health.growth).add_sample(sizes));
             }
+            Message::WritersFound(writers) => self.main_writer.end_search(writers),
             Message::AlarmRaised(result) => {
                 if let Err(e) = result {
                     tracing::warn!("cannot raise the NOSPACE alarm: {e}; retrying when the next write is refused");
@@ -161,6 +164,10 @@ fn unix_ms(turn: &Turn<Monitor>) -> u64 {
     turn.unix_time.as_millis() as u64
 }
 
+fn store_of(view: &View) -> Store {
+    Store { bytes: view.store_bytes(), compact_revision: view.kv.compact_revision }
+}
+
 fn await_period_end(turn: &mut Turn<Monitor>) {
     turn.after(periods::time_until_period_end(unix_ms(turn)), Message::Timer(Timer::History));
 }
@@ -184,6 +191,7 @@ impl Monitor {
             silences: Silences::default(),
             incidents,
             incidents_file: FileState::Idle,
+            main_writer: MainWriter::default(),
             samples_since_search: 0,
             certificates: Vec::new(),
             others_have_space: true,
@@ -206,6 +214,10 @@ impl Monitor {
             sample.is_some_and(|sample| self.update(|health| health.load.add(sample, &raft, &view, turn.now)));
         if self.samples_since_search == 0 {
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
+            turn.run(Effect::UpdatePrefixes, SHORT_TIMEOUT, Message::NoResult);
+            if self.main_writer.begin_search(store_of(&view), self.wiring.quota_bytes, turn.now) {
+                turn.run(Effect::FindWriters, LONG_TIMEOUT, Message::WritersFound(Vec::new()));
+            }
         }
         self.samples_since_search = if is_busy { (self.samples_since_search + 1) % SAMPLES_PER_SECOND } else { 0 };
         turn.at_next_tick(if is_busy { SAMPLE_INTERVAL } else { QUIET_INTERVAL }, Message::Timer(Timer::Load));
@@ -308,6 +320,7 @@ impl Monitor {
             quota_bytes,
             largest_prefix,
             growing_prefix,
+            main_writer: self.main_writer.name(store_of(&view)).map(str::to_owned),
             disks: self.health.disks.clone(),
             is_disk_full: self.health.is_disk_full,
             paused_actors: load.paused_actors().map(str::to_owned).collect(),

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use actd_client::admin::keys::Writer;
 use actd_kit::actor::{self, placement::StopSignal};
 use actd_replica::raft::Inspection;
 
@@ -42,6 +43,7 @@ pub enum Message {
     /// The revision before a mass deletion, and the prefix of most of the deleted keys.
     DeletionLocated(i64, Option<String>),
     PrefixesMeasured(BTreeMap<Vec<u8>, u64>),
+    WritersFound(Vec<Writer>),
     AlarmRaised(Result<(), String>),
     /// An effect has ended without a result. Its timer repeats it.
     NoResult,
@@ -87,6 +89,10 @@ pub enum Effect {
     /// Finds the prefix of the keys that were deleted after this revision.
     LocateDeletion(i64),
     MeasurePrefixes,
+    /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
+    UpdatePrefixes,
+    /// Asks all members who has written the stored bytes.
+    FindWriters,
     /// Proposes the NOSPACE alarm of this member.
     RaiseSpaceAlarm,
 }

@@ -7,7 +7,7 @@
 //!
 //! | timer | interval | effects |
 //! |---|---|---|
-//! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems, and save new incidents |
+//! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems, save new incidents, update the table of prefixes, and search for the writer of a full store if that is due |
 //! | disks | 1 s, or 100 ms while space is short | read the free space |
 //! | counters | 5 s | copy the counters for rates, tidy up the metrics |
 //! | history | 10 s | measure the period, note the time in the file of incidents; once a minute, write the file |
@@ -29,6 +29,7 @@ pub mod files;
 pub mod history;
 pub mod incidents;
 pub mod load;
+mod main_writer;
 mod messages;
 pub(crate) mod periods;
 pub mod problems;

@@ -419,7 +419,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let omits_keys = |Finding { problem, .. }: &Finding| {
         let is_about_keys =
             [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS].iter().any(|kind| kind.id == problem.id);
-        is_about_keys && !problem.text.contains(" below ")
+        is_about_keys && !problem.text.contains(" below ") || problem.text.contains("a prefix has reached")
     };
     if found.0.iter().any(omits_keys) {
         let ask = |endpoint| tokio::time::timeout(2 * TIMEOUT, prober.keys_behind_problems(endpoint));

@@ -65,6 +65,14 @@ pub struct PrefixBudget {
     pub bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requests_per_second: Option<u32>,
+    /// Limits the size of writes and of the responses to reads together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_per_second: Option<u64>,
+    /// Whether callers without a login see the name and the load of the prefix while authentication is enabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub show: Option<bool>,
 }
 
 /// Settings from the configuration file that can change at runtime, by the name of the actor, gate, owner or prefix.

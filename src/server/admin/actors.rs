@@ -107,12 +107,12 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
     let not_found = |kind, name| (StatusCode::NOT_FOUND, format!("there is no {kind} {name:?}"));
     match path.trim_end_matches('/').split('/').collect::<Vec<_>>()[..] {
         ["", "actors"] => {
-            let mut overview = report.overview();
             let serves_clients = endpoints != ServedEndpoints::Metrics;
             // To check a new token, this member may have to ask the leader. The dashboard must not wait long for that.
             let authorization =
                 tokio::time::timeout(AUTHORIZATION_TIMEOUT, authorized_client(handler, request, false)).await;
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
+            let mut overview = report.overview(may_change);
             overview["may_change"] = json!(may_change);
             if may_change || serves_clients && !node.replica.view().load().auth.is_enabled() {
                 overview["budgets"] = budgets_json(node);
@@ -200,7 +200,7 @@ fn budgets_json(node: &Node) -> Value {
         let OwnerBudget { weight, requests_per_second, bytes_per_second } = *budget;
         (name.clone(), OwnerLimits { weight, requests_per_second, bytes_per_second })
     };
-    let prefix = |(prefix, &PrefixBudget { bytes, keys }): (&String, &PrefixBudget)| {
+    let prefix = |(prefix, &PrefixBudget { bytes, keys, .. }): (&String, &PrefixBudget)| {
         let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
         let used = PrefixAmounts { keys: Some(sum.live_keys as u64), bytes: Some(sum.stored_bytes()) };
         (prefix.clone(), PrefixReport { budget: PrefixAmounts { bytes, keys }, used })
@@ -271,7 +271,7 @@ struct StatusReport<'a> {
 }
 
 impl StatusReport<'_> {
-    fn overview(&self) -> Value {
+    fn overview(&self, is_root: bool) -> Value {
         let node = self.node;
         let mut actors = node.registry.actors();
         actors.sort_by_key(|actor| (placement::table_index(actor.name), actor.name));
@@ -330,7 +330,7 @@ impl StatusReport<'_> {
             }),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
             owners,
-            prefixes: Vec::new(),
+            prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),
         };
         // Only the dashboard reads the other fields.
         let mut overview = json!(report);

@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use actd_client::{
-    admin::keys::{KeyChange, KeyChanges, MissingMember},
+    admin::keys::{KeyChange, KeyChanges},
     prefix_end,
 };
 use actd_control::monitor::problems::format_time;
@@ -78,9 +78,8 @@ fn to_json(blame: &Blame) -> Value {
             from: author.as_ref().map(|author| author.address.clone()),
         }
     };
-    let missing = |(name, reason): &(String, String)| MissingMember { name: name.clone(), reason: reason.clone() };
     json!(KeyChanges {
         changes: blame.changes.iter().map(change).collect(),
-        missing_members: blame.missing_members.iter().map(missing).collect(),
+        missing_members: blame.missing_members.clone(),
     })
 }

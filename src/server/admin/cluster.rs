@@ -20,6 +20,8 @@ use crate::node::Node;
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of the request to another member. The tools promise an answer within two seconds.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The status of a member has this number of prefixes, those with the highest cost.
+const PREFIXES_MAX: usize = 30;
 
 /// Returns the state of this member.
 pub(crate) fn own_status(node: &Node) -> MemberStatus {
@@ -45,6 +47,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         problems: health.problems.clone(),
         cost,
         owners,
+        prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),
         last_index: raft.last_index,
         last_term: raft.last_term,
         identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),

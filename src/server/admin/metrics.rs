@@ -8,7 +8,10 @@ use std::{
 
 use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
 use actd_control::{
-    accounts::owners::{self, Totals},
+    accounts::{
+        owners::{self, Totals},
+        prefixes::Count,
+    },
     monitor::counters,
 };
 use actd_kit::{
@@ -54,6 +57,7 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     update_actor_metrics(&readings, &handler.node);
     update_load_metrics(&readings, handler);
     update_owner_metrics(&readings, &handler.node);
+    update_prefix_metrics(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
     let metrics = handler.node.replica.metrics();
@@ -264,8 +268,33 @@ fn update_owner_metrics(readings: &Readings, node: &Node) {
     for owner in highest(|totals| totals.sent_bytes) {
         readings.owner_sent_bytes.with(&[("owner", &owner.name)]).absolute(owner.totals.sent_bytes as u64);
     }
+    for owner in highest(|totals| totals.written_bytes) {
+        readings.owner_written_bytes.with(&[("owner", &owner.name)]).absolute(owner.totals.written_bytes as u64);
+    }
     for owner in highest(|totals| totals.watchers) {
         readings.owner_watchers.with(&[("owner", &owner.name)]).set(owner.totals.watchers);
+    }
+}
+
+fn update_prefix_metrics(readings: &Readings, node: &Node) {
+    for report in node.prefix_reports(false) {
+        let prefix = ("prefix", report.load.prefix.as_str());
+        for (kind, count) in
+            [("read", Count::Reads), ("list", Count::Lists), ("write", Count::Writes), ("delete", Count::Deletes)]
+        {
+            readings.prefix_requests.with(&[prefix, ("kind", kind)]).absolute(report.total(count));
+        }
+        for (counter, count) in [
+            (&readings.prefix_refusals, Count::Refusals),
+            (&readings.prefix_written_bytes, Count::WrittenBytes),
+            (&readings.prefix_sent_bytes, Count::SentBytes),
+            (&readings.prefix_events, Count::Events),
+        ] {
+            counter.with(&[prefix]).absolute(report.total(count));
+        }
+        readings.prefix_watchers.with(&[prefix]).set(report.load.watchers as f64);
+        readings.prefix_keys.with(&[prefix]).set(report.load.keys as f64);
+        readings.prefix_size.with(&[prefix]).set(report.load.bytes as f64);
     }
 }
 

@@ -15,8 +15,12 @@ use actd_store::{
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::{Handler, headers, long_response, service, status::to_status};
-use crate::node::{Caller, Replica, span_attributes, validate};
+use super::{Handler, headers, long_response, prefixes::LongRead, service, status::to_status};
+use crate::node::{
+    Caller, Replica,
+    load::{self, KeyUse},
+    span_attributes, validate,
+};
 
 /// A range with at least this number of rows counts as a list.
 const LIST_ROWS_MIN: usize = 100;
@@ -54,6 +58,9 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     validate::range(&request)?;
     let caller = &caller.with_span("range", || span_attributes::range(&request));
     replica.metrics().store.ranges.increment(1);
+    if let Some(limited) = replica.take_range_budgets(caller, &request) {
+        limited.await?;
+    }
     let began = Instant::now();
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
@@ -74,15 +81,11 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     }
     // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
     let result = match short_read {
-        Err(mvcc::Error::TooLong) if range::RangeCursor::supports(&request) => {
-            Box::pin(long_response::send_in_pieces(replica, caller, view, request)).await
-        }
-        Err(mvcc::Error::TooLong) => {
-            Box::pin(send_whole_range(replica, caller, view, request, |response| response)).await
-        }
+        Err(mvcc::Error::TooLong) => Box::pin(send_long_range(replica, caller, view, request)).await,
         result => result.map_err(to_status).and_then(|(view, response)| {
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
             caller.count_rows(response.kvs.len());
+            replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&response));
             let header = Some(replica.header_of(&view));
             Ok(Response::new(RangeResponse { header, ..response }))
         }),
@@ -91,6 +94,20 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     replica.metrics().range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
     replica.metrics().record_request(RequestKind::Range, result.is_ok(), ended - began);
     result
+}
+
+async fn send_long_range(
+    replica: &Arc<Replica>,
+    caller: &Caller,
+    view: Arc<View>,
+    request: RangeRequest,
+) -> Result<Response<RangeResponse>, Status> {
+    let read = LongRead::start(replica, caller, KeyUse::range(&request));
+    let response = match range::RangeCursor::supports(&request) {
+        true => long_response::send_in_pieces(replica, caller, view, request).await?,
+        false => send_whole_range(replica, caller, view, request, |response| response).await?,
+    };
+    Ok(read.attach_to(response))
 }
 
 async fn range_stream(
@@ -102,16 +119,22 @@ async fn range_stream(
     validate::range(&request)?;
     validate::range_stream(&request)?;
     let caller = &caller.with_span("range_streaming", || span_attributes::range_stream(&request));
+    if let Some(limited) = replica.take_range_budgets(caller, &request) {
+        limited.await?;
+    }
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
     caller.note_list(&request.key, &request.range_end);
+    let read = LongRead::start(replica, caller, KeyUse::range(&request));
     if !range::RangeCursor::supports(&request) {
         // Sorting by anything but the key needs the whole range in memory (KV-38).
         let to_message = |response| RangeStreamResponse { range_response: Some(response) };
         let response = send_whole_range(replica, caller, view, request, to_message).await?;
-        return Ok(response.map(|_| tokio_stream::empty()));
+        return Ok(read.attach_to(response.map(|_| tokio_stream::empty())));
     }
-    long_response::send_range_stream(replica, caller, &view, &request, is_compressed).map_err(to_status)
+    Ok(read.attach_to(
+        long_response::send_range_stream(replica, caller, &view, &request, is_compressed).map_err(to_status)?,
+    ))
 }
 
 /// Reads a whole range at once, and sends it as one message. `to_message` creates this message from the range.
@@ -140,6 +163,9 @@ async fn read_only_txn(
 ) -> Result<Response<TxnResponse>, Status> {
     let (replica, client) = (&handler.node.replica, &handler.client);
     let caller = &caller.with_span("txn", || span_attributes::txn(&request));
+    if let Some(limited) = replica.take_txn_budgets(caller, &request) {
+        limited.await?;
+    }
     let began = Instant::now();
     let serializable = has_only_serializable_ranges(&request);
     let view = replica.checked_view(caller, serializable, |access| access.check_txn(&request)).await?;
@@ -163,7 +189,11 @@ async fn read_only_txn(
                 Ok(complete(&replica_clone, view, response))
             };
             let rows = txn::count_visited_keys(&view.kv, &request, u32::MAX.into()) as usize;
-            Box::pin(long_response::send_whole(replica, caller, view, rows, estimate, read)).await
+            let sent = Box::pin(long_response::send_whole(replica, caller, view, rows, estimate, read)).await;
+            sent.map(|(response, lookups)| match count_later_ranges(replica, caller, &request) {
+                Some(first) => (LongRead::start(replica, caller, first).attach_to(response), lookups),
+                None => (response, lookups),
+            })
         }
         result => result.map_err(to_status).and_then(|(view, response)| {
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
@@ -173,6 +203,9 @@ async fn read_only_txn(
                 _ => 0,
             });
             caller.count_rows(rows.sum());
+            if let Some(first) = count_later_ranges(replica, caller, &request) {
+                replica.count_read(caller, first, response.encoded_len());
+            }
             Ok((Response::new(response), lookups))
         }),
     };
@@ -183,6 +216,17 @@ async fn read_only_txn(
     replica.metrics().store.ranges.increment(lookups);
     replica.metrics().store.txns.increment(u64::from(lookups > 1));
     Ok(response)
+}
+
+/// Counts the ranges of a read-only transaction, except for the first one, which it returns. The whole response counts for
+/// the first one.
+fn count_later_ranges<'a>(replica: &Replica, caller: &Caller, txn: &'a TxnRequest) -> Option<KeyUse<'a>> {
+    let mut first = None;
+    KeyUse::of_txn(txn, false, &mut |range| match first {
+        None => first = Some(range),
+        Some(_) => replica.count_use(caller, range),
+    });
+    first
 }
 
 /// Returns whether all operations of a transaction are serializable ranges. If there are no operations, returns false,

@@ -26,7 +26,7 @@ use http_body::{Frame, SizeHint};
 use tokio::{task::AbortHandle, time::Sleep};
 use tonic::{Code, Status, body::Body};
 
-use super::headers;
+use super::{headers, prefixes::LongRead};
 use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
 
 /// A message may announce any length. Beyond this one, only the bytes that have arrived are counted.
@@ -147,9 +147,19 @@ impl PendingCall {
             call.record_end(status.code(), status.message());
             return response;
         }
+        let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
         response.map(|body| {
             let (message_counter, unsent_data) = (MessageCounter::default(), Bytes::new());
-            let body = ResponseBody { body, unsent_data, message_counter, call, client, owner, is_end_recorded: false };
+            let body = ResponseBody {
+                body,
+                unsent_data,
+                message_counter,
+                call,
+                client,
+                owner,
+                long_read,
+                is_end_recorded: false,
+            };
             match interrupt {
                 Some(interrupt) => Body::new(InterruptibleBody::new(body, interrupt)),
                 None => Body::new(body),
@@ -326,6 +336,7 @@ struct ResponseBody {
     client: Client,
     /// Whose call it is.
     owner: Owner,
+    long_read: Option<Arc<LongRead>>,
     is_end_recorded: bool,
 }
 
@@ -358,6 +369,7 @@ impl http_body::Body for ResponseBody {
                 Ok(data) => {
                     this.message_counter.add(&data, &this.call.method().sent);
                     this.owner.take_sent(data.len());
+                    this.long_read.iter().for_each(|read| read.count_sent(data.len()));
                     this.unsent_data = this.client.hold_data(data);
                     Poll::Ready(Some(Ok(this.next_frame())))
                 }

@@ -14,6 +14,7 @@ mod long_response;
 pub(crate) mod maintenance;
 mod metered;
 mod overload;
+mod prefixes;
 mod reflection;
 mod routes;
 pub(crate) mod status;

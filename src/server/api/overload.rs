@@ -1,5 +1,5 @@
 //! Adds an explanation to errors that clients get because the member is overloaded or its store is full: which actor is
-//! slow, and which limits are reached.
+//! slow, and which limits are reached. A refusal by a budget has the same error texts, but is no overload.
 //!
 //! The message of the gRPC status is still the same as in etcd. The explanation is logged, and added to the status's
 //! details as an `ErrorInfo` of Google's error model.
@@ -52,6 +52,8 @@ const OVERLOAD_ERRORS: [&str; 5] = [
 const TOO_MANY_REQUESTS_ERROR: &str = "etcdserver: too many requests";
 const TIMEOUT_ERROR: &str = "etcdserver: request timed out";
 const NO_SPACE_ERROR: &str = "etcdserver: mvcc: database space exceeded";
+/// The reason in the `ErrorInfo` of a refusal by a budget.
+const BUDGET_REACHED: &str = "BUDGET_REACHED";
 
 /// Errors of clients that may not do what they want. If there are many, a client or its user is not set up correctly.
 const PERMISSION_ERRORS: [&str; 4] = [
@@ -63,11 +65,21 @@ const PERMISSION_ERRORS: [&str; 4] = [
 
 /// Counts refused requests, and adds the reason to the response of a request that failed because the member is
 /// overloaded or its store is full.
-pub(crate) fn explain(handler: &Handler, owner: &Owner, method: &str, response: Response<Body>) -> Response<Body> {
+pub(crate) fn explain(
+    handler: &Handler,
+    owner: &Owner,
+    service: &str,
+    method: &str,
+    response: Response<Body>,
+) -> Response<Body> {
     let Some(status) = error_of(response.headers()) else { return response };
     let (node, is_overloaded) = (&handler.node, is_overload_error(&status));
     if status.message().starts_with(TOO_MANY_REQUESTS_ERROR) {
         owner.usage.refused.fetch_add(1, Relaxed);
+    }
+    if is_refusal_by_budget(&status) {
+        node.replica.metrics().budget_refusals.with(&[("grpc_service", service), ("grpc_method", method)]).increment(1);
+        return response;
     }
     // Refused logins have an event of their own.
     if PERMISSION_ERRORS.contains(&status.message()) && method != "Authenticate" {
@@ -93,7 +105,18 @@ pub(super) fn explain_full_prefix(status: &Status, prefix: &str) -> Status {
     let reason = format!(
         "the prefix {prefix} has reached its budget; delete keys and compact, or raise the budget with `actdctl limit`"
     );
-    log_and_add_details(status, HashMap::from([("reason".to_owned(), reason)]))
+    add_details(status, BUDGET_REACHED, HashMap::from([("reason".to_owned(), reason)]))
+}
+
+/// Adds the reason to the error for a request above a rate limit, which `budget` describes.
+pub(super) fn explain_rate_limit(status: &Status, budget: &str) -> Status {
+    let reason = format!("{budget}; send less, or raise the budget with `actdctl limit`");
+    add_details(status, BUDGET_REACHED, HashMap::from([("reason".to_owned(), reason)]))
+}
+
+fn is_refusal_by_budget(status: &Status) -> bool {
+    let details = RpcStatus::decode(status.details()).map(|status| status.details).unwrap_or_default();
+    details.iter().any(|any| ErrorInfo::decode(&*any.value).is_ok_and(|info| info.reason == BUDGET_REACHED))
 }
 
 fn error_of(response_headers: &HeaderMap) -> Option<Status> {
@@ -155,7 +178,11 @@ fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>
             "refused a request because this member is overloaded or its store is full"
         );
     }
-    let info = ErrorInfo { reason: "OVERLOADED".to_owned(), domain: "actd".to_owned(), metadata: refusal_details };
+    add_details(status, "OVERLOADED", refusal_details)
+}
+
+fn add_details(status: &Status, reason: &str, metadata: HashMap<String, String>) -> Status {
+    let info = ErrorInfo { reason: reason.to_owned(), domain: "actd".to_owned(), metadata };
     let details =
         vec![Any { type_url: "type.googleapis.com/google.rpc.ErrorInfo".to_owned(), value: info.encode_to_vec() }];
     let rpc = RpcStatus { code: status.code() as i32, message: status.message().to_owned(), details };

@@ -301,7 +301,7 @@ impl Routes {
         if let Some(status) = replaced {
             response = status.into_http();
         }
-        overload::explain(&self.handler, owner, method, response)
+        overload::explain(&self.handler, owner, service, method, response)
     }
 }
 

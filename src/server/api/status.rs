@@ -46,6 +46,9 @@ impl From<node::Error> for Status {
             PrefixFull { prefix } => {
                 return overload::explain_full_prefix(&request_status(request::Error::NoSpace), &prefix);
             }
+            RateLimit { budget } => {
+                return overload::explain_rate_limit(&request_status(request::Error::TooManyRequests), &budget);
+            }
             RequestTooLarge => Code::InvalidArgument,
             TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => {
                 Code::Unavailable
@@ -74,9 +77,12 @@ impl From<node::Invalid> for Status {
 impl From<recipes::Error> for Status {
     fn from(e: recipes::Error) -> Status {
         let recipes::Error::Node(inner) = e else { return Status::unknown(e.to_string()) };
+        if let node::Error::PrefixFull { prefix } = &inner {
+            return overload::explain_full_prefix(&etcd_status(Code::Unknown, &inner.to_string()), prefix);
+        }
         let status = Status::from(inner);
         match status.code() {
-            Code::DeadlineExceeded => status,
+            Code::DeadlineExceeded | Code::Unknown => status,
             _ => Status::unknown(status.message()),
         }
     }

@@ -24,7 +24,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    Handler,
+    Handler, prefixes,
     status::{self, to_status},
 };
 use crate::{
@@ -39,6 +39,10 @@ impl Watch for Handler {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let (node, caller) = (self.node.clone(), self.caller(&request));
         let (to_hub, responses) = node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
+        let (accounts, runtime_number) = (node.replica.accounts().clone(), caller.runtime_number());
+        let responses = responses.inspect(move |response| {
+            response.iter().for_each(|response| prefixes::count_events(&accounts, runtime_number, response));
+        });
         let mut requests = request.into_inner();
         let (create_requests, spans) = WatcherSpans::for_stream(&caller.span).unzip();
         let (memory, watchers) = (self.client.hold(0), WatcherCount::default());
@@ -186,7 +190,7 @@ impl RequestReader {
 async fn permission_error(node: &Node, caller: &Caller, request: &WatchRequest) -> Option<String> {
     let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
     let range = watched_range(create);
-    match caller.take_budget(0) {
+    match node.replica.take_budget(caller, 0) {
         Ok(None) => {}
         Ok(Some(delay)) => delay.await,
         Err(e) => return Some(status::to_text(&to_status(e))),

@@ -83,6 +83,7 @@ pub(crate) fn start(
     owners.set_budgets(saved.budgets.owners.clone());
 
     let (accounts, inbox, queues) = Accounts::new(owners, wiring.budgets.clone(), audit);
+    accounts.prefixes.set_budgets(&saved.budgets.prefixes);
     let (view, connections) = (wiring.view.clone(), wiring.member_connections.clone());
     let peers = move || {
         let peer = |member: &Member| Peer {
@@ -118,8 +119,12 @@ impl Environment<Core> for ServerEnvironment {
             }
             Effect::SaveBudgets(saved) => {
                 let (path, accounts) = (self.budgets_path.clone(), self.accounts.clone());
-                let save =
-                    move || save_budgets(&path, &saved).map(|()| accounts.owners.set_budgets(saved.budgets.owners));
+                let save = move || {
+                    save_budgets(&path, &saved).map(|()| {
+                        accounts.prefixes.set_budgets(&saved.budgets.prefixes);
+                        accounts.owners.set_budgets(saved.budgets.owners);
+                    })
+                };
                 Message::BudgetsSaved(self.budgets_worker.run(save).await)
             }
             Effect::SaveAuthors(changes, search) => {

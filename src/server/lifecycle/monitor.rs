@@ -28,7 +28,7 @@ use actd_kit::{
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
-use actd_store::mvcc::growth;
+use actd_store::{mvcc::growth, watch::HubClient};
 
 use super::security::self_signed_dir;
 use crate::{
@@ -196,6 +196,16 @@ impl Environment<Monitor> for Effects {
                 let view = replica.view().clone();
                 Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
             }
+            Effect::UpdatePrefixes => {
+                let samples: Vec<_> = node.watches.hubs.iter().map(HubClient::watcher_sample).collect();
+                let watchers = samples.iter().flat_map(|sample| sample.keys.iter().map(|key| (&**key, sample.weight)));
+                replica.accounts().prefixes.update(Instant::now(), watchers);
+                Message::NoResult
+            }
+            Effect::FindWriters => {
+                let found = replica.writers(&Caller::MEMBER, &replica.view().load_full(), Vec::new()).await;
+                Message::WritersFound(found.map(|(writers, _)| writers).unwrap_or_default())
+            }
             Effect::RaiseSpaceAlarm => {
                 let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
                 let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
@@ -301,10 +311,12 @@ fn observe(node: &Node) -> Observation {
         has_joined: node.has_joined.initialized(),
         successor: replica.successor(|_| ()),
         store_damage: replica.storage().damage().as_deref().cloned(),
-        main_writer: owners::main_writer(&owners),
         heavy_writes: owners::heavy_writes(&owners),
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
         full_prefixes: node.full_prefixes(shows_keys),
+        reached_limits: owners::reached_limits(&owners)
+            .chain(replica.accounts().prefixes.reached_limits(now, shows_keys))
+            .collect(),
         log_syncs: (syncs.counts().total(), syncs.sum()),
         log_write_time: turn_time("wal"),
         apply_time: turn_time("apply"),

@@ -7,12 +7,14 @@ use std::{
     time::Duration,
 };
 
+use actd_client::admin::keys::{MissingMember, Writer};
 use actd_control::accounts::authors::Author;
 use actd_replica::peer::client;
 use actd_store::{
+    apply::View,
     auth::Access,
     cluster::Member,
-    mvcc::{KeyRange, index::Index},
+    mvcc::{KeyRange, index::Index, prefix_sizes::sample_revisions},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -23,6 +25,8 @@ use super::{Caller, Error, Replica};
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The search for changes begins with this number of revisions.
 const FIRST_SEARCH: i64 = 10_000;
+/// Number of stored bytes whose authors are looked up to find writers. The standard error of a share is below 2.5 %.
+const SAMPLED_BYTES: u64 = 400;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
@@ -44,8 +48,7 @@ pub struct Change {
 pub struct Blame {
     /// The newest changes first.
     pub changes: Vec<Change>,
-    /// Members that did not answer, each with the reason.
-    pub missing_members: Vec<(String, String)>,
+    pub missing_members: Vec<MissingMember>,
 }
 
 impl Replica {
@@ -60,18 +63,54 @@ impl Replica {
         let found = self.limits.authors.run_blocking_from(caller.source(), search).await;
         let mut changes = found.map_err(|e| Error::Storage(e.to_string()))?;
         let revisions: BTreeSet<i64> = changes.iter().map(|change| change.revision).collect();
-        let members = view.members.iter().map(|member| self.ask_for_authors(caller, member, &revisions));
-        let (mut authors, mut missing_members) = (BTreeMap::new(), Vec::new());
-        for (member, answer) in view.members.iter().zip(join_all(members).await) {
-            match answer {
-                Ok(known) => authors.extend(known.into_iter().map(|author| (author.revision, author))),
-                Err(reason) => missing_members.push((member.name.clone(), reason)),
-            }
-        }
+        let (authors, missing_members) = self.ask_all_for_authors(caller, &view, &revisions).await;
         for change in &mut changes {
             change.author = authors.get(&change.revision).cloned();
         }
         Ok(Blame { changes, missing_members })
+    }
+
+    /// Estimates who has written the stored bytes below `prefix`. Returns the writers, the largest first, and the members
+    /// that did not answer. The caller must be allowed to read these keys.
+    pub(crate) async fn writers(
+        &self,
+        caller: &Caller,
+        view: &View,
+        prefix: Vec<u8>,
+    ) -> Result<(Vec<Writer>, Vec<MissingMember>), Error> {
+        let kv = view.kv.clone();
+        let sample = move || sample_revisions(&kv.index, &prefix, SAMPLED_BYTES);
+        let sample = self.limits.authors.run_blocking_from(caller.source(), sample).await;
+        let sample = sample.map_err(|e| Error::Storage(e.to_string()))?;
+        let (authors, missing) = self.ask_all_for_authors(caller, view, &sample.iter().copied().collect()).await;
+        let mut counts = BTreeMap::<_, u32>::new();
+        for revision in &sample {
+            *counts.entry(authors.get(revision).map(|author| &author.name)).or_default() += 1;
+        }
+        let writer = |(name, count): (Option<&String>, u32)| Writer {
+            name: name.cloned(),
+            share: f64::from(count) / sample.len() as f64,
+        };
+        let mut writers: Vec<_> = counts.into_iter().map(writer).collect();
+        writers.sort_by(|a, b| b.share.total_cmp(&a.share));
+        Ok((writers, missing))
+    }
+
+    async fn ask_all_for_authors(
+        &self,
+        caller: &Caller,
+        view: &View,
+        revisions: &BTreeSet<i64>,
+    ) -> (BTreeMap<i64, Author>, Vec<MissingMember>) {
+        let answers = join_all(view.members.iter().map(|member| self.ask_for_authors(caller, member, revisions))).await;
+        let (mut authors, mut missing) = (BTreeMap::new(), Vec::new());
+        for (member, answer) in view.members.iter().zip(answers) {
+            match answer {
+                Ok(known) => authors.extend(known.into_iter().map(|author| (author.revision, author))),
+                Err(reason) => missing.push(MissingMember { name: member.name.clone(), reason }),
+            }
+        }
+        (authors, missing)
     }
 
     /// Returns the authors of these changes, as far as this member knows them.

@@ -3,7 +3,6 @@
 use std::{
     borrow::Cow,
     net::SocketAddr,
-    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -11,7 +10,7 @@ use std::{
 use actd_kit::actor::{Owner, Permit, Source};
 use actd_store::request::{Error, ReplySender, Request};
 use opentelemetry::KeyValue;
-use tokio::{sync::oneshot, time::Sleep};
+use tokio::sync::oneshot;
 
 use super::span_attributes;
 use crate::telemetry::Span;
@@ -122,21 +121,13 @@ impl Caller {
         self.deadline.map_or(latest, |deadline| deadline.min(latest))
     }
 
-    pub(super) fn runtime_number(&self) -> usize {
+    pub(crate) fn runtime_number(&self) -> usize {
         self.runtime_number
     }
 
     /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.
     pub(super) fn limited_owner(&self) -> Option<&Owner> {
         self.owner.as_ref().filter(|_| !self.is_ahead)
-    }
-
-    /// Counts a request of `bytes` bytes towards the budget of its owner. If the owner exceeds its budget, returns a timer
-    /// for which the request must wait, or an error if this would take too long.
-    pub(crate) fn take_budget(&self, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
-        let Some(owner) = self.limited_owner().filter(|owner| owner.has_budget()) else { return Ok(None) };
-        let wait = owner.take(bytes, Instant::now())?;
-        Ok((!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait))))
     }
 
     /// Counts rows that were visited for this caller.

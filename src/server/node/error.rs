@@ -21,6 +21,9 @@ pub enum Error {
     /// This prefix has reached its budget. Clients get etcd's error for a full store.
     #[error("{}", request::Error::NoSpace)]
     PrefixFull { prefix: String },
+    /// The rate limit of an owner or a prefix is reached. `budget` describes it. Clients get etcd's error for overload.
+    #[error("{}", request::Error::TooManyRequests)]
+    RateLimit { budget: String },
     #[error("request timed out, waiting for the applied index took too long")]
     TimeoutAppliedIndex,
     #[error("request timed out, possibly due to previous leader failure")]

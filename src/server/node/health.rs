@@ -9,7 +9,10 @@ use std::{
 };
 
 use actd_client::admin::problems::{STORE_FILLS, STORE_FULL};
-use actd_control::{accounts::owners, monitor::Health};
+use actd_control::{
+    accounts::{owners, prefixes},
+    monitor::Health,
+};
 use actd_store::mvcc::prefix_sizes;
 use arc_swap::Guard;
 
@@ -82,6 +85,12 @@ impl Node {
         sync_times.quantile(0.99, &sync_times.counts().since(&health.load.earlier_counters()?.log_syncs))
     }
 
+    /// Returns the load by prefix. While authentication is enabled, only root gets more than the public prefixes.
+    pub(crate) fn prefix_reports(&self, is_root: bool) -> Vec<prefixes::Report> {
+        let view = self.replica.view.load();
+        self.replica.accounts.prefixes.reports(Instant::now(), &view.kv.index, is_root || !view.auth.is_enabled())
+    }
+
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
     pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
         let describe = |(prefix, owner): (String, String)| match shows_keys {
@@ -97,6 +106,7 @@ impl Node {
         let now = Instant::now();
         let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
         found.extend(self.full_prefixes(true));
+        found.extend(self.replica.accounts.prefixes.reached_limits(now, true));
         if self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
             && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
         {

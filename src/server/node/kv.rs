@@ -13,7 +13,11 @@ use actd_store::{
     mvcc::{self, range, txn},
 };
 
-use super::{Caller, Error, Replica, span_attributes, validate};
+use super::{
+    Caller, Error, Replica,
+    load::{self, KeyUse},
+    span_attributes, validate,
+};
 
 /// If a physical compaction takes long, its client gets the response this long before it would stop waiting.
 const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
@@ -29,6 +33,13 @@ impl Keys {
         self.check_budgets(caller, |view, prefix| Growth::of_put(view, prefix, &request))?;
         self.replica.check_quota(txn::put_cost(&request))?;
         validate::put(&request)?;
+        let put = KeyUse::put(&request);
+        if let Some(limited) =
+            self.replica.take_prefix_budgets(caller, |visit| visit(put), |access| access.check_put(&request))
+        {
+            limited.await?;
+        }
+        self.replica.count_use(caller, put);
         self.replica.propose(caller, request).await
     }
 
@@ -38,6 +49,13 @@ impl Keys {
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
         validate::delete_range(&request)?;
+        let delete = KeyUse::delete(&request.key);
+        if let Some(limited) =
+            self.replica.take_prefix_budgets(caller, |visit| visit(delete), |access| access.check_delete(&request))
+        {
+            limited.await?;
+        }
+        self.replica.count_use(caller, delete);
         self.replica.propose(caller, request).await
     }
 
@@ -55,8 +73,7 @@ impl Keys {
         if !budgets.prefixes.is_empty()
             && let Some(prefix) = budgets.exceeded_prefix(&self.replica.view.load().kv, growth)
         {
-            self.replica.accounts.add_refusal(prefix, caller.owner.as_ref());
-            return Err(Error::PrefixFull { prefix: prefix.to_owned() });
+            return Err(self.replica.refuse_full_prefix(caller, prefix));
         }
         Ok(())
     }
@@ -71,6 +88,10 @@ impl Keys {
             self.replica.check_permission(caller, |access| access.check_txn(&request)).await?;
             return Err(Error::TooManyKeys { limit });
         }
+        if let Some(limited) = self.replica.take_txn_budgets(caller, &request) {
+            limited.await?;
+        }
+        KeyUse::of_txn(&request, false, &mut |op| self.replica.count_use(caller, op));
         self.replica.propose(caller, request).await
     }
 
@@ -108,6 +129,7 @@ impl Keys {
         let view = self.replica.checked_view(caller, request.serializable, may_read).await?;
         let (view, answer) =
             self.replica.read(view, |view| range::range(&view.kv, &*self.replica.storage, &request))?;
+        self.replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&answer));
         Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
     }
 }

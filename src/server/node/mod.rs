@@ -21,6 +21,7 @@ mod leader;
 pub(crate) mod lease;
 mod leave;
 pub(crate) mod limits;
+pub(crate) mod load;
 mod maintenance;
 mod members;
 mod pending_write;

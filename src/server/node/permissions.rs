@@ -125,7 +125,7 @@ impl Replica {
             self.reject_invalid_token(caller)?;
         }
         self.limits.proposal_window.note_request(caller);
-        if let Some(delay) = caller.take_budget(0)? {
+        if let Some(delay) = self.take_budget(caller, 0)? {
             delay.await;
         }
         let view = self.view_for(caller, serializable).await?;

@@ -179,7 +179,7 @@ impl Replica {
             false => caller,
         };
         self.limits.proposal_window.note_request(caller);
-        if let Some(delay) = caller.take_budget(data.len())? {
+        if let Some(delay) = self.take_budget(caller, data.len())? {
             delay.await;
         }
         let gate = &self.limits.proposals;

@@ -86,6 +86,9 @@ actd_kit::metrics_table! {
             "Number of client streams that failed, by API.";
         rpcs_started: Labeled<Counter>, "grpc_server_started_total", "Number of RPCs started.";
         rpcs_handled: Labeled<Counter>, "grpc_server_handled_total", "Number of RPCs completed, by status code.";
+        budget_refusals: Labeled<Counter>, "actd_budget_refusals_total",
+            "Number of calls that the budget of an owner or a prefix has refused. They are part of the failed calls in grpc_server_handled_total.";
+        budget_delays: Counter, "actd_budget_delays_total", "Number of requests that have waited for the rate limit of an owner or a prefix.";
         rpc_messages_received: Labeled<Counter>, "grpc_server_msg_received_total",
             "Number of messages received from clients.";
         rpc_messages_sent: Labeled<Counter>, "grpc_server_msg_sent_total", "Number of messages sent to clients.";
@@ -187,7 +190,18 @@ actd_kit::metrics_table! {
         owner_apply_time: MetricFamily, "actd_owner_apply_seconds_total", "Time to apply the owner's writes on this member.";
         owner_rows: Labeled<Counter>, "actd_owner_rows_read_total", "Number of rows read for the owner.";
         owner_sent_bytes: Labeled<Counter>, "actd_owner_sent_bytes_total", "Size of the responses and events sent to the owner.";
+        owner_written_bytes: Labeled<Counter>, "actd_owner_written_bytes_total", "Size of the owner's writes through this member.";
         owner_watchers: Labeled<Gauge>, "actd_owner_watchers", "Number of the owner's watchers now.";
+
+        prefix_requests: Labeled<Counter>, "actd_prefix_requests_total",
+            "Number of reads, lists, writes and deletes through this member, by the prefix of their first key. Up to 128 prefixes are found automatically. While authentication is enabled, the metrics of prefixes have only those with show=true.";
+        prefix_refusals: Labeled<Counter>, "actd_prefix_refused_total", "Number of requests below the prefix that the budget of a prefix has refused.";
+        prefix_written_bytes: Labeled<Counter>, "actd_prefix_written_bytes_total", "Size of the keys and values written below the prefix through this member.";
+        prefix_sent_bytes: Labeled<Counter>, "actd_prefix_sent_bytes_total", "Size of the rows and events below the prefix that this member has sent.";
+        prefix_events: Labeled<Counter>, "actd_prefix_events_total", "Number of events below the prefix that this member has sent to watchers.";
+        prefix_watchers: Labeled<Gauge>, "actd_prefix_watchers", "Number of this member's watchers below the prefix. An estimate if there are thousands.";
+        prefix_keys: Labeled<Gauge>, "actd_prefix_keys", "Number of keys below the prefix. The same on all members.";
+        prefix_size: Labeled<Gauge>, "actd_prefix_size_bytes", "Size of the keys below the prefix, with revisions that are not compacted yet. The same on all members.";
 
         waiting_for_actor: Labeled<Gauge>, "actd_actor_waiting",
             "Number of requests or log entries that wait for the actor, on average over the last seconds. For the actor clients, this is data that clients have not read yet.";

@@ -64,6 +64,16 @@ pub fn prefix_summary(index: &Index, prefix: &[u8]) -> Summary {
     index.summary(KeyRange::new(prefix, &prefix_end(prefix)))
 }
 
+/// Picks `count` of the stored bytes below `prefix`, evenly spread, and returns the revisions that have written them.
+pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
+    let (first, bytes) = (index.first_byte_from(prefix), prefix_summary(index, prefix).stored_bytes());
+    // With equal distances, the sample could miss one of two clients whose keys alternate.
+    let offset =
+        |part: u64| ((u128::from((part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(bytes)) >> 64) as u64;
+    let parts = if bytes == 0 { 0..0 } else { 0..count };
+    index.revisions_at_bytes(parts.map(|part| first + (part * bytes + offset(part)) / count))
+}
+
 /// Returns the children of `prefix` and their sizes. A child ends at the next slash after the prefix, or it is a key
 /// without such a slash. If there would be only one child, returns the children of this child instead.
 ///
@@ -300,6 +310,19 @@ mod tests {
                 assert_eq!(listed_keys + children.other_keys, all.len() as u64);
             }
         }
+    }
+
+    #[test]
+    fn revisions_are_sampled_by_their_size() {
+        let index = index_of(&[("\0", 500), ("/a/1", 700), ("/a/1", 100), ("/a/2", 200), ("/b", 900)]);
+        assert_eq!(sample_revisions(&index, b"/a/", 10), [4, 3, 3, 3, 3, 3, 3, 3, 5, 5]);
+        assert_eq!(sample_revisions(&index, b"", 24).iter().filter(|revision| **revision == 2).count(), 5);
+        assert!(sample_revisions(&index, b"/c", 10).is_empty());
+
+        let names: Vec<String> = (0..2_000).map(|i| format!("{i:04}")).collect();
+        let index = index_of(&names.iter().map(|name| (&name[..], 128)).collect::<Vec<_>>());
+        let even = sample_revisions(&index, b"", 200).iter().filter(|revision| *revision % 2 == 0).count();
+        assert!((80..120).contains(&even), "{even} of 200");
     }
 
     #[test]

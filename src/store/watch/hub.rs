@@ -1,6 +1,9 @@
 //! The core of a watch hub. It receives requests and published changes, and returns responses for the watch streams.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use actd_client::pb::{
     etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
@@ -29,6 +32,9 @@ const CATCH_UP_REVISIONS_MAX: usize = 1000;
 /// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
 /// collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
+
+/// Size limit of a [`WatcherSample`].
+const SAMPLED_WATCHERS_MAX: usize = 1_024;
 
 const REFUSED_COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const REFUSED_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -89,6 +95,17 @@ pub struct HubStats {
     pub events_sent: u64,
 }
 
+/// The watchers of a hub, for statistics by prefix. If there are many, it has only some of them.
+#[derive(Debug, Default)]
+pub struct WatcherSample {
+    /// The first key of each watcher's range.
+    pub keys: Vec<Arc<[u8]>>,
+    /// Number of watchers that each key stands for.
+    pub weight: f64,
+    /// The result of [`Hub::watcher_changes`] when the sample was taken.
+    pub(super) changes: u64,
+}
+
 #[derive(Debug)]
 pub struct Hub {
     config: HubConfig,
@@ -118,6 +135,8 @@ pub struct Hub {
     /// Encoded size of the queued responses of all streams.
     queued_bytes: usize,
     events_sent: u64,
+    /// Number of watchers that were created or removed so far.
+    watcher_changes: u64,
     /// Buffer that `deliver` reuses to avoid allocations. Each pair is a watcher and the index of a change that it
     /// receives.
     matched_watchers: Vec<(Slot, usize)>,
@@ -143,6 +162,7 @@ impl Hub {
             behind_count: 0,
             queued_bytes: 0,
             events_sent: 0,
+            watcher_changes: 0,
             matched_watchers: Vec::new(),
         }
     }
@@ -187,6 +207,23 @@ impl Hub {
             keys.add(self.watchers[*slot].range.as_range());
         }
         Some(keys)
+    }
+
+    pub(super) fn watcher_changes(&self) -> u64 {
+        self.watcher_changes
+    }
+
+    pub(super) fn sample_watchers(&self) -> WatcherSample {
+        let key = |slot: Slot| Some(self.watchers.get(slot)?.range.key.clone());
+        let keys: Vec<_> = if self.watchers.len() <= SAMPLED_WATCHERS_MAX {
+            self.streams.values().flat_map(|stream| stream.watchers.values().copied()).filter_map(key).collect()
+        } else {
+            // Many slots can be free, so try more of them.
+            let slots = (0..8 * SAMPLED_WATCHERS_MAX as u64).map(|n| splitmix64(n) as usize % self.watchers.capacity());
+            slots.filter_map(key).take(SAMPLED_WATCHERS_MAX).collect()
+        };
+        let weight = self.watchers.len() as f64 / keys.len().max(1) as f64;
+        WatcherSample { keys, weight, changes: self.watcher_changes }
     }
 
     /// Whether a progress request is not answered yet.
@@ -308,6 +345,7 @@ impl Hub {
         };
         let memory = watcher.memory();
         let slot = self.watchers.insert(watcher);
+        self.watcher_changes += 1;
         let stream = self.stream_mut(id);
         stream.watchers.insert(watch_id, slot);
         stream.watcher_bytes += memory;
@@ -648,6 +686,7 @@ impl Hub {
     fn remove_watcher(&mut self, slot: Slot) {
         self.stop_deliveries(slot);
         let watcher = self.watchers.remove(slot);
+        self.watcher_changes += 1;
         let stream = self.stream_mut(watcher.stream);
         stream.watchers.remove(&watcher.id);
         stream.watcher_bytes -= watcher.memory();

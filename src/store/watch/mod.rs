@@ -67,7 +67,7 @@ mod simulation;
 mod tests;
 
 pub use catch_up::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
-pub use hub::{Hub, HubConfig, HubStats, Outgoing};
+pub use hub::{Hub, HubConfig, HubStats, Outgoing, WatcherSample};
 pub use queues::{HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues};
 pub use shell::{Requests, Responses, run};
 pub use stream::StreamId;

@@ -19,12 +19,12 @@ use std::sync::{
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse};
 use actd_kit::actor::{Inbox, Message, Sender, Stats, inbox::Refused};
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_channel::mpsc;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::PublishedView;
+use super::{PublishedView, WatcherSample};
 use crate::{
     apply,
     mvcc::{KeyRange, KeySet},
@@ -128,6 +128,7 @@ pub(super) enum HubRequest {
     Close {
         stream: super::StreamId,
     },
+    SampleWatchers,
 }
 
 /// A response with its encoded size.
@@ -157,6 +158,15 @@ impl HubClient {
         self.lag.blocked_watchers.load(Ordering::Relaxed)
     }
 
+    /// Returns the hub's last sample of its watchers. If they have changed since, also asks the hub for a new one.
+    pub fn watcher_sample(&self) -> Arc<WatcherSample> {
+        let sample = self.lag.watcher_sample.load_full();
+        if sample.changes != self.lag.watcher_changes.load(Ordering::Relaxed) {
+            self.sender.control(HubRequest::SampleWatchers);
+        }
+        sample
+    }
+
     /// Returns a function that wakes the hub. The registry of actors calls it after a change of the hub's settings.
     pub fn wake_callback(&self) -> impl Fn() + Send + Sync + 'static {
         let sender = self.sender.clone();
@@ -164,11 +174,13 @@ impl HubClient {
     }
 }
 
-/// How far watchers are behind, for metrics.
+/// How far watchers are behind, and what they watch, for metrics.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
     pub revisions: AtomicU64,
     pub blocked_watchers: AtomicUsize,
+    pub watcher_changes: AtomicU64,
+    pub watcher_sample: ArcSwap<WatcherSample>,
 }
 
 /// Receives the messages for a hub.

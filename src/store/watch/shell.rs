@@ -165,6 +165,7 @@ impl Shell {
 
     fn update_lag(&mut self) {
         let (lag, now) = (&self.inbox.lag, self.now_ms());
+        lag.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
         if self.hub.stats().behind == 0 {
             lag.revisions.store(0, Ordering::Relaxed);
             lag.blocked_watchers.store(0, Ordering::Relaxed);
@@ -335,6 +336,7 @@ impl Shell {
                 }
             }
             HubRequest::Close { stream } => self.close_stream(stream),
+            HubRequest::SampleWatchers => self.inbox.lag.watcher_sample.store(Arc::new(self.hub.sample_watchers())),
         }
     }
 

@@ -88,6 +88,8 @@ pub struct Observation {
     pub heavy_writes: Option<String>,
     pub heavy_reads: Vec<String>,
     pub full_prefixes: Vec<String>,
+    /// Texts that name the rate limits that refuse requests.
+    pub reached_limits: Vec<String>,
     pub disks: Vec<DiskObservation>,
     /// Whether this member accepts no writes, because one of the disks is almost full.
     pub is_disk_full: bool,
@@ -557,7 +559,11 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
         let loads: String = now.heavy_writes.iter().chain(&now.heavy_reads).map(|load| format!("; {load}")).collect();
         found.push((&kinds::SLOW_REQUESTS, format!("they wait {time} for {actor}, because {reason}{loads}")));
     }
-    for (kind, texts) in [(&kinds::PREFIX_FULL, &now.full_prefixes), (&kinds::HEAVY_READS, &now.heavy_reads)] {
+    for (kind, texts) in [
+        (&kinds::PREFIX_FULL, &now.full_prefixes),
+        (&kinds::BUDGET_REACHED, &now.reached_limits),
+        (&kinds::HEAVY_READS, &now.heavy_reads),
+    ] {
         if !texts.is_empty() {
             found.push((kind, texts.join("; ")));
         }

@@ -284,6 +284,7 @@ fn other_problems() {
     assert!(text.ends_with("because committed requests wait to be executed; alice writes much"), "{text}");
     let text = check(&["heavy_reads"], |now| now.heavy_reads = vec!["bob has 10000 watchers".to_owned()]);
     assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
+    check(&["budget_reached"], |now| now.reached_limits = vec!["the owner bob has reached a limit".to_owned()]);
     check(&["prefix_full"], |now| now.full_prefixes = vec!["writes of bob are refused".to_owned()]);
     let mut now = healthy();
     now.bottleneck = wait(50);

@@ -93,7 +93,7 @@ impl<'a> Access<'a> {
         self.check(|caller| caller.check_put(put))
     }
 
-    pub(crate) fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
+    pub fn check_delete(&self, delete: &DeleteRangeRequest) -> Result<(), Error> {
         self.check(|caller| caller.check_delete(&delete.key, &delete.range_end, delete.prev_kv))
     }
 

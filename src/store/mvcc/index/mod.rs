@@ -15,7 +15,7 @@ pub use builder::IndexBuilder;
 pub use node::Summary;
 use node::{CompactionSlice, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
 
-use super::{KeyRange, Revision};
+use super::{KeyRange, Revision, view::Sizes};
 use crate::mvcc::key_revisions::{History, Row};
 
 /// The state of a key at one revision.
@@ -92,6 +92,31 @@ impl Index {
     /// rows contain the byte at `position`.
     pub(crate) fn key_at_byte(&self, position: u64) -> Option<&[u8]> {
         self.root.key_at_byte(position)
+    }
+
+    /// Returns the position of the first byte of the keys from `key` on, in the sense of [`Self::key_at_byte`].
+    pub(crate) fn first_byte_from(&self, key: &[u8]) -> u64 {
+        let later = KeyRange::new(key, KeyRange::ALL.end);
+        self.summary(KeyRange::ALL).stored_bytes().saturating_sub(self.summary(later).stored_bytes())
+    }
+
+    /// Returns the main revisions of the rows that contain the bytes at `positions`, which must be in ascending order.
+    pub(crate) fn revisions_at_bytes(&self, positions: impl Iterator<Item = u64>) -> Vec<i64> {
+        let (mut positions, mut found) = (positions.peekable(), Vec::new());
+        while let Some(key) = positions.peek().and_then(|position| self.key_at_byte(*position)) {
+            let (mut end, found_before) = (self.first_byte_from(key), found.len());
+            for row in self.root.find(key).into_iter().flat_map(|history| history.rows_up_to(i64::MAX)) {
+                end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
+                while positions.next_if(|position| *position < end).is_some() {
+                    found.push(row.revision.main);
+                }
+            }
+            if found.len() == found_before {
+                // An empty key is in no range, but a damaged file could have one.
+                positions.next();
+            }
+        }
+        found
     }
 
     /// Calls `visit` for each key in `range` that existed at `revision`, in ascending order, until `visit` returns

@@ -1,0 +1,195 @@
+//! Counts requests by prefix, and enforces the rate limits of owners and prefixes.
+//!
+//! A refusal by a budget is no overload: the operator has asked for it. Clients get etcd's error for too many requests, with
+//! the budget in its details.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::{
+    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
+};
+use actd_control::accounts::{
+    owners,
+    prefixes::{Count, Prefix},
+};
+use actd_kit::{
+    actor::{Owner, ReachedLimit},
+    logs::PerCauseLogLimiter,
+};
+use actd_store::auth::{self, Access};
+use futures_util::future::BoxFuture;
+use tokio::time::Sleep;
+
+use super::{Caller, Error, Replica};
+
+/// One operation of a request: its first key, its kind, and the number of bytes that it writes.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyUse<'a> {
+    pub key: &'a [u8],
+    pub kind: Count,
+    written_bytes: usize,
+}
+
+/// Waits for rate limits, or refuses the request.
+type Limited<'a> = BoxFuture<'a, Result<(), Error>>;
+
+/// A prefix with a rate limit, the first key of a request below it, and the bytes that the request writes there.
+type LimitedUse<'a> = (Arc<Prefix>, &'a [u8], usize);
+
+impl<'a> KeyUse<'a> {
+    pub(crate) fn range(range: &'a RangeRequest) -> Self {
+        let kind = if range.range_end.is_empty() { Count::Reads } else { Count::Lists };
+        Self { key: &range.key, kind, written_bytes: 0 }
+    }
+
+    pub(crate) fn put(put: &'a PutRequest) -> Self {
+        Self { key: &put.key, kind: Count::Writes, written_bytes: put.key.len() + put.value.len() }
+    }
+
+    pub(crate) fn delete(key: &'a [u8]) -> Self {
+        Self { key, kind: Count::Deletes, written_bytes: 0 }
+    }
+
+    /// Visits the operations of a transaction. It is not known yet which branch runs. Unless `visits_both` is true, this
+    /// expects that the comparisons succeed.
+    pub(crate) fn of_txn(txn: &'a TxnRequest, visits_both: bool, visit: &mut dyn FnMut(Self)) {
+        let failure: &[RequestOp] = if visits_both || txn.success.is_empty() { &txn.failure } else { &[] };
+        for op in txn.success.iter().chain(failure).filter_map(|op| op.request.as_ref()) {
+            match op {
+                Op::RequestRange(range) => visit(Self::range(range)),
+                Op::RequestPut(put) => visit(Self::put(put)),
+                Op::RequestDeleteRange(delete) => visit(Self::delete(&delete.key)),
+                Op::RequestTxn(txn) => Self::of_txn(txn, visits_both, visit),
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Counts an operation whose response is small.
+    pub(crate) fn count_use(&self, caller: &Caller, KeyUse { key, kind, written_bytes }: KeyUse<'_>) {
+        self.accounts.prefixes.count(caller.runtime_number(), key, [(kind, 1), (Count::WrittenBytes, written_bytes)]);
+    }
+
+    /// Counts a read that has returned rows of `bytes` bytes.
+    pub(crate) fn count_read(&self, caller: &Caller, read: KeyUse<'_>, bytes: usize) {
+        self.accounts.prefixes.count_response(caller.runtime_number(), read.key, Some(read.kind), bytes);
+    }
+
+    /// Counts a request of `bytes` bytes towards the budget of its owner. If the owner exceeds its budget, returns a timer
+    /// for which the request must wait, or an error if this would take too long.
+    pub(crate) fn take_budget(&self, caller: &Caller, bytes: usize) -> Result<Option<Pin<Box<Sleep>>>, Error> {
+        let Some(owner) = caller.limited_owner().filter(|owner| !owner.limits.is_unlimited()) else { return Ok(None) };
+        let wait = owner.limits.take(bytes, Instant::now()).map_err(|limit| refuse_owner(owner, limit))?;
+        Ok(self.delay(wait).map(Box::pin))
+    }
+
+    /// Counts a request towards the rate limits of its prefixes. `uses` must visit all its operations. If there are such
+    /// limits, returns a future that waits for them or refuses the request. `is_allowed` checks the caller's permission.
+    pub(super) fn take_prefix_budgets<'a>(
+        &'a self,
+        caller: &'a Caller,
+        uses: impl FnOnce(&mut dyn FnMut(KeyUse<'a>)),
+        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error> + Send + 'a,
+    ) -> Option<Limited<'a>> {
+        let prefixes = &self.accounts.prefixes;
+        let owner = caller.limited_owner().filter(|_| prefixes.has_rate_limits() && !caller.is_member)?;
+        let mut limited: Vec<LimitedUse<'a>> = Vec::new();
+        uses(&mut |KeyUse { key, written_bytes, .. }| {
+            prefixes.for_each_limited(key, |prefix| {
+                match limited.iter_mut().find(|(known, ..)| Arc::ptr_eq(known, prefix)) {
+                    Some((.., bytes)) => *bytes += written_bytes,
+                    None => limited.push((prefix.clone(), key, written_bytes)),
+                }
+            });
+        });
+        if limited.is_empty() {
+            return None;
+        }
+        Some(Box::pin(async move {
+            // A request that will be refused for another reason must not use up the budget of other clients.
+            if self.check_permission(caller, is_allowed).await.is_err() {
+                return Ok(());
+            }
+            if let Some(delay) = self.take_limited(caller, owner, &limited)? {
+                delay.await;
+            }
+            Ok(())
+        }))
+    }
+
+    /// Like [`Self::take_prefix_budgets`], for a range.
+    pub(crate) fn take_range_budgets<'a>(&'a self, caller: &'a Caller, range: &'a RangeRequest) -> Option<Limited<'a>> {
+        let is_allowed = |access: Access| access.check_read(&range.key, &range.range_end);
+        self.take_prefix_budgets(caller, |visit| visit(KeyUse::range(range)), is_allowed)
+    }
+
+    /// Like [`Self::take_prefix_budgets`], for a transaction. It counts as one request for each prefix in both branches.
+    pub(crate) fn take_txn_budgets<'a>(&'a self, caller: &'a Caller, txn: &'a TxnRequest) -> Option<Limited<'a>> {
+        self.take_prefix_budgets(caller, |visit| KeyUse::of_txn(txn, true, visit), |access| access.check_txn(txn))
+    }
+
+    fn take_limited(&self, caller: &Caller, owner: &Owner, limited: &[LimitedUse<'_>]) -> Result<Option<Sleep>, Error> {
+        let now = Instant::now();
+        owner.limits.check(now).map_err(|limit| refuse_owner(owner, limit))?;
+        let refuse = |prefix: &Prefix, key: &[u8], limit| {
+            prefix.note_refusal(owner);
+            self.accounts.prefixes.count(caller.runtime_number(), key, [(Count::Refusals, 1)]);
+            rate_limit_error(prefix.describe(limit), owner)
+        };
+        // If one prefix refuses the request, the others keep their budget.
+        for (prefix, key, _) in limited {
+            prefix.limits.check(now).map_err(|limit| refuse(prefix, key, limit))?;
+        }
+        let mut wait = Duration::ZERO;
+        for (prefix, key, bytes) in limited {
+            wait = wait.max(prefix.limits.take(*bytes, now).map_err(|limit| refuse(prefix, key, limit))?);
+        }
+        Ok(self.delay(wait))
+    }
+
+    fn delay(&self, wait: Duration) -> Option<Sleep> {
+        if wait.is_zero() {
+            return None;
+        }
+        self.metrics.budget_delays.increment(1);
+        Some(tokio::time::sleep(wait))
+    }
+
+    /// Returns the error for a write below a prefix that has all the keys or bytes that it may have.
+    pub(super) fn refuse_full_prefix(&self, caller: &Caller, prefix: &str) -> Error {
+        self.accounts.add_refusal(prefix, caller.owner.as_ref());
+        self.accounts.prefixes.count(caller.runtime_number(), prefix.as_bytes(), [(Count::Refusals, 1)]);
+        log_refusal(&format!("the prefix {prefix} is full"), caller.owner.as_ref());
+        Error::PrefixFull { prefix: prefix.to_owned() }
+    }
+}
+
+pub(crate) fn row_bytes(response: &RangeResponse) -> usize {
+    response.kvs.iter().map(|row| row.0.len()).sum()
+}
+
+fn refuse_owner(owner: &Owner, limit: ReachedLimit) -> Error {
+    rate_limit_error(owners::describe_limit(&owner.name, limit), owner)
+}
+
+fn rate_limit_error(budget: String, owner: &Owner) -> Error {
+    log_refusal(&budget, Some(owner));
+    Error::RateLimit { budget }
+}
+
+fn log_refusal(budget: &str, owner: Option<&Owner>) {
+    static LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+    if let Some(suppressed) = LIMITER.admit(budget) {
+        let owner = owner.map(|owner| owner.name.as_str());
+        tracing::warn!(
+            owner,
+            suppressed,
+            "a budget has refused a request: {budget}; `actdctl limit` shows and changes budgets"
+        );
+    }
+}
