@@ -55,14 +55,14 @@ log-level: info
 log-format: json
 log-outputs: [stderr]
 
-# Limits of single parts. Change them here and send SIGHUP: they take effect without a restart. A limit that is removed here stays until the next start. http://localhost:2379/dashboard shows them all.
+# Limits of single parts. Change them here and send SIGHUP: they take effect without a restart. They are for this member only, and values that are set with `actdctl limit` override them. See manual/limits.md.
 gates:
-  proposals: {slots: 10000, bytes: 67108864} # writes in progress
+  proposals: {slots: 10000, bytes: 64MiB} # writes in progress
 actors:
-  watch_hub-0: {capacity: 256} # batches of changes that may wait for the watchers of one thread
+  watch_hub: {capacity: 256} # batches of changes that may wait for the watchers of one thread
 
-# What single users, certificates or addresses may send, and how much data prefixes may have. `actdctl limit` changes the same while the server runs.
+# What single users, certificates or addresses may send, and how much data prefixes may have.
 owners:
   backup-job: {weight: 50, requests_per_second: 200} # the usual weight is 100
 prefixes:
-  /events/: {bytes: 1073741824}
+  /events/: {bytes: 1GiB}

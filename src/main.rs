@@ -183,9 +183,10 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
         log.notice(&Notice::fatal("cannot install signal handlers"));
         return ProcessEnd::Exit(ExitCode::FAILURE);
     };
-    // SIGHUP reloads the limits from the configuration file. Without such a file, SIGHUP ends the process, as in etcd.
+    // SIGHUP reloads the limits from their files. Without such a file, SIGHUP ends the process, as in etcd.
     // A SIGHUP during the start takes effect after it.
-    let mut hangup = (!config.config_file.is_empty()).then(|| signal(SignalKind::hangup()).ok()).flatten();
+    let has_file = !config.config_file.is_empty() || !config.limits_file.is_empty();
+    let mut hangup = has_file.then(|| signal(SignalKind::hangup()).ok()).flatten();
     // The start can take long, because it waits for other members. A signal can safely interrupt the start, because no
     // write has been acknowledged yet.
     let started = tokio::select! {
@@ -209,7 +210,7 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
         while let Some(hangup) = &mut hangup
             && hangup.recv().await.is_some()
         {
-            member.reload_limits(&config.config_file);
+            member.reload_limits(config);
         }
         std::future::pending().await
     };

@@ -80,6 +80,14 @@ resources:
 #     value: 1h
 extraEnvVars: []
 
+# The content of --limits-file: limits of actors, gates, owners and prefixes. A change restarts the pods one after another.
+# Values that are set with `actdctl limit` need no restart, and override these. Example:
+#   gates:
+#     proposals: {slots: 2000}
+#   prefixes:
+#     /events/: {bytes: 1GiB}
+limits: {}
+
 # If all volumes are empty and ETCD_BACKUP_URL has a backup, the pods wait for a restore. To begin without this
 # data, name the series of the backup that their log shows.
 abandonedBackup: ""

@@ -3,7 +3,7 @@
 //!
 //! - [`membership`]: this member's state in its cluster, replacements of lost voters, versions. Begin here.
 //! - [`monitor`]: load, problems, disk space, and the history of the load.
-//! - [`accounts`]: owners, budgets, authors of changes, the audit log.
+//! - [`accounts`]: owners, limits, budgets, authors of changes, the audit log.
 //! - [`verifier`]: compares the data of members by hashes.
 //! - [`backup`]: ships the continuous backup.
 

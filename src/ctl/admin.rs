@@ -25,6 +25,7 @@ use actd_client::{
     },
     pb::etcdserverpb::StatusRequest,
 };
+use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use http::Method;
@@ -54,6 +55,8 @@ pub(crate) struct Admin {
     /// The answer of this endpoint to `/actors`, without a login.
     report: LoadReport,
     login: OnceCell<(Instant, Result<Client, Exit>)>,
+    /// Whether the password is sent with the requests if the login fails.
+    may_send_password: bool,
 }
 
 /// The answers of all members to the same request.
@@ -98,7 +101,7 @@ impl Admin {
     pub(crate) async fn connect(call: &Call) -> Result<Self, Exit> {
         let target = call.target().await?;
         let (endpoint, report) = choose(call, &target, &target.endpoints).await?;
-        Ok(Self { call: call.clone(), target, endpoint, report, login: OnceCell::new() })
+        Ok(Self { call: call.clone(), target, endpoint, report, login: OnceCell::new(), may_send_password: false })
     }
 
     /// Chooses a member again, and reads the member list again. Also tries the members that are not in `--endpoints`.
@@ -106,7 +109,23 @@ impl Admin {
         let (call, target) = (self.call.clone(), self.target.clone());
         let (endpoint, report) = choose(&call, &target, &self.known_endpoints()).await?;
         let login = self.login.get().filter(|(time, _)| time.elapsed() < LOGIN_AGE_MAX).cloned();
-        Ok(Self { call, target, endpoint, report, login: OnceCell::new_with(login) })
+        Ok(Self {
+            call,
+            target,
+            endpoint,
+            report,
+            login: OnceCell::new_with(login),
+            may_send_password: self.may_send_password,
+        })
+    }
+
+    /// A login needs a quorum. The endpoints for limits also accept a password, which each member can check alone.
+    pub(crate) fn without_quorum(self) -> Self {
+        Self { may_send_password: true, ..self }
+    }
+
+    pub(crate) fn has_several_endpoints(&self) -> bool {
+        self.target.endpoints.len() > 1
     }
 
     /// Returns the chosen member's answer to `/actors`, without a login.
@@ -118,6 +137,24 @@ impl Admin {
     pub(crate) async fn request(&self, method: Method, path: &str, body: String) -> Result<Bytes, Exit> {
         let client = self.log_in().await?;
         send(self.call.timeout(), &self.target, &self.endpoint, Some(client), (method, path), body).await
+    }
+
+    /// Sends a request to the member with this name, once.
+    pub(crate) async fn request_member(
+        &self,
+        name: &str,
+        method: Method,
+        path: &str,
+        body: String,
+    ) -> Result<Bytes, Exit> {
+        let names: Vec<String> = self.report.members.iter().map(name_of).collect();
+        let position = names.iter().position(|known| known == name);
+        let position = position
+            .ok_or_else(|| Exit::failed(format!("there is no member {name:?}; there are {}", names.join(", "))))?;
+        let (client, mut endpoints) = tokio::join!(self.log_in(), self.find_members());
+        let endpoint =
+            endpoints.swap_remove(position).map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;
+        send(self.call.timeout(), &self.target, &endpoint, Some(client?), (method, path), body).await
     }
 
     /// Asks the chosen member. If it has failed in the meantime, asks another one.
@@ -170,7 +207,17 @@ impl Admin {
     /// Logs in at the first call, if there is a user. The token is valid on all members.
     async fn log_in(&self) -> Result<&Client, Exit> {
         let target = Target { endpoints: vec![self.endpoint.clone()], ..self.target.clone() };
-        let log_in = || async { (Instant::now(), self.call.client_of(target).await) };
+        let log_in = || async {
+            let (began, login) = (Instant::now(), self.call.client_of(target.clone()).await);
+            match (login, &target.user) {
+                (Err(_), Some((name, password))) if self.may_send_password => {
+                    let mut call = self.call.clone();
+                    call.flags.auth_jwt_token = format!("Basic {}", STANDARD.encode(format!("{name}:{password}")));
+                    (began, call.lazy_client(Target { user: None, ..target.clone() }))
+                }
+                (login, _) => (began, login),
+            }
+        };
         self.login.get_or_init(log_in).await.1.as_ref().map_err(Exit::clone)
     }
 

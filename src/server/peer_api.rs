@@ -17,8 +17,8 @@ use actd_kit::web::{self, BodyError, Response, method_not_allowed, not_found, ok
 use actd_replica::peer::{
     CLUSTER_ID_HEADER, TrustedCertificate,
     client::{
-        AUTHORS_PATH, BUDGETS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH,
-        V2_KEYS_PATH,
+        AUTHORS_PATH, BUDGETS_PATH, FETCH_LIMITS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH,
+        STATUS_PATH, V2_KEYS_PATH,
     },
     errors,
     errors::{ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 
 use crate::{
     admin::{cluster, incidents, version},
-    node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
+    node::{Caller, Error, Invalid, Node, lease::RenewalOutcome, limit_exchange::NEEDS_CERTIFICATES},
 };
 
 /// Handles the requests of other members.
@@ -68,7 +68,7 @@ impl MemberEndpoints {
         let method = match path {
             "/members" | "/version" | "/members/hashkv" | "/downgrade/enabled" | V2_KEYS_PATH | STATUS_PATH
             | BUDGETS_PATH | REPLACEMENTS_PATH | INCIDENTS_PATH => Method::GET,
-            "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH => Method::POST,
+            "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH | FETCH_LIMITS_PATH => Method::POST,
             path if path.starts_with(PROMOTE_PATH) => Method::POST,
             _ => return not_found(),
         };
@@ -77,7 +77,14 @@ impl MemberEndpoints {
         }
         let has_certificate = head.extensions.get::<TrustedCertificate>().is_some();
         match path {
-            AUTHORS_PATH | BUDGETS_PATH if !has_certificate && !self.may_see_names(&head.headers) => {
+            BUDGETS_PATH | FETCH_LIMITS_PATH
+                if !has_certificate && self.node.replica.view().load().auth.is_enabled() =>
+            {
+                text_error(StatusCode::FORBIDDEN, NEEDS_CERTIFICATES)
+            }
+            AUTHORS_PATH | BUDGETS_PATH | FETCH_LIMITS_PATH
+                if !has_certificate && !self.may_see_names(&head.headers) =>
+            {
                 text_error(StatusCode::FORBIDDEN, "only connected members may ask for this")
             }
             "/version" => version(&self.node),
@@ -89,7 +96,7 @@ impl MemberEndpoints {
                 ok("application/json", status)
             }
             BUDGETS_PATH => {
-                let budgets = serde_json::to_string(&**self.node.replica.accounts().budgets.current());
+                let budgets = serde_json::to_string(&self.node.replica.stored_limits());
                 ok("application/json", budgets.expect("texts and numbers always encode"))
             }
             INCIDENTS_PATH => {
@@ -116,6 +123,7 @@ impl MemberEndpoints {
                 Ok(body) if path == "/leases" => self.renew_lease(body).await,
                 Ok(body) if path == JOIN_PATH => self.join(&body, has_certificate).await,
                 Ok(body) if path == AUTHORS_PATH => self.authors(&body).await,
+                Ok(body) if path == FETCH_LIMITS_PATH => self.fetch_limits(&body).await,
                 Ok(body) => self.lease_time_to_live(body).await,
                 Err(refusal) => *refusal,
             },
@@ -226,6 +234,16 @@ impl MemberEndpoints {
                 ok("application/json", serde_json::to_string(&authors).expect("texts and numbers always encode"))
             }
             Err(e) => text_error(StatusCode::INTERNAL_SERVER_ERROR, &e.to_string()),
+        }
+    }
+
+    async fn fetch_limits(&self, body: &[u8]) -> Response {
+        let Ok(member) = serde_json::from_slice(body) else { return invalid_request() };
+        match self.node.replica.fetch_limits(member).await {
+            Ok(fetched) => {
+                ok("application/json", serde_json::to_string(&fetched).expect("texts and numbers always encode"))
+            }
+            Err(e) => text_error(StatusCode::SERVICE_UNAVAILABLE, &e),
         }
     }
 

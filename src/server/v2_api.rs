@@ -89,14 +89,18 @@ async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
         return Ok(());
     }
     let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or(())?;
-    let Some(login) = value.strip_prefix("Basic ") else {
+    let Some((name, password)) = basic_login(value) else {
         let mut caller = handler.caller.clone();
         caller.token = Some(value.to_owned());
         return handler.node.replica.require_root(&caller).await.map_err(|_| ());
     };
-    let login = STANDARD.decode(login.trim()).ok().and_then(|login| String::from_utf8(login).ok());
-    let (name, password) = login.as_deref().and_then(|login| login.split_once(':')).ok_or(())?;
-    handler.node.users.require_root_password(&handler.caller, name, password).await.map_err(|_| ())
+    handler.node.users.require_root_password(&handler.caller, &name, &password).await.map_err(|_| ())
+}
+
+/// Returns the name and the password in an `Authorization` header.
+pub(crate) fn basic_login(header: &str) -> Option<(String, String)> {
+    let login = String::from_utf8(STANDARD.decode(header.strip_prefix("Basic ")?.trim()).ok()?).ok()?;
+    login.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
 async fn read_body<B>(handler: &Handler, body: B) -> Result<Bytes, Error>

@@ -272,7 +272,7 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
 }
 
 #[test]
-fn budgets_are_restored() {
+fn limits_and_budgets_are_restored() {
     let place = Place::directory();
     let mut server = place.start_server(&[]);
     run_on(&server, "limit prefix /events/ keys=7");
@@ -282,7 +282,10 @@ fn budgets_are_restored() {
     place.wait_for_revision(put(&server, "key", "third"));
     // No write follows this change.
     run_on(&server, "limit owner alice weight=50");
+    run_on(&server, "limit gate proposals slots=2000");
     let budgets = run_on(&server, "limit");
+    // A restored cluster does not continue this.
+    run_on(&server, "limit gate proposals slots=5 --for=1h");
     (0..2).for_each(|_| _ = next_second());
     server.terminate();
     assert_eq!(run_on(&place.restore(""), "limit"), budgets);

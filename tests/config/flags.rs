@@ -66,6 +66,8 @@ fn actd_has_the_flags_of_etcd() {
         "discovery-kubernetes",
         "disk-reserve-bytes",
         "enable-v2",
+        "ignore-stored-limits",
+        "limits-file",
         "max-client-memory-bytes",
         "max-txn-keys",
         "replace-after",

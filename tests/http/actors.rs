@@ -76,6 +76,20 @@ fn actors_and_gates_are_shown() {
     assert_eq!((&apply["state"]["revision"], &apply["settings"]["state"]), (&json!(2), &json!("running")));
     assert!(apply["types"]["committed"]["messages"].as_u64().is_some_and(|n| n > 0), "{apply}");
     assert_eq!(get(&server, "/gates/proposals")["settings"]["slots"], json!(10_000));
+    for item in ["actors", "gates"].iter().flat_map(|list| all[list].as_array().expect("a list")) {
+        assert!(["protects", "too_low", "too_high"].iter().all(|field| item[field].as_str() > Some("")), "{item}");
+    }
+    // Operators can set exactly the limits that a gate has, and `lists` can get one on bytes.
+    for info in actd_kit::actor::gate_table::GATES.iter().filter(|info| info.name != "lists") {
+        let limits = &get(&server, &format!("/gates/{}", info.name))["settings"];
+        for (limit, range) in [(&limits["slots"], info.slots), (&limits["bytes"], info.bytes)] {
+            assert_eq!(
+                limit.as_u64().map(|limit| Some(limit) >= range.map(|(min, _)| min)),
+                range.map(|_| true),
+                "{info:?}"
+            );
+        }
+    }
     assert_eq!(send(server.client_port, "GET", "/actors/nobody", "", "").0, 404);
 
     // The metrics port returns the same content, but refuses changes.
@@ -303,7 +317,8 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
     write("actors:\n  apply: {batch: 9}\n");
     hangup();
     wait_for("/actors/apply", "batch", 9);
-    wait_for("/actors/wal", "batch", 6);
+    // A limit that is removed from the file goes back to its default.
+    wait_for("/actors/wal", "batch", 0);
     server.kill().expect("the process runs");
     server.wait().expect("it has ended");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use actd_kit::actor::tuning::{ActorSettings, ActorState};
+use actd_kit::actor::tuning::ActorState;
 use rand::RngExt;
 
 use crate::{
@@ -127,8 +127,7 @@ impl World {
         if let Some(node) = self.machines[machine].node()
             && actors.iter().any(|actor| actor.name == name && actor.controls.state() != state)
         {
-            let settings = ActorSettings { state: Some(state), ..ActorSettings::default() };
-            node.registry.configure(name, &settings).unwrap();
+            node.registry.set_state(name, state).unwrap();
         }
     }
 }

@@ -81,6 +81,20 @@ fn kinds(objects: &[Value]) -> BTreeSet<&str> {
 
 #[test]
 #[ignore = "needs helm"]
+fn limits_become_a_file_whose_change_restarts_the_pods() {
+    let chart = Chart::pack();
+    let [objects, changed] = [1 << 30, 5].map(|bytes| chart.render(&format!("limits.gates.proposals.bytes={bytes}")));
+    let file = find(&objects, "ConfigMap", "db-actd-limits")["data"]["limits.json"].as_str().expect("the file");
+    let limits = actd_server::config::parse_limits_file(file).expect("a valid file");
+    assert_eq!(limits.iter().map(|(setting, text)| setting.parse(text)).collect::<Vec<_>>(), [Ok(1 << 30)]);
+    let pod = |objects: &[Value]| find(objects, "StatefulSet", "db-actd")["spec"]["template"].to_string();
+    assert!(pod(&objects).contains("ETCD_LIMITS_FILE") && pod(&objects).contains("db-actd-limits"));
+    assert_ne!(pod(&objects), pod(&changed));
+    assert!(chart.refusal("limits.gate.proposals.slots=1").contains("gate"));
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn archive_is_reproducible_and_valid() {
     let chart = Chart::pack();
     let again = pack(&chart.dir.path().join("again"));

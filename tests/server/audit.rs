@@ -60,8 +60,8 @@ fn the_audit_log_contains_logins_refusals_and_writes_but_no_values() {
     assert!(has("login", "Authenticate", "alice", false) && has("denied", "UserAdd", "alice", false), "{events:?}");
     assert!(has("administration", "AuthUserAdd", "127.0.0.1", true), "{events:?}");
     assert!(events.iter().any(|event| event["target"] == "alice, role all"), "{events:?}");
-    assert!(has("administration", "PATCH /budgets", "root", true), "{events:?}");
-    assert!(has("denied", "PATCH /budgets", "alice", false) && has("denied", "Watch", "alice", false), "{events:?}");
+    assert!(has("administration", "PATCH /limits", "root", true), "{events:?}");
+    assert!(has("denied", "PATCH /limits", "alice", false) && has("denied", "Watch", "alice", false), "{events:?}");
     assert!(!events.iter().any(|event| event["keys"][0] == "/b"), "only the prefix /a is logged");
 }
 

@@ -20,7 +20,7 @@ use super::{
 #[test]
 fn a_full_prefix_refuses_only_its_own_writes() {
     let mut server = start(&[]);
-    assert_eq!(run_successfully(&server, "limit"), "There are no limits.\n");
+    assert_eq!(run_successfully(&server, "limit"), "All limits have their defaults.\n");
     run_successfully(&server, "limit prefix /full/ keys=2");
     run_successfully(&server, "limit prefix /large/ bytes=1000");
     let puts = |server: &Server| {
@@ -196,7 +196,7 @@ fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
         (get_json(&members[0], "/budgets")["prefixes"]["/a/"]["used"]["keys"] == 2).then_some(())
     });
     eventually("a note", || {
-        run_successfully(&members[0], "limit").ends_with("run etcd or are away: n2\n").then_some(())
+        run_successfully(&members[0], "limit").ends_with("Cannot ask member n2: it runs etcd\n").then_some(())
     });
     eventually("the authors", || (authors(&members[0], "/a/") == ["?", "127.0.0.1"]).then_some(()));
     let note = "Cannot ask member n2: it runs etcd";

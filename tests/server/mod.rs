@@ -12,6 +12,7 @@ mod ctl;
 mod du;
 mod etcd_wal;
 mod incidents;
+mod limits;
 mod load;
 mod lock_election;
 pub(crate) mod metrics_table;

@@ -73,17 +73,16 @@ fn only_members_learn_authors_and_budgets() {
     block_on(async {
         let authors = stranger.authors(&url, "guess", &[2].into(), TIMEOUT).await;
         let budgets = stranger.budgets(&url, "guess", TIMEOUT).await;
-        assert!(is_refused(&authors) && is_refused(&budgets), "{authors:?}\n{budgets:?}");
+        let fetch = stranger.announce_limits(&url, "guess", 1, TIMEOUT).await;
+        assert!([&authors, &budgets, &fetch].into_iter().all(is_refused), "{authors:?}\n{budgets:?}\n{fetch:?}");
     });
     for path in ["/members", "/members/status", "/members/replacements", "/raft/probing"] {
         let answer = common::http_get(members[0].peer_port, path).expect("an answer");
         assert!(!answer.contains("/secret"), "{path}: {answer}");
     }
 
-    for (command, expected) in [("--user=root:pw blame /secret/a", "alice"), ("--user=root:pw limit", "/secret/")] {
-        let shows = || String::from_utf8_lossy(&run(&members[1], command).stdout).contains(expected);
-        eventually(command, || shows().then_some(()));
-    }
+    let blame = || run(&members[1], "--user=root:pw blame /secret/a").stdout;
+    eventually("the author", || String::from_utf8_lossy(&blame()).contains("alice"));
 }
 
 #[test]

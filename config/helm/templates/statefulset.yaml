@@ -21,8 +21,12 @@ spec:
       labels:
         {{- include "actd.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
+      {{- if or .Values.podAnnotations .Values.limits }}
+      annotations:
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with .Values.limits }}
+        checksum/limits: {{ toJson . | sha256sum | quote }}
+        {{- end }}
       {{- end }}
     spec:
       serviceAccountName: {{ include "actd.serviceAccount" . }}
@@ -150,6 +154,10 @@ spec:
             - name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION
               value: "true"
             {{- end }}
+            {{- if .Values.limits }}
+            - name: ETCD_LIMITS_FILE
+              value: /etc/actd/limits/limits.json
+            {{- end }}
             {{- with .Values.abandonedBackup }}
             - name: ETCD_BACKUP_ABANDONED
               value: {{ quote . }}
@@ -190,6 +198,9 @@ spec:
           {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
+            {{- if .Values.limits }}
+            - {name: limits, mountPath: /etc/actd/limits, readOnly: true}
+            {{- end }}
             {{- if .Values.auth.rbac.create }}
             - {name: root, mountPath: /etc/actd/root, readOnly: true}
             {{- end }}
@@ -200,6 +211,10 @@ spec:
             - {name: peer-tls, mountPath: /etc/actd/peer, readOnly: true}
             {{- end }}
       volumes:
+        {{- if .Values.limits }}
+        - name: limits
+          configMap: {name: {{ $name }}-limits}
+        {{- end }}
         {{- if .Values.auth.rbac.create }}
         - name: root
           secret:

@@ -87,6 +87,10 @@ pub struct ActorLoad {
     pub restarts: u64,
     pub blocks: Option<SenderWait>,
     pub settings: ActorLimits,
+    /// What the limits protect, and what happens if they are too low or too high.
+    pub protects: String,
+    pub too_low: String,
+    pub too_high: String,
     /// A few values that help to diagnose problems. They differ between actors.
     pub state: Value,
 }

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_client::admin::limits::LimitChange;
 use actd_kit::actor::{
     self, Actor, Owner, Permit, Turn, placement::StopSignal, shell::Flow, tuning::Tuning, turn::NO_TIMEOUT,
 };
@@ -16,14 +17,21 @@ use super::{
     TOO_MANY_UPDATES, UPDATES_MAX,
     audit::QueuedLine,
     authors::{Author, Change},
-    budgets::{BudgetChange, Budgets, PublishedBudgets, Saved},
+    budgets::PublishedBudgets,
+    limits::{
+        Difference, Limits,
+        stored::{Document, Saved},
+    },
     records::{Batch, RecordReceiver},
 };
 
 /// New authors are saved at each tick. After a crash, those of this time are missing.
 const TICK: Duration = Duration::from_secs(1);
-/// The number of ticks between two checks whether other members have newer budgets.
-const BUDGETS_TICKS: u32 = 2;
+/// The number of ticks between two checks whether other members have newer limits.
+const FETCH_TICKS: u32 = 2;
+/// The number of ticks between two saves of the remaining times of trials. If the clock is set back while the member is down,
+/// a trial can last this much longer.
+const TRIAL_TICKS: u32 = 10;
 /// The number of ticks between two copies of the owners' counters.
 const SAMPLE_TICKS: u32 = 5;
 /// The number of ticks between two removals of expired tokens.
@@ -36,45 +44,49 @@ const AUDIT_PAUSE: Duration = Duration::from_millis(10);
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub enum Message {
-    UpdateBudgets(Update),
+    UpdateLimits(Box<Update>),
     FindAuthors(Search),
     Tick,
-    BudgetsFetched {
+    LimitsFetched {
         member: u64,
-        result: Result<Budgets, String>,
+        result: Result<Box<Document>, String>,
     },
-    BudgetsSaved(Result<(), String>),
+    LimitsSaved(Result<(), String>),
     AuthorsSaved(Result<(), String>),
     AuditWritten(Result<(), String>),
     AuditPauseEnded,
     /// The end of an effect without a result.
     Done,
+    /// The files with limits were read again.
+    FileRead(Tuning),
 }
 
 impl actor::Message for Message {
     const KINDS: &'static [&'static str] = &[
-        "update_budgets",
+        "update_limits",
         "find_authors",
         "tick",
-        "budgets_fetched",
-        "budgets_saved",
+        "limits_fetched",
+        "limits_saved",
         "authors_saved",
         "audit_written",
         "audit_pause_ended",
         "done",
+        "file_read",
     ];
 
     fn kind(&self) -> usize {
         match self {
-            Self::UpdateBudgets(_) => 0,
+            Self::UpdateLimits(_) => 0,
             Self::FindAuthors(_) => 1,
             Self::Tick => 2,
-            Self::BudgetsFetched { .. } => 3,
-            Self::BudgetsSaved(_) => 4,
+            Self::LimitsFetched { .. } => 3,
+            Self::LimitsSaved(_) => 4,
             Self::AuthorsSaved(_) => 5,
             Self::AuditWritten(_) => 6,
             Self::AuditPauseEnded => 7,
             Self::Done => 8,
+            Self::FileRead(_) => 9,
         }
     }
 }
@@ -84,16 +96,23 @@ pub enum Control {
     Stop(StopSignal),
 }
 
-/// A reason to change the budgets.
+pub type Reply = oneshot::Sender<Result<(), String>>;
+
+/// A reason to save the limits.
 pub enum Update {
-    Change(BudgetChange, oneshot::Sender<Result<(), String>>),
-    /// The configuration file was read again.
-    Configure(Tuning),
-    /// Takes over the later changes in the budgets of another member.
+    Change {
+        changes: Vec<LimitChange>,
+        author: String,
+        reply: Reply,
+    },
+    /// Takes over the later changes in the stored limits of another member.
     Merge {
         member: u64,
-        budgets: Budgets,
+        document: Document,
+        reply: Option<Reply>,
     },
+    /// A trial has less time left, or has ended.
+    CountDown,
 }
 
 pub struct Search {
@@ -109,13 +128,15 @@ pub struct Refusal {
 }
 
 pub enum Effect {
-    /// Asks a member for its budgets.
-    FetchBudgets {
+    /// Asks a member for its stored limits.
+    FetchLimits {
         member: u64,
         urls: Vec<String>,
     },
-    /// Replaces the file. If this succeeds, passes the budgets to the owners.
-    SaveBudgets(Saved),
+    /// Replaces the file.
+    SaveLimits(Box<Saved>),
+    /// Passes the published limits to the actors, gates and owners, and reports the differences. Then answers the change.
+    ApplyLimits(Vec<Difference>, Option<Reply>),
     /// Appends the changes to the file. Then answers the search, if there is one.
     SaveAuthors(Batch<Change>, Option<Search>),
     WriteAudit(Batch<QueuedLine>),
@@ -130,7 +151,7 @@ pub struct Queues {
     pub(super) audit_lines: Option<RecordReceiver<QueuedLine>>,
 }
 
-/// A member, with the version of the budgets that it has reported last.
+/// A member, with the version of the stored limits that it has reported last, and the URLs at which it can be trusted.
 pub struct Peer {
     pub id: u64,
     pub urls: Vec<String>,
@@ -144,12 +165,12 @@ pub struct Core {
     peers: PeersReader,
     published: Arc<PublishedBudgets>,
     ticks: u32,
-    /// The content of the file with the budgets.
-    saved: Saved,
+    /// As published.
+    limits: Limits,
     /// The update that is being saved, and its result.
-    saving: Option<(Update, Saved)>,
+    saving: Option<(Update, Limits)>,
     updates: VecDeque<Update>,
-    /// For each member, the version of its budgets that was merged last, or is on its way.
+    /// For each member, the version of its limits that was merged last, or is on its way.
     copied: BTreeMap<u64, u64>,
     /// For each prefix, when a write was last refused, and the name of its owner.
     refusals: BTreeMap<String, (Instant, String)>,
@@ -173,15 +194,16 @@ impl FileState {
 }
 
 impl Core {
-    /// Publishes the budgets of `saved`.
-    pub fn new(queues: Queues, peers: PeersReader, published: Arc<PublishedBudgets>, saved: Saved) -> Self {
-        published.current.store(saved.budgets.clone().into());
+    /// Publishes `limits`. The caller must apply them.
+    pub fn new(queues: Queues, peers: PeersReader, published: Arc<PublishedBudgets>, limits: Limits) -> Self {
+        limits.errors().iter().for_each(|error| log_refusal(error));
+        published.publish(limits.clone());
         Self {
             queues,
             peers,
             published,
             ticks: 0,
-            saved,
+            limits,
             saving: None,
             updates: VecDeque::new(),
             copied: BTreeMap::new(),
@@ -198,8 +220,9 @@ impl Core {
         self.ticks = self.ticks.wrapping_add(1);
         self.save_authors(turn);
         self.publish_full_prefixes(turn.now, |_| true);
-        if self.ticks.is_multiple_of(BUDGETS_TICKS) {
-            self.fetch_budgets(turn);
+        self.count_down_trials(turn);
+        if self.ticks.is_multiple_of(FETCH_TICKS) {
+            self.fetch_limits(turn);
         }
         for (ticks, effect) in [(SAMPLE_TICKS, Effect::SampleOwners), (TOKENS_TICKS, Effect::RemoveExpiredTokens)] {
             if self.ticks.is_multiple_of(ticks) {
@@ -208,15 +231,29 @@ impl Core {
         }
     }
 
-    /// Asks the members that report other budgets.
-    fn fetch_budgets(&mut self, turn: &mut Turn<Self>) {
+    /// Ends the trials whose time is over. This does not wait for the disk, because a trial may be what slows it down.
+    fn count_down_trials(&mut self, turn: &mut Turn<Self>) {
+        if !self.limits.stored.has_trials() {
+            return;
+        }
+        let later = self.limits.at(turn.now);
+        let has_ended = later.stored.differs_from(&self.limits.stored);
+        if has_ended {
+            self.put_in_force(later, None, turn);
+        }
+        if self.updates.is_empty() && (has_ended || self.ticks.is_multiple_of(TRIAL_TICKS)) {
+            self.queue_update(Update::CountDown);
+        }
+    }
+
+    /// Asks the members that report other limits.
+    fn fetch_limits(&mut self, turn: &mut Turn<Self>) {
+        let own_version = self.published.current().version;
         for Peer { id: member, urls, budgets_version: version } in (self.peers)() {
-            if ![0, self.saved.budgets.version].contains(&version)
-                && self.copied.insert(member, version) != Some(version)
-            {
+            if ![0, own_version].contains(&version) && self.copied.insert(member, version) != Some(version) {
                 let timeout = FETCH_TIMEOUT * (urls.len() as u32 + 1);
-                let timed_out = Message::BudgetsFetched { member, result: Err("timeout".to_owned()) };
-                turn.run(Effect::FetchBudgets { member, urls }, timeout, timed_out);
+                let timed_out = Message::LimitsFetched { member, result: Err("timeout".to_owned()) };
+                turn.run(Effect::FetchLimits { member, urls }, timeout, timed_out);
             }
         }
     }
@@ -224,52 +261,68 @@ impl Core {
     fn queue_update(&mut self, update: Update) {
         match self.updates.len() < UPDATES_MAX {
             true => self.updates.push_back(update),
-            false => self.finish_update(update, Err(TOO_MANY_UPDATES.to_owned())),
+            false => self.fail_update(update, TOO_MANY_UPDATES.to_owned()),
         }
     }
 
     /// Begins to save the next update. Each one builds on the saved result of the previous one.
-    fn save_budgets(&mut self, turn: &mut Turn<Self>) {
+    fn save_limits(&mut self, turn: &mut Turn<Self>) {
         while self.saving.is_none()
-            && let Some(update) = self.updates.pop_front()
+            && let Some(mut update) = self.updates.pop_front()
         {
-            let new = match &update {
-                Update::Change(change, _) => self.saved.changed(change.clone(), turn.unix_time),
-                Update::Configure(tuning) => self.saved.configured(tuning, turn.unix_time),
-                Update::Merge { budgets, .. } => self.saved.merged(budgets.clone()),
+            let current = self.limits.at(turn.now);
+            let new = match &mut update {
+                Update::Change { changes, author, .. } => current.changed(changes, author, turn.unix_time),
+                Update::Merge { document, .. } => Ok(current.merged(mem::take(document))),
+                Update::CountDown => Ok(current),
             };
-            match new {
-                Ok(Some(new)) => {
-                    turn.run(Effect::SaveBudgets(new.clone()), NO_TIMEOUT, Message::BudgetsSaved(disk_timeout()));
+            match (new, update) {
+                (Err(e), update) => self.fail_update(update, e),
+                (Ok(new), Update::Merge { reply, .. }) if !new.stored.differs_from(&self.limits.stored) => {
+                    // The effect of the previous update may not have run yet, and the answer must not overtake it.
+                    turn.run(Effect::ApplyLimits(Vec::new(), reply), NO_TIMEOUT, Message::Done);
+                }
+                (Ok(new), update) => {
+                    let saved = Box::new(Saved::new(&new.stored, turn.unix_time));
+                    turn.run(Effect::SaveLimits(saved), NO_TIMEOUT, Message::LimitsSaved(disk_timeout()));
                     self.saving = Some((update, new));
                 }
-                unchanged => self.finish_update(update, unchanged.map(drop)),
             }
         }
     }
 
-    fn on_budgets_saved(&mut self, result: Result<(), String>, now: Instant) {
+    fn on_limits_saved(&mut self, result: Result<(), String>, turn: &mut Turn<Self>) {
         let Some((update, new)) = self.saving.take() else { return };
-        if result.is_ok() {
-            self.published.current.store(new.budgets.clone().into());
-            let old = self.saved.budgets.prefixes.clone();
-            self.publish_full_prefixes(now, |prefix| new.budgets.prefixes.get(prefix) == old.get(prefix));
-            self.saved = new;
-        }
-        self.finish_update(update, result);
+        let reply = match (update, result) {
+            (update, Err(e)) => return self.fail_update(update, e),
+            (Update::Change { reply, .. }, _) => Some(reply),
+            (Update::Merge { reply, .. }, _) => reply,
+            (Update::CountDown, _) => None,
+        };
+        // The files may have been read again meanwhile.
+        self.put_in_force(Limits { file: self.limits.file.clone(), ..new.at(turn.now) }, reply, turn);
     }
 
-    fn finish_update(&mut self, update: Update, result: Result<(), String>) {
-        match (update, result) {
-            (Update::Change(_, reply), result) => _ = reply.send(result),
-            (Update::Configure(_), Err(e)) => tracing::warn!("ignored the budgets in the configuration file: {e}"),
-            (Update::Merge { member, .. }, Err(e)) => self.on_copy_failed(member, &e),
-            (_, Ok(())) => {}
+    fn put_in_force(&mut self, new: Limits, reply: Option<Reply>, turn: &mut Turn<Self>) {
+        new.errors().difference(&self.limits.errors()).for_each(|error| log_refusal(error));
+        turn.run(Effect::ApplyLimits(new.differences(&self.limits), reply), NO_TIMEOUT, Message::Done);
+        let before = self.published.current();
+        self.published.publish(new.clone());
+        let after = self.published.current();
+        self.publish_full_prefixes(turn.now, |prefix| before.prefixes.get(prefix) == after.prefixes.get(prefix));
+        self.limits = new;
+    }
+
+    fn fail_update(&mut self, update: Update, error: String) {
+        match update {
+            Update::Change { reply, .. } | Update::Merge { reply: Some(reply), .. } => _ = reply.send(Err(error)),
+            Update::Merge { member, .. } => self.on_copy_failed(member, &error),
+            Update::CountDown => tracing::warn!("cannot save the remaining time of a limit: {error}"),
         }
     }
 
     fn on_copy_failed(&mut self, member: u64, error: &str) {
-        tracing::warn!("cannot copy the budgets of another member yet: {error}");
+        tracing::warn!("cannot copy the limits of another member yet: {error}");
         self.copied.remove(&member);
     }
 
@@ -305,6 +358,10 @@ impl Core {
     }
 }
 
+fn log_refusal(error: &str) {
+    tracing::warn!("ignored a limit from a file or from another member: {error}");
+}
+
 fn disk_timeout() -> Result<(), String> {
     Err("the disk does not respond".to_owned())
 }
@@ -321,14 +378,15 @@ impl Actor for Core {
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         match message {
-            Message::UpdateBudgets(update) => self.queue_update(update),
+            Message::UpdateLimits(update) => self.queue_update(*update),
+            Message::FileRead(file) => self.put_in_force(Limits { file, ..self.limits.clone() }, None, turn),
             Message::FindAuthors(search) => self.searches.push_back(search),
             Message::Tick => self.on_tick(turn),
-            Message::BudgetsFetched { member, result } => match result {
-                Ok(budgets) => self.queue_update(Update::Merge { member, budgets }),
+            Message::LimitsFetched { member, result } => match result {
+                Ok(document) => self.queue_update(Update::Merge { member, document: *document, reply: None }),
                 Err(e) => self.on_copy_failed(member, &e),
             },
-            Message::BudgetsSaved(result) => self.on_budgets_saved(result, turn.now),
+            Message::LimitsSaved(result) => self.on_limits_saved(result, turn),
             Message::AuthorsSaved(result) => {
                 self.authors.is_busy = false;
                 if let Some(e) = self.authors.first_error(result) {
@@ -353,7 +411,7 @@ impl Actor for Core {
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
-        self.save_budgets(turn);
+        self.save_limits(turn);
         self.write_audit(turn);
         if !self.searches.is_empty() || self.stopped_tx.is_some() {
             self.save_authors(turn);

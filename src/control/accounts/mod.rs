@@ -1,6 +1,6 @@
 //! The actor `accounts`: who sends requests, what they may send, and what they have done.
 //!
-//! It owns the [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
+//! It owns the [`limits`] and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
 //! It also frees expired tokens. No request for keys waits for it. Requests use [`Accounts`]:
 //!
 //! | a request | how |
@@ -10,11 +10,11 @@
 //! | notes its author, or that a prefix was full | adds one of the [`records`], which the actor takes once a second |
 //! | is audited | adds a record, too. Only the first record of a batch wakes the actor |
 //!
-//! The inbox gets changes of budgets and searches for authors. The effects are the files, and calls to members that report
-//! other budgets. Each file has at most one effect in flight.
+//! The inbox gets changes of limits and searches for authors. The effects are the files, setting the limits, and calls to
+//! members that report other limits. Each file has at most one effect in flight.
 //!
 //! Invariants:
-//! 1. Budgets are saved before they are published, and published before their change is answered.
+//! 1. A change of limits is saved before it takes effect, and takes effect before it is answered.
 //! 2. A search for authors finds every write that this member has answered before.
 //! 3. At a clean stop, all records are written.
 //!
@@ -25,6 +25,7 @@ pub mod audit;
 pub mod authors;
 pub mod budgets;
 pub mod core;
+pub mod limits;
 pub mod owners;
 pub mod prefixes;
 pub(crate) mod records;
@@ -33,6 +34,7 @@ mod tests;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
 
+use actd_client::admin::limits::LimitChange;
 use actd_kit::actor::{Inbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
 use metrics::Counter;
 use tokio::sync::oneshot;
@@ -40,8 +42,9 @@ use tokio::sync::oneshot;
 use self::{
     audit::{AuditLog, Event, Filter},
     authors::{Author, Change},
-    budgets::{BudgetChange, PublishedBudgets},
-    core::{Control, Message, Queues, Refusal, Search, Update},
+    budgets::PublishedBudgets,
+    core::{Control, Message, Queues, Refusal, Reply, Search, Update},
+    limits::stored::Document,
     owners::Owners,
     prefixes::Prefixes,
     records::{Added, RecordSender},
@@ -51,9 +54,9 @@ use self::{
 const UNSAVED_CHANGES_MAX: usize = 200_000;
 /// Limit on the refusals that are noted in a second. One is enough to report a prefix as full.
 const REFUSALS_MAX: usize = 10_000;
-/// Limit on the changes of budgets that wait in the inbox, and on those that wait for the disk.
+/// Limit on the changes of limits that wait in the inbox, and on those that wait for the disk.
 const UPDATES_MAX: usize = 100;
-const TOO_MANY_UPDATES: &str = "too many changes of budgets are waiting; check the disk of this member and try again";
+const TOO_MANY_UPDATES: &str = "too many changes of limits are waiting; check the disk of this member and try again";
 
 /// The access of requests to the actor.
 pub struct Accounts {
@@ -82,17 +85,26 @@ impl Accounts {
         (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, inbox, queues)
     }
 
-    /// Changes budgets on this member. The others follow within seconds.
-    pub async fn change_budgets(&self, change: BudgetChange) -> Result<(), String> {
+    /// Saves and applies changes of limits on this member. The others follow within seconds.
+    pub async fn change_limits(&self, changes: Vec<LimitChange>, author: String) -> Result<(), String> {
+        self.update_limits(|reply| Update::Change { changes, author, reply }).await
+    }
+
+    /// Saves and applies the later changes in the stored limits of another member.
+    pub async fn merge_limits(&self, member: u64, document: Document) -> Result<(), String> {
+        self.update_limits(|reply| Update::Merge { member, document, reply: Some(reply) }).await
+    }
+
+    async fn update_limits(&self, update: impl FnOnce(Reply) -> Update) -> Result<(), String> {
         let (reply, answer) = oneshot::channel();
         // A refused message is dropped, which ends the wait.
-        let _ = self.actor.try_send(Message::UpdateBudgets(Update::Change(change, reply)));
+        let _ = self.actor.try_send(Message::UpdateLimits(Box::new(update(reply))));
         answer.await.unwrap_or_else(|_| Err(TOO_MANY_UPDATES.to_owned()))
     }
 
-    /// Applies the budgets of the configuration file that have changed since the file was last read.
-    pub fn configure_budgets(&self, tuning: Tuning) {
-        let _ = self.actor.send_unlimited(Message::UpdateBudgets(Update::Configure(tuning)));
+    /// Replaces the limits that come from files.
+    pub fn configure_limits(&self, file: Tuning) {
+        let _ = self.actor.send_unlimited(Message::FileRead(file));
     }
 
     /// Notes that a write was refused because of the budget of `prefix`.

@@ -5,17 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{
-    Actor, Gate, Turn,
-    tuning::{OwnerBudget, PrefixBudget},
-    turn::Request,
-};
+use actd_client::admin::limits::Kind as LimitKind;
+use actd_kit::actor::{Actor, Gate, Turn, tuning::Setting, turn::Request};
 use futures_util::FutureExt;
 
 use super::{
     audit::Kind,
-    budgets::Saved,
     core::{Core, Effect, Peer},
+    limits::Limits,
     *,
 };
 
@@ -32,7 +29,7 @@ impl Member {
         let audit = Some((Filter::default(), Counter::noop()));
         let (accounts, inbox, queues) = Accounts::new(Owners::default(), Arc::default(), audit);
         let peers = move || vec![Peer { id: 2, urls: Vec::new(), budgets_version: other_version }];
-        let core = Core::new(queues, Box::new(peers), accounts.budgets.clone(), Saved::default());
+        let core = Core::new(queues, Box::new(peers), accounts.budgets.clone(), Limits::default());
         Self { accounts: Arc::new(accounts), inbox, core, now: Instant::now() }
     }
 
@@ -50,6 +47,10 @@ impl Member {
             Request::Effect { effect: Effect::SampleOwners | Effect::RemoveExpiredTokens, .. } | Request::Wait(..) => {
                 None
             }
+            Request::Effect { effect: Effect::ApplyLimits(_, reply), .. } => {
+                let _ = reply.map(|reply| reply.send(Ok(())));
+                None
+            }
             Request::Effect { effect, .. } => Some(effect),
         };
         turn.requests.into_iter().filter_map(effect).collect()
@@ -64,24 +65,46 @@ impl Member {
     }
 }
 
-fn weight(name: &str, weight: u32) -> BudgetChange {
-    let budget = OwnerBudget { weight: Some(weight), ..OwnerBudget::default() };
-    BudgetChange { owners: [(name.to_owned(), Some(budget))].into(), ..BudgetChange::default() }
+fn weight(name: &str, weight: u32) -> Vec<LimitChange> {
+    let values = [("weight".to_owned(), weight.into())].into();
+    vec![LimitChange { kind: LimitKind::Owner, name: name.to_owned(), values, ..LimitChange::default() }]
+}
+
+fn change(changes: Vec<LimitChange>) -> (Message, oneshot::Receiver<Result<(), String>>) {
+    let (reply, answer) = oneshot::channel();
+    (Message::UpdateLimits(Box::new(Update::Change { changes, author: String::new(), reply })), answer)
+}
+
+#[test]
+fn a_trial_ends_while_the_disk_hangs() {
+    let mut member = Member::new(0);
+    let mut trial = weight("a", 1);
+    trial[0].duration = Some("1m".to_owned());
+    member.turn([change(trial).0]);
+    member.turn([Message::LimitsSaved(Ok(())), change(weight("b", 1)).0]);
+    for (seconds, owners) in [(59, 1), (1, 0)] {
+        member.now += Duration::from_secs(seconds);
+        member.turn([Message::Tick]);
+        assert_eq!(member.owners_with_budgets().len(), owners);
+    }
+    assert!(matches!(member.turn([Message::LimitsSaved(Ok(()))])[..], [Effect::SaveLimits(_)]), "the end is saved");
+    assert_eq!(member.owners_with_budgets(), ["b"]);
 }
 
 #[test]
 fn budgets_are_published_and_answered_only_when_saved() {
     let mut member = Member::new(0);
     let accounts = member.accounts.clone();
-    let mut calls = [("a", 1), ("b", 0), ("c", 3)].map(|(name, n)| Box::pin(accounts.change_budgets(weight(name, n))));
+    let mut calls = [("a", 1), ("b", 0), ("c", 3)]
+        .map(|(name, n)| Box::pin(accounts.change_limits(weight(name, n), String::new())));
     assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
-    assert!(matches!(member.turn([])[..], [Effect::SaveBudgets(_)]));
+    assert!(matches!(member.turn([])[..], [Effect::SaveLimits(_)]));
     assert!(member.turn([]).is_empty() && member.owners_with_budgets().is_empty());
-    assert!(matches!(member.turn([Message::BudgetsSaved(Err("full".to_owned()))])[..], [Effect::SaveBudgets(_)]));
+    assert!(matches!(member.turn([Message::LimitsSaved(Err("full".to_owned()))])[..], [Effect::SaveLimits(_)]));
     assert!(member.owners_with_budgets().is_empty() && (&mut calls[2]).now_or_never().is_none());
-    assert!(member.turn([Message::BudgetsSaved(Ok(()))]).is_empty());
+    assert!(member.turn([Message::LimitsSaved(Ok(()))]).is_empty());
     assert_eq!(member.owners_with_budgets(), ["c"]);
-    let invalid = r#"the weight of "b" must be between 1 and 10000"#;
+    let invalid = "owner b: weight must be between 1 and 10000, not 0";
     assert_eq!(
         calls.map(|call| call.now_or_never().unwrap()),
         [Err("full".to_owned()), Err(invalid.to_owned()), Ok(())]
@@ -92,8 +115,8 @@ fn budgets_are_published_and_answered_only_when_saved() {
 fn a_hanging_disk_limits_the_waiting_changes() {
     let mut member = Member::new(0);
     let mut change = || {
-        let (reply, mut answer) = oneshot::channel();
-        member.turn([Message::UpdateBudgets(Update::Change(weight("a", 1), reply))]);
+        let (message, mut answer) = change(weight("a", 1));
+        member.turn([message]);
         answer.try_recv().ok()
     };
     assert!((0..=UPDATES_MAX).all(|_| change().is_none()));
@@ -102,17 +125,17 @@ fn a_hanging_disk_limits_the_waiting_changes() {
 
 #[test]
 fn other_budgets_are_fetched_until_they_are_saved() {
-    let budgets = Saved::default().changed(weight("a", 1), Duration::ZERO).unwrap().unwrap().budgets;
+    let budgets = Limits::default().changed(&weight("a", 1), "", Duration::ZERO).unwrap().stored;
     // The versions stay different, as if this member knew more changes.
-    let mut member = Member::new(budgets.version + 1);
+    let mut member = Member::new(budgets.version() + 1);
     let fetches = |member: &mut Member| member.turn([Message::Tick, Message::Tick]).len();
-    let fetched = |result| [Message::BudgetsFetched { member: 2, result }];
+    let fetched = |result| [Message::LimitsFetched { member: 2, result }];
     assert_eq!([fetches(&mut member), fetches(&mut member)], [1, 0]);
     member.turn(fetched(Err("timeout".to_owned())));
     for result in [Err("full".to_owned()), Ok(())] {
         assert_eq!(fetches(&mut member), 1);
-        assert!(matches!(member.turn(fetched(Ok(budgets.clone())))[..], [Effect::SaveBudgets(_)]));
-        member.turn([Message::BudgetsSaved(result)]);
+        assert!(matches!(member.turn(fetched(Ok(budgets.document().into())))[..], [Effect::SaveLimits(_)]));
+        member.turn([Message::LimitsSaved(result)]);
     }
     assert_eq!((fetches(&mut member), member.owners_with_budgets()), (0, vec!["a".to_owned()]));
     assert_eq!(fetches(&mut Member::new(0)), 0);
@@ -123,10 +146,8 @@ fn a_prefix_is_full_for_a_minute_or_until_its_budget_changes() {
     let mut member = Member::new(0);
     member.accounts.add_refusal("/a/", Some(&Owner::new(1, "alice")));
     member.accounts.add_refusal("/b/", None);
-    let prefixes = [("/b/".to_owned(), PrefixBudget { keys: Some(9), ..PrefixBudget::default() })].into();
-    member.accounts.configure_budgets(Tuning { prefixes, ..Tuning::default() });
+    member.accounts.configure_limits(vec![(Setting::new(LimitKind::Prefix, "/b/", "keys"), "9".to_owned())]);
     member.turn([]);
-    member.turn([Message::BudgetsSaved(Ok(()))]);
     assert_eq!(member.accounts.budgets.full_prefixes(), [("/a/".to_owned(), "alice".to_owned())]);
     member.now += Duration::from_secs(60);
     member.turn([Message::Tick]);

@@ -27,7 +27,7 @@
 //!
 //! Joining and leaving:
 //! - **Who may join.** Whoever reaches the peer port, as long as clients need no login. With authentication, the
-//!   connection must have a trusted certificate. Authors and budgets then go only to such connections, or to the
+//!   connection must have a trusted certificate. Limits then go only to such connections, and authors also to the
 //!   process at a member's peer URL. As in etcd, only certificates protect raft's own messages.
 //! - **A removed member** moves its data to `removed-…` in the data directory, and joins as a new one at its next
 //!   start.

@@ -57,7 +57,7 @@ pub fn format_time(unix_time: Duration) -> String {
 }
 
 /// Formats a size with one unit: `1.5 GiB`.
-fn format_bytes(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let (mut size, mut unit) = (bytes as f64, 0);
     while size >= 1024.0 && unit + 1 < UNITS.len() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actd_cli::{Exit, exit::write, go};
 use actd_client::admin::{
-    limits::GateLoad,
+    limits::{GateLoad, Kind, format_count_limit, format_size_limit},
     load::{ActorLoad, Bottleneck, LoadReport},
 };
 use serde_json::Value;
@@ -79,14 +79,65 @@ fn gates_table(answers: &Answers<Vec<GateLoad>>) -> String {
             gate.name.clone(),
             member.to_owned(),
             gate.slots_used.to_string(),
-            gate.settings.slots.to_string(),
-            go::format_size(gate.bytes_used as u64),
-            go::format_size(gate.settings.bytes as u64),
+            count_limit(gate.settings.slots),
+            // A gate that limits only the number counts no real sizes.
+            gate.settings.bytes.map_or_else(String::new, |_| go::format_size(gate.bytes_used as u64)),
+            size_limit(gate.settings.bytes),
             gate.waiting.to_string(),
         ]
     };
     let rows = answers.members.iter().flat_map(|(name, gates)| gates.iter().map(move |gate| row(name, gate)));
     let headings = ["gate", "member", "used", "slots", "bytes used", "bytes", "waiting"];
+    table::render(&headings, &group_by_name(rows)) + &answers.missing_text()
+}
+
+fn count_limit(limit: Option<usize>) -> String {
+    format_count_limit(limit.map(|limit| limit as u64))
+}
+
+fn size_limit(limit: Option<usize>) -> String {
+    format_size_limit(limit.map(|limit| limit as u64))
+}
+
+/// Shows the limits of one actor or gate on all members, and what they do.
+pub(super) async fn describe(call: &Call, kind: Kind, name: &str) -> Result<(), Exit> {
+    let (format, admin) = (Format::of(call)?, Admin::connect(call).await?);
+    let all = admin.get_from_all::<Value>("/actors").await?;
+    // The name of a kind, such as `peer`, stands for all its actors.
+    let is_meant =
+        |item: &&Value| item["name"].as_str().is_some_and(|own| own == name || own.split('-').next() == Some(name));
+    let select = |(member, load): (String, Value)| {
+        (member, load[format!("{kind}s")].as_array().into_iter().flatten().filter(is_meant).cloned().collect())
+    };
+    let answers: Answers<Value> =
+        Answers { members: all.members.into_iter().map(select).collect(), missing: all.missing };
+    let Some(first) = answers.members.iter().find_map(|(_, items)| items.get(0)) else {
+        return Err(Exit::failed(format!("there is no {kind} {name:?}; `actdctl {kind}s` lists them")));
+    };
+    if format == Format::Json {
+        return write(format!("{}\n", answers.to_json(&format!("{kind}s"))).as_bytes());
+    }
+    let mut shown = String::new();
+    for (label, field) in
+        [("Task", "about"), ("Protects", "protects"), ("Too low", "too_low"), ("Too high", "too_high")]
+    {
+        shown.extend(first[field].as_str().map(|text| format!("{:<10}{text}\n", format!("{label}:"))));
+    }
+    shown += &match kind {
+        Kind::Gate => gates_table(&answers.parse()?),
+        _ => actor_limits_table(&answers.parse()?),
+    };
+    write(shown.as_bytes())
+}
+
+fn actor_limits_table(answers: &Answers<Vec<ActorLoad>>) -> String {
+    let row = |member: &str, ActorLoad { name, messages, settings, .. }: &ActorLoad| {
+        let (capacity, bytes) = (count_limit(settings.capacity), size_limit(settings.bytes));
+        let batch = count_limit(settings.batch.filter(|batch| *batch > 0));
+        vec![name.clone(), member.to_owned(), messages.to_string(), capacity, bytes, batch]
+    };
+    let rows = answers.members.iter().flat_map(|(name, actors)| actors.iter().map(move |actor| row(name, actor)));
+    let headings = ["actor", "member", "messages", "capacity", "bytes", "batch"];
     table::render(&headings, &group_by_name(rows)) + &answers.missing_text()
 }
 

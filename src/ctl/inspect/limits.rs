@@ -1,185 +1,280 @@
-//! The commands `actors` and `gates`: show the load of a member's actors and gates, and change their limits. A gate
-//! limits how many requests are in progress. The command `limit` does the same for the budgets of users and prefixes.
+//! The command `limit`: shows and changes the limits of actors and gates, and the budgets of owners and prefixes. `actors set`
+//! and `gates set` are other spellings of it.
 
-use actd_cli::{Command, Exit, Task, exit::write, go, http::parse_json};
-use actd_client::admin::limits::{BudgetReport, ChangedSettings, OwnerLimits, PrefixReport};
+use std::collections::BTreeMap;
+
+use actd_cli::{Command, Exit, Task, exit::write, http::parse_json};
+use actd_client::admin::limits::{
+    ChangeReport, ChangedSettings, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source,
+};
 use actd_kit::go::GoDuration;
 use clap::Args;
 use http::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::actors::{show_actors, show_gates};
-use crate::{admin::Admin, connect::Call, output::Format, table};
+use super::actors::{describe, show_actors, show_gates};
+use crate::{
+    admin::{Admin, Answers},
+    connect::Call,
+    output::Format,
+    table,
+};
 
 pub(crate) static ACTORS: Command = Command::new(
-    "actors [set NAME KEY=VALUE...]",
+    "actors [NAME | set NAME KEY=VALUE...]",
     "Shows the load of all members' actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
-            Settings are capacity, bytes, batch, and state (running, paused or draining).",
+     `actors set` is the same as `limit actor`. `actors NAME` says what the limits of an actor do.",
 )
 .remote(|| Task::with_flags(actors));
+
+pub(crate) static GATES: Command = Command::new(
+    "gates [NAME | set NAME KEY=VALUE...]",
+    "Shows the limits for requests in progress, or changes them.\n\nFor example: gates set proposals slots=2000\n\
+     `gates set` is the same as `limit gate`. `gates NAME` says what the limits of a gate do.",
+)
+.remote(|| Task::with_flags(gates));
+
+pub(crate) static LIMIT: Command = Command::new(
+    "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
+    "Shows the limits that differ from their defaults, or changes them.\n\n\
+     A change is for all members, is kept over restarts, and needs no quorum. For example:\n  \
+     limit gate proposals slots=2000 bytes=32MiB --for=10m\n  \
+     limit actor apply batch=100 --member=m1\n  \
+     limit owner alice requests_per_second=100\n  \
+     limit prefix /events/ bytes=1GiB keys=50000\n  \
+     limit owner alice default\n\n\
+     The keys are:\n  \
+     actor   capacity, bytes, batch\n  \
+     gate    slots, bytes\n  \
+     owner   requests_per_second, bytes_per_second, weight\n  \
+     prefix  bytes, keys, requests_per_second, bytes_per_second, show\n\n\
+     The value `default` removes one setting, and `default` alone removes all. An owner is a user, the name in a\n\
+     certificate, or an address, as `top` shows them. `limit actor NAME state=paused` (or draining, running) is for one\n\
+     member only, and ends with its process.",
+)
+.remote(|| Task::with_flags(limit));
+
+#[derive(Args)]
+struct ScopeFlags {
+    /// change the limit only for the member with this name
+    member: String,
+    /// go back to the previous value after this time, such as 10m
+    r#for: Option<String>,
+}
 
 #[derive(Args)]
 struct ActorsFlags {
     /// time between updates of the output (0: print once)
     watch: GoDuration,
+    #[command(flatten)]
+    scope: ScopeFlags,
 }
 
-pub(crate) static GATES: Command = Command::new(
-    "gates [set NAME KEY=VALUE...]",
-    "Shows the limits for requests in progress, or changes them.\n\nFor example: gates set proposals slots=2000\n\
-            Settings are slots and bytes.",
-)
-.remote(|| Task::new(gates));
+const USAGE: &str = "expected: limit actor|gate|owner|prefix NAME KEY=VALUE..., or NAME default";
 
-pub(crate) static LIMIT: Command = Command::new(
-    "limit [owner|prefix NAME KEY=VALUE...]",
-    "Shows or changes how much single users may send, and how much data prefixes may have.\n\nFor example:\n  \
-     limit owner alice requests_per_second=100 weight=50\n  limit prefix /events/ bytes=1000000000 keys=50000\n  \
-     limit owner alice none\n\nAn owner is a user, the name in a certificate, or an address, as `top` shows them. Settings \
-     of owners are requests_per_second, bytes_per_second and weight (100 is usual), those of prefixes are bytes and keys.",
-)
-.remote(|| Task::new(limit));
-
-/// Handles `set NAME KEY=VALUE...`. Returns false if there are no arguments.
-async fn change_settings_if_given(call: &Call, kind: &str) -> Result<bool, Exit> {
-    let args: Vec<String> = (0..call.given.args.len()).map(|i| call.given.arg(i)).collect();
-    let usage = || Exit::bad_args(format!("expected: {kind} set NAME KEY=VALUE..."));
-    let (name, settings) = match &args[..] {
-        [] => return Ok(false),
-        [set, name, settings @ ..] if set == "set" && !settings.is_empty() => (name, settings),
-        _ => return Err(usage()),
-    };
-    let mut new_settings = Map::new();
-    for setting in settings {
-        let (key, value) = setting.split_once('=').ok_or_else(usage)?;
-        let value = value.parse::<u64>().map_or_else(|_| Value::from(value), Value::from);
-        new_settings.insert(key.to_owned(), value);
-    }
-    let path = format!("/{kind}/{name}");
-    let answer =
-        Admin::connect(call).await?.request(Method::PATCH, &path, Value::from(new_settings).to_string()).await?;
-    let changed = parse_json::<ChangedSettings>(&answer)?.changed;
-    let lines =
-        changed.iter().map(|(key, change)| format!("{name}: {key} is {:?} (was {:?})\n", change.new, change.old));
-    let lines: String = lines.collect();
-    write(if lines.is_empty() { format!("{name}: nothing to change\n") } else { lines }.as_bytes())?;
-    Ok(true)
+fn arguments(call: &Call) -> Vec<String> {
+    (0..call.given.args.len()).map(|i| call.given.arg(i)).collect()
 }
 
 async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
-    if change_settings_if_given(&call, "actors").await? {
-        return Ok(());
+    match &arguments(&call)[..] {
+        [set, rest @ ..] if set == "set" => change(&call, parse_change(Kind::Actor, rest, flags.scope)?).await,
+        [name] => flags.scope.check_unused().map(|()| describe(&call, Kind::Actor, name))?.await,
+        [] => flags.scope.check_unused().map(|()| show_actors(&call, flags.watch.to_std()))?.await,
+        _ => Err(Exit::bad_args("expected: actors set NAME KEY=VALUE...")),
     }
-    show_actors(&call, flags.watch.to_std()).await
 }
 
-/// Returns the request body that changes a budget. `settings` are pairs such as `keys=5`, or the word `none`.
-fn budget_change(kind: &str, name: &str, settings: &[String]) -> Option<Value> {
-    let section = match kind {
-        "owner" => "owners",
-        "prefix" => "prefixes",
-        _ => return None,
-    };
-    let budget = match settings {
-        [] => return None,
-        [none] if none == "none" => Value::Null,
-        _ => {
-            let pair = |setting: &String| {
-                let (key, value) = setting.split_once('=')?;
-                Some((key.to_owned(), Value::from(value.parse::<u64>().ok()?)))
-            };
-            Value::Object(settings.iter().map(pair).collect::<Option<Map<_, _>>>()?)
-        }
-    };
-    Some(json!({ section: { name: budget } }))
+async fn gates(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
+    match &arguments(&call)[..] {
+        [set, rest @ ..] if set == "set" => change(&call, parse_change(Kind::Gate, rest, flags)?).await,
+        [name] => flags.check_unused().map(|()| describe(&call, Kind::Gate, name))?.await,
+        [] => flags.check_unused().map(|()| show_gates(&call))?.await,
+        _ => Err(Exit::bad_args("expected: gates set NAME KEY=VALUE...")),
+    }
 }
 
-async fn limit(call: Call) -> Result<(), Exit> {
+async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
+    if let [kind, rest @ ..] = &arguments(&call)[..] {
+        let kind = Kind::ALL.into_iter().find(|known| known.to_string() == *kind);
+        return change(&call, parse_change(kind.ok_or_else(|| Exit::bad_args(USAGE))?, rest, flags)?).await;
+    }
+    flags.check_unused()?;
     let format = Format::of(&call)?;
-    let args: Vec<String> = (0..call.given.args.len()).map(|i| call.given.arg(i)).collect();
-    let (method, body) = match &args[..] {
-        [] => (Method::GET, String::new()),
-        [kind, name, settings @ ..] => {
-            let usage =
-                "expected: limit owner|prefix NAME KEY=VALUE..., with whole numbers, or `none` to remove the limit";
-            let change = budget_change(kind, name, settings).ok_or_else(|| Exit::bad_args(usage))?;
-            (Method::PATCH, change.to_string())
-        }
-        _ => return Err(Exit::bad_args("expected: limit owner|prefix NAME KEY=VALUE...")),
+    let answers = Admin::connect(&call).await?.without_quorum().get_from_all::<Value>("/limits").await?;
+    let shown = match format {
+        Format::Json => format!("{}\n", answers.to_json("report")),
+        _ => limits_table(&answers.parse()?),
     };
-    let answer = Admin::connect(&call).await?.request(method, "/budgets", body).await?;
-    if format == Format::Json {
-        return write(&answer);
-    }
-    let budgets = parse_json(&answer)?;
-    write(budgets_tables(&budgets).as_bytes())
+    write(shown.as_bytes())
 }
 
-fn budgets_tables(budgets: &BudgetReport) -> String {
-    let number = |number: Option<u64>| number.map_or_else(String::new, |number| number.to_string());
-    let size = |bytes: Option<u64>| bytes.map_or_else(String::new, go::format_size);
-    let owner = |(name, budget): (&String, &OwnerLimits)| {
-        let [requests, weight] = [budget.requests_per_second, budget.weight].map(|limit| number(limit.map(u64::from)));
-        vec![name.clone(), requests, size(budget.bytes_per_second), weight]
+impl ScopeFlags {
+    fn check_unused(&self) -> Result<(), Exit> {
+        match self.member.is_empty() && self.r#for.is_none() {
+            true => Ok(()),
+            false => Err(Exit::bad_args("--member and --for are only for changes")),
+        }
+    }
+}
+
+/// Parses `NAME KEY=VALUE...`.
+fn parse_change(kind: Kind, args: &[String], flags: ScopeFlags) -> Result<LimitChange, Exit> {
+    let Some((name, settings)) = args.split_first().filter(|(_, settings)| !settings.is_empty()) else {
+        return Err(Exit::bad_args(USAGE));
     };
-    let prefix = |(name, PrefixReport { budget, used }): (&String, &PrefixReport)| {
-        vec![name.clone(), number(used.keys), number(budget.keys), size(used.bytes), size(budget.bytes)]
+    let member = Some(flags.member).filter(|member| !member.is_empty());
+    let mut change = LimitChange { kind, name: name.clone(), member, duration: flags.r#for, ..LimitChange::default() };
+    for setting in settings {
+        match setting.split_once('=') {
+            Some((key, value)) => _ = change.values.insert(key.to_owned(), value.into()),
+            // Earlier releases have the word `none`.
+            None if setting == "default" || setting == "none" => change.reset = true,
+            None => return Err(Exit::bad_args(USAGE)),
+        }
+    }
+    let has_more = change.values.len() > 1 || change.reset || change.duration.is_some();
+    if kind == Kind::Actor && change.values.contains_key("state") && has_more {
+        return Err(Exit::bad_args("the state is for one member and is not stored; set it alone, and without --for"));
+    }
+    Ok(change)
+}
+
+async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
+    let (format, admin) = (Format::of(call)?, Admin::connect(call).await?.without_quorum());
+    let (answer, shown) = match change.values.get("state").filter(|_| change.kind == Kind::Actor) {
+        Some(state) => {
+            // Which of several endpoints answers is a matter of chance, and a pause must not hit another member.
+            if change.member.is_none() && admin.has_several_endpoints() {
+                return Err(Exit::bad_args("the state is for one member; add --member=NAME"));
+            }
+            let own = &admin.report().member;
+            let member = change.member.as_ref().or(own.name.as_ref()).unwrap_or(&own.id);
+            let (path, body) = (format!("/actors/{}", change.name), json!({ "state": state }).to_string());
+            let answer = match &change.member {
+                Some(member) => admin.request_member(member, Method::PATCH, &path, body).await?,
+                None => admin.request(Method::PATCH, &path, body).await?,
+            };
+            let shown = changed_lines(&change, &parse_json::<ChangedSettings>(&answer)?.changed);
+            (answer, format!("{shown}Only on {member}, and at most until its next start.\n"))
+        }
+        None => {
+            let answer = admin.request(Method::PATCH, "/limits", json!(change).to_string()).await?;
+            let shown = change_text(&change, &parse_json(&answer)?);
+            (answer, shown)
+        }
     };
-    let owners: Vec<_> = budgets.owners.iter().map(owner).collect();
-    let prefixes: Vec<_> = budgets.prefixes.iter().map(prefix).collect();
-    let mut shown = String::new();
-    if !owners.is_empty() {
-        shown += &table::render(&["owner", "requests/s", "bytes/s", "weight"], &owners);
+    write(if format == Format::Json { &answer } else { shown.as_bytes() })
+}
+
+fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>) -> String {
+    let LimitChange { kind, name, .. } = change;
+    let line = |(key, ChangedValue { old, new }): (&String, &ChangedValue)| match old == new {
+        true => change.values.contains_key(key).then(|| format!("{kind} {name}: {key} stays {new}\n")),
+        false => Some(format!("{kind} {name}: {key} is {new} (was {old})\n")),
+    };
+    let lines: String = changed.iter().filter_map(line).collect();
+    if lines.is_empty() { format!("{kind} {name}: no value changes\n") } else { lines }
+}
+
+fn change_text(change: &LimitChange, report: &ChangeReport) -> String {
+    let mut shown = changed_lines(change, &report.changed);
+    let reached: Vec<&str> =
+        report.members.iter().filter(|member| member.error.is_none()).map(|member| &*member.name).collect();
+    if !reached.is_empty() {
+        let time = change.duration.as_ref().map(|time| format!(", for {time}")).unwrap_or_default();
+        shown += &format!("Set on {}{time}.\n", reached.join(", "));
     }
-    if !prefixes.is_empty() {
-        shown += &table::render(&["prefix", "keys", "limit", "size", "limit"], &prefixes);
+    for member in &report.members {
+        shown.extend(member.error.as_ref().map(|error| format!("Not set on {}: {error}\n", member.name)));
     }
-    if shown.is_empty() {
-        return "There are no limits.\n".to_owned();
-    }
-    let others = &budgets.members_without_budgets;
-    if !others.is_empty() {
-        shown += &format!(
-            "Requests to these members are not limited, because they run etcd or are away: {}\n",
-            others.join(", ")
-        );
-    }
+    shown.extend(report.notes.iter().map(|note| format!("{note}\n")));
     shown
 }
 
-async fn gates(call: Call) -> Result<(), Exit> {
-    if change_settings_if_given(&call, "gates").await? {
-        return Ok(());
+/// Shows each value once, with the members that use it.
+fn limits_table(answers: &Answers<LimitReport>) -> String {
+    // The other fields differ between members.
+    let identity = |limit: &Limit| {
+        let Limit { kind, name, setting, source, member, value, time, .. } = limit.clone();
+        (kind, name, setting, source, member, limit.remaining_seconds.is_some(), value, time)
+    };
+    let (mut values, mut notes) = (BTreeMap::new(), String::new());
+    for (name, report) in &answers.members {
+        for limit in &report.limits {
+            let (_, users) = values.entry(identity(limit)).or_insert((limit, Vec::new()));
+            users.extend(limit.is_in_force.then_some(name.as_str()));
+            notes.extend(limit.error.as_ref().map(|error| format!("{name} refuses a value: {error}\n")));
+        }
+        if report.ignores_stored {
+            notes += &format!("{name} uses only its file, because it runs with --ignore-stored-limits.\n");
+        }
     }
-    show_gates(&call).await
+    let row = |(limit, users): &(&Limit, Vec<&str>)| {
+        let used = limit.used.as_ref().map(|used| format!(" ({used} used)")).unwrap_or_default();
+        let left = limit.remaining_seconds.map(|seconds| GoDuration::from_secs(seconds.min(u32::MAX.into()) as i64));
+        vec![
+            format!("{} {}", limit.kind, limit.name),
+            limit.setting.clone(),
+            format!("{}{used}", limit.value),
+            limit.default.clone(),
+            match limit.source {
+                Source::File => "file".to_owned(),
+                Source::Cluster => "cluster".to_owned(),
+                Source::Member => format!("member {}", limit.member.as_deref().unwrap_or_default()),
+            },
+            match users.len() {
+                0 => "none".to_owned(),
+                count if count == answers.members.len() && answers.missing.is_empty() => "all".to_owned(),
+                _ => users.join(", "),
+            },
+            limit.by.clone(),
+            limit.time.clone().unwrap_or_default(),
+            left.map(|left| left.to_string()).unwrap_or_default(),
+        ]
+    };
+    let headings = ["limit", "key", "value", "default", "source", "in force on", "by", "at", "ends in"];
+    let shown = match values.is_empty() {
+        true => "All limits have their defaults.\n".to_owned(),
+        false => table::render(&headings, &values.values().map(row).collect::<Vec<_>>()),
+    };
+    shown + &notes + &answers.missing_text()
 }
 
 #[cfg(test)]
 mod tests {
+    use actd_client::admin::keys::MissingMember;
+
     use super::*;
 
     #[test]
-    fn budgets_are_changed_and_shown() {
-        let change = |args: &[&str]| {
-            let settings: Vec<String> = args[2..].iter().map(|arg| (*arg).to_owned()).collect();
-            budget_change(args[0], args[1], &settings)
+    fn changes_are_parsed() {
+        let parse = |args: &str, time: Option<&str>| {
+            let flags = ScopeFlags { member: String::new(), r#for: time.map(str::to_owned) };
+            let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
+            parse_change(Kind::Actor, &args, flags).ok().map(|change| (json!(change.values), change.reset))
         };
-        assert_eq!(change(&["owner", "alice", "weight=5"]), Some(json!({ "owners": { "alice": { "weight": 5 } } })));
-        assert_eq!(change(&["prefix", "/a/", "none"]), Some(json!({ "prefixes": { "/a/": null } })));
-        for wrong in
-            [&["owner", "alice"][..], &["owner", "a", "weight=x"], &["user", "a", "weight=1"], &["prefix", "a", "keys"]]
+        assert_eq!(parse("wal bytes=1MiB", Some("1m")), Some((json!({ "bytes": "1MiB" }), false)));
+        assert_eq!(parse("wal default", None), Some((json!({}), true)));
+        for (args, time) in
+            [("wal", None), ("wal batch", None), ("wal state=paused", Some("1m")), ("wal state=paused batch=1", None)]
         {
-            assert_eq!(change(wrong), None, "{wrong:?}");
+            assert_eq!(parse(args, time), None, "{args}");
         }
-        let budgets = json!({
-            "owners": { "alice": { "weight": 5 } },
-            "prefixes": { "/a/": { "budget": { "bytes": 1_000_000 }, "used": { "keys": 7, "bytes": 500_000 } } },
-            "members_without_budgets": ["n2"],
-        });
-        let shown = budgets_tables(&serde_json::from_value(budgets).unwrap());
-        for part in ["alice", "│    /a/ │", "500 kB", "1.0 MB", "run etcd or are away: n2"] {
-            assert!(shown.contains(part), "{part} is missing in\n{shown}");
+    }
+
+    #[test]
+    fn a_value_is_shown_once_with_the_members_that_use_it() {
+        let report = |is_in_force| {
+            let (name, setting, value) = ("wal".to_owned(), "batch".to_owned(), "5".to_owned());
+            let limit = Limit { name, setting, value, remaining_seconds: Some(90), is_in_force, ..Limit::default() };
+            LimitReport { limits: vec![limit], ..LimitReport::default() }
+        };
+        let members = [("a", true), ("b", false), ("c", true)].map(|(name, uses)| (name.to_owned(), report(uses)));
+        let missing = vec![MissingMember { name: "d".to_owned(), reason: "it runs etcd".to_owned() }];
+        let shown = limits_table(&Answers { members: members.into(), missing });
+        for part in ["actor wal", " a, c │", "1m30s", "Cannot ask member d"] {
+            assert_eq!(shown.matches(part).count(), 1, "{part} in\n{shown}");
         }
-        assert_eq!(budgets_tables(&BudgetReport::default()), "There are no limits.\n");
     }
 }

@@ -1,51 +1,20 @@
-//! Changes the limits and the state of actors and gates while they run.
+//! Changes the limits and the state (running, paused, draining) of actors and gates while they run.
 //!
-//! - **Changes.** `PATCH /actors/NAME` sets capacity, batch limit and state (running, paused, draining), `PATCH
-//!   /gates/NAME` the limits of a gate. All are atomics that the actor reads in its next turn, so a change loses no
-//!   message. The configuration file has the same in its sections `actors` and `gates`, which are read again after
-//!   SIGHUP. A paused actor still handles control messages, for example the request to stop, and raft still ticks.
+//! All of them are atomics that the actor reads in its next turn, so a change loses no message. A paused actor still
+//! handles control messages, for example the request to stop, and raft still ticks.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use actd_client::admin::limits::Kind;
 
 use super::{
     Gate, Registry, Stats,
     placement::{self, InboxLimit},
+    tuning::{self, ActorSettings, ActorState, Setting},
 };
-use crate::actor::tuning::{ActorSettings, ActorState, GateSettings, Tuning};
 
-/// The highest values that operators can set. Larger values are certainly mistakes.
-const MESSAGES_LIMIT_MAX: usize = 100_000_000;
-const BYTES_LIMIT_MAX: usize = 1 << 40;
-/// Minimum for the size limit of an inbox. With less, an inbox would rarely hold more than one message.
-const BYTES_LIMIT_MIN: usize = 1 << 10;
-
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Error {
-    #[error("there is no {kind} {name:?}; there are {known}")]
-    Unknown { kind: &'static str, name: String, known: String },
-    #[error("{setting} must be between {min} and {max}, not {value}")]
-    OutOfRange { setting: &'static str, min: usize, max: usize, value: usize },
-    #[error("{setting} of {actor} cannot be changed: {reason}")]
-    NotChangeable { setting: &'static str, actor: String, reason: &'static str },
-    #[error("nothing to change: set at least one of {0}")]
-    NothingToChange(&'static str),
-}
-
-/// A setting of an actor or gate, with its value before and after a change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingChange {
-    pub setting: &'static str,
-    pub old: String,
-    pub new: String,
-}
-
-/// Returns an error if the value of `setting` is not between `min` and `max`.
-fn check_range(setting: &'static str, value: Option<usize>, min: usize, max: usize) -> Result<(), Error> {
-    match value {
-        Some(value) if !(min..=max).contains(&value) => Err(Error::OutOfRange { setting, min, max, value }),
-        _ => Ok(()),
-    }
-}
+/// Values of settings. If two of them cover the same setting, the later one applies.
+pub type Values = Vec<(Setting, u64)>;
 
 impl ActorSettings {
     /// Returns the current settings of an actor. A limit is `None` if it cannot be changed, or if the inbox has no such
@@ -66,99 +35,57 @@ impl ActorSettings {
 }
 
 impl Registry {
-    /// Changes the settings of an actor. If one value is invalid, nothing is changed.
-    pub fn configure(&self, name: &str, new: &ActorSettings) -> Result<Vec<SettingChange>, Error> {
+    /// Pauses, drains or resumes an actor. Returns its previous state.
+    pub fn set_state(&self, name: &str, state: ActorState) -> Result<ActorState, String> {
         let Some((actor, wake)) = self.actor(name) else {
-            let known = self.actors().iter().map(|actor| actor.name).collect::<Vec<_>>().join(", ");
-            return Err(Error::Unknown { kind: "actor", name: name.to_owned(), known });
+            return Err(tuning::unknown(Kind::Actor, name, self.actors().iter().map(|actor| actor.name)));
         };
-        if *new == ActorSettings::default() {
-            return Err(Error::NothingToChange("capacity, bytes, batch and state"));
+        let info = placement::actor_info(name);
+        let reason = match info.inbox_limit {
+            InboxLimit::Clients => Some("it serves clients, including this request"),
+            _ => info.reason_against_pause.filter(|_| state != ActorState::Running),
+        };
+        if let Some(reason) = reason {
+            return Err(format!("the state of {name} cannot be changed: {reason}"));
         }
-        let not_changeable = |setting, reason| Err(Error::NotChangeable { setting, actor: name.to_owned(), reason });
-        let actor_info = placement::actor_info(name);
-        match actor_info.inbox_limit {
-            InboxLimit::Capacity => {}
-            InboxLimit::Gates if new.capacity.is_some() => {
-                return not_changeable("capacity", "gates limit its messages; change the gates instead");
-            }
-            InboxLimit::Gates if new.bytes.is_some() => {
-                return not_changeable("bytes", "gates limit its messages; change the gates instead");
-            }
-            InboxLimit::Gates => {}
-            InboxLimit::Clients => return not_changeable("the settings", "it serves clients, including this request"),
-        }
-        if let Some(reason) = actor_info.reason_against_pause
-            && new.state.is_some_and(|state| state != ActorState::Running)
-        {
-            return not_changeable("the state", reason);
-        }
-        check_range("capacity", new.capacity, actor_info.capacity_min, MESSAGES_LIMIT_MAX)?;
-        check_range("bytes", new.bytes, BYTES_LIMIT_MIN, BYTES_LIMIT_MAX)?;
-        check_range("batch", new.batch, 0, MESSAGES_LIMIT_MAX)?;
-        let old = ActorSettings::of(&actor);
-        actor.configure(new);
+        let old = actor.controls.state();
+        actor.set_state(state);
         wake();
-        let number = |value: Option<usize>| value.map(|value| value.to_string());
-        let state = |value: Option<ActorState>| value.map(|state| format!("{state:?}").to_lowercase());
-        Ok(setting_changes([
-            ("capacity", number(old.capacity), number(new.capacity)),
-            ("bytes", number(old.bytes), number(new.bytes)),
-            ("batch", number(old.batch), number(new.batch)),
-            ("state", state(old.state), state(new.state)),
-        ]))
-    }
-
-    /// Changes the limits of a gate. Requests in progress are not affected.
-    pub fn configure_gate(&self, name: &str, new: &GateSettings) -> Result<Vec<SettingChange>, Error> {
-        let gates = self.gates();
-        let Some(gate) = gates.iter().find(|gate| gate.name() == name) else {
-            let known = gates.iter().map(Gate::name).collect::<Vec<_>>().join(", ");
-            return Err(Error::Unknown { kind: "gate", name: name.to_owned(), known });
-        };
-        if *new == GateSettings::default() {
-            return Err(Error::NothingToChange("slots and bytes"));
-        }
-        check_range("slots", new.slots, 1, MESSAGES_LIMIT_MAX)?;
-        check_range("bytes", new.bytes, 1, BYTES_LIMIT_MAX)?;
-        let (slots, bytes) = (gate.slot_usage().1, gate.byte_usage().1);
-        gate.resize(new.slots.unwrap_or(slots), new.bytes.unwrap_or(bytes));
-        let number = |value: usize| Some(value.to_string());
-        Ok(setting_changes([
-            ("slots", number(slots), new.slots.and_then(number)),
-            ("bytes", number(bytes), new.bytes.and_then(number)),
-        ]))
-    }
-
-    /// Applies the sections `actors` and `gates` of the configuration file and logs the changes. If a setting of an
-    /// actor or gate is invalid, this actor or gate stays unchanged and the error is logged.
-    pub fn apply_tuning(&self, tuning: &Tuning) {
-        let actors = tuning.actors.iter().map(|(name, settings)| (name, self.configure(name, settings)));
-        let gates = tuning.gates.iter().map(|(name, settings)| (name, self.configure_gate(name, settings)));
-        for (name, outcome) in actors.chain(gates) {
-            match outcome {
-                Ok(changes) => log_changes(name, &changes, "the configuration file"),
-                Err(e) => tracing::warn!("ignored a section of the configuration file: {e}"),
-            }
-        }
+        Ok(old)
     }
 }
 
-/// Logs the settings that `author` has changed. `name` is the name of the actor or gate.
-pub fn log_changes(name: &str, changes: &[SettingChange], author: &str) {
-    for SettingChange { setting, old, new } in changes.iter().filter(|change| change.old != change.new) {
-        tracing::info!(name, setting, old, new, author, "changed a setting at runtime");
-    }
+fn controls(actor: &Stats) -> [(Setting, &AtomicUsize); 3] {
+    let controls = &actor.controls;
+    [("capacity", &controls.capacity), ("bytes", &controls.capacity_bytes), ("batch", &controls.batch_max)]
+        .map(|(key, control)| (Setting::new(Kind::Actor, actor.name, key), control))
 }
 
-/// Pairs the old value of each setting with its new value. Skips settings without a new value.
-fn setting_changes<const N: usize>(
-    settings: [(&'static str, Option<String>, Option<String>); N],
-) -> Vec<SettingChange> {
-    let change = |(setting, old, new): (_, Option<String>, Option<String>)| {
-        Some(SettingChange { setting, old: old.unwrap_or_default(), new: new? })
-    };
-    settings.into_iter().filter_map(change).collect()
+pub(super) fn limits_of_actor(actor: &Stats) -> [(Setting, u64); 3] {
+    controls(actor).map(|(setting, control)| (setting, control.load(Relaxed) as u64))
+}
+
+/// Returns whether a limit has changed. The caller must then wake the actor.
+pub(super) fn limit_actor(actor: &Stats, value: impl Fn(&Setting) -> Option<u64>) -> bool {
+    let mut has_changed = false;
+    for (setting, control) in controls(actor) {
+        if let Some(value) = value(&setting) {
+            has_changed |= control.swap(value as usize, Relaxed) != value as usize;
+        }
+    }
+    has_changed
+}
+
+pub(super) fn limits_of_gate(gate: &Gate) -> [(Setting, u64); 2] {
+    [("slots", gate.slot_usage().1), ("bytes", gate.byte_usage().1)]
+        .map(|(key, limit)| (Setting::new(Kind::Gate, gate.name(), key), limit as u64))
+}
+
+pub(super) fn limit_gate(gate: &Gate, value: impl Fn(&Setting) -> Option<u64>) {
+    let [slots, bytes] = limits_of_gate(gate).map(|(setting, current)| value(&setting).unwrap_or(current) as usize);
+    if (slots, bytes) != (gate.slot_usage().1, gate.byte_usage().1) {
+        gate.resize(slots, bytes);
+    }
 }
 
 #[cfg(test)]
@@ -167,54 +94,47 @@ mod tests {
 
     use super::*;
 
-    /// Returns a registry, the statistics of its actor `wal`, and the number of times that this actor was woken.
-    fn registry() -> (Registry, Arc<Stats>, Arc<AtomicUsize>) {
-        let (registry, woken) = (Registry::default(), Arc::new(AtomicUsize::new(0)));
-        let (wal, counter) = (Arc::new(Stats::new("wal", &["append"], 64, 1 << 20)), woken.clone());
-        registry.add_actor(&wal, move || _ = counter.fetch_add(1, Relaxed));
-        registry.add_actor(&Arc::new(Stats::new("raft", &["propose"], 64, 1 << 20)), || {});
-        registry.add_actor(&Arc::new(Stats::new("rpc-0", &["answers"], 64, 1 << 20)), || {});
-        registry.add_gate(&Gate::new("proposals", 10, 1_000));
-        (registry, wal, woken)
+    /// Adds an actor. Returns it with the number of times that it was woken.
+    fn add(registry: &Registry, name: &'static str) -> (Arc<Stats>, Arc<AtomicUsize>) {
+        let (actor, woken) = (Arc::new(Stats::new(name, &["message"], 64, 1 << 20)), Arc::new(AtomicUsize::new(0)));
+        let counter = woken.clone();
+        registry.add_actor(&actor, move || _ = counter.fetch_add(1, Relaxed));
+        (actor, woken)
     }
 
     #[test]
-    fn settings_change_together_or_not_at_all() {
-        let (registry, wal, woken) = registry();
-        let settings = |capacity, batch| ActorSettings { capacity, batch, ..Default::default() };
-        let changed = registry.configure("wal", &settings(Some(5), Some(2))).unwrap();
-        let change = |setting, old: &str, new: &str| SettingChange { setting, old: old.into(), new: new.into() };
-        assert_eq!(changed, [change("capacity", "64", "5"), change("batch", "0", "2")]);
-        assert_eq!(woken.load(Relaxed), 1);
-        let refused = registry.configure("wal", &settings(Some(0), Some(7))).unwrap_err().to_string();
-        assert_eq!(refused, "capacity must be between 1 and 100000000, not 0");
-        assert_eq!((ActorSettings::of(&wal).capacity, ActorSettings::of(&wal).batch), (Some(5), Some(2)));
-        let paused = ActorSettings { state: Some(ActorState::Paused), ..Default::default() };
-        assert_eq!(registry.configure("wal", &paused).unwrap(), [change("state", "running", "paused")]);
-        assert_eq!(wal.controls.next_batch_max(), 0);
-    }
-
-    #[test]
-    fn errors_explain_why_nothing_was_changed() {
-        let (registry, ..) = registry();
-        let capacity = ActorSettings { capacity: Some(5), ..Default::default() };
-        let refusal = |name| registry.configure(name, &capacity).unwrap_err().to_string();
-        assert_eq!(refusal("waal"), r#"there is no actor "waal"; there are wal, raft, rpc-0"#);
-        assert_eq!(
-            refusal("raft"),
-            "capacity of raft cannot be changed: gates limit its messages; change the gates instead"
-        );
-        assert!(refusal("rpc-0").contains("it serves clients"));
-        assert!(registry.configure("wal", &ActorSettings::default()).unwrap_err().to_string().contains("at least one"));
+    fn limits_reach_later_actors_and_go_back_to_their_defaults() {
+        let registry = Registry::default();
+        let capacity = |name, value| (Setting::new(Kind::Actor, name, "capacity"), value);
+        let ((first, first_woken), (_, wal_woken)) = (add(&registry, "peer-1"), add(&registry, "wal"));
+        registry.set_limits(vec![capacity("peer", 300), capacity("peer-3", 400)]);
+        let peers = [first, add(&registry, "peer-2").0, add(&registry, "peer-3").0];
+        let capacities = || peers.each_ref().map(|peer| ActorSettings::of(peer).capacity.unwrap());
+        assert_eq!(capacities(), [300, 300, 400]);
+        assert_eq!((first_woken.load(Relaxed), wal_woken.load(Relaxed)), (1, 0));
+        assert_eq!(registry.default_of(&capacity("peer", 0).0), Some(64));
+        registry.set_limits(Vec::new());
+        assert_eq!(capacities(), [64; 3]);
     }
 
     #[test]
     fn gates_are_resized() {
-        let (registry, ..) = registry();
-        let slots = |slots| GateSettings { slots: Some(slots), bytes: None };
-        assert_eq!(registry.configure_gate("proposals", &slots(3)).unwrap()[0].old, "10");
-        assert_eq!((registry.gates()[0].slot_usage(), registry.gates()[0].byte_usage()), ((0, 3), (0, 1_000)));
-        assert!(registry.configure_gate("proposals", &slots(0)).is_err());
-        assert!(registry.configure_gate("reads", &slots(1)).is_err());
+        let (registry, gate) = (Registry::default(), Gate::new("proposals", 10, 1_000));
+        registry.add_gate(&gate);
+        registry.set_limits(vec![(Setting::new(Kind::Gate, "proposals", "slots"), 3)]);
+        assert_eq!((gate.slot_usage(), gate.byte_usage()), ((0, 3), (0, 1_000)));
+        registry.set_limits(Vec::new());
+        assert_eq!(gate.slot_usage(), (0, 10));
+    }
+
+    #[test]
+    fn a_pause_outlasts_changes_of_limits() {
+        let registry = Registry::default();
+        let (wal, _) = add(&registry, "wal");
+        assert_eq!(registry.set_state("wal", ActorState::Paused), Ok(ActorState::Running));
+        registry.set_limits(vec![(Setting::new(Kind::Actor, "wal", "batch"), 2)]);
+        assert_eq!(wal.controls.next_batch_max(), 0);
+        let refusal = registry.set_state("waal", ActorState::Paused).unwrap_err();
+        assert_eq!(refusal, r#"there is no actor "waal"; there are wal"#);
     }
 }

@@ -19,6 +19,7 @@ mod channel;
 pub mod control;
 pub(crate) mod fair_queue;
 pub mod gate;
+pub mod gate_table;
 pub mod inbox;
 pub mod jobs;
 pub(crate) mod owner;

@@ -1,8 +1,16 @@
 //! All actors, gates and threads of the process, for metrics, the watchdog and operators.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
-use super::{Gate, Stats, threads::ThreadStats};
+use super::{
+    Gate, Stats,
+    control::{self, Values},
+    threads::ThreadStats,
+    tuning::Setting,
+};
 
 #[derive(Clone, Default)]
 pub struct Registry(Arc<Mutex<Entries>>);
@@ -12,10 +20,21 @@ struct Entries {
     actors: Vec<(Arc<Stats>, Wake)>,
     gates: Vec<Gate>,
     threads: Vec<ThreadStats>,
+    /// The limits with which the actors and gates were created.
+    defaults: BTreeMap<Setting, u64>,
+    /// The limits that differ from these. Also for actors that start later.
+    limits: Values,
 }
 
 /// Function that wakes an actor, so that the actor uses new settings at once.
 type Wake = Arc<dyn Fn() + Send + Sync>;
+
+impl Entries {
+    fn value(&self, setting: &Setting) -> Option<u64> {
+        let set = self.limits.iter().rev().find(|(limit, _)| limit.covers(setting));
+        set.map(|(_, value)| value).or_else(|| self.defaults.get(setting)).copied()
+    }
+}
 
 impl Registry {
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -23,7 +42,10 @@ impl Registry {
     }
 
     pub fn add_actor(&self, actor: &Arc<Stats>, wake: impl Fn() + Send + Sync + 'static) {
-        self.entries().actors.push((actor.clone(), Arc::new(wake)));
+        let mut entries = self.entries();
+        entries.defaults.extend(control::limits_of_actor(actor));
+        control::limit_actor(actor, |setting| entries.value(setting));
+        entries.actors.push((actor.clone(), Arc::new(wake)));
     }
 
     /// Removes an actor. For actors that stop before the process ends.
@@ -32,7 +54,37 @@ impl Registry {
     }
 
     pub fn add_gate(&self, gate: &Gate) {
-        self.entries().gates.push(gate.clone());
+        let mut entries = self.entries();
+        entries.defaults.extend(control::limits_of_gate(gate));
+        control::limit_gate(gate, |setting| entries.value(setting));
+        entries.gates.push(gate.clone());
+    }
+
+    /// Sets the limits of all actors and gates. Those that `limits` lacks go back to their defaults. Requests in progress
+    /// and queued messages are not affected.
+    pub fn set_limits(&self, limits: Values) {
+        let mut entries = self.entries();
+        entries.limits = limits;
+        for (actor, wake) in &entries.actors {
+            if control::limit_actor(actor, |setting| entries.value(setting)) {
+                wake();
+            }
+        }
+        for gate in &entries.gates {
+            control::limit_gate(gate, |setting| entries.value(setting));
+        }
+    }
+
+    /// Returns the default of a setting, or `None` if no such actor has run on this member.
+    pub fn default_of(&self, setting: &Setting) -> Option<u64> {
+        let entries = self.entries();
+        let of_actor_or_gate = entries.defaults.iter().find(|(known, _)| setting.covers(known));
+        of_actor_or_gate.map(|(_, value)| *value).or_else(|| setting.default_of_budget())
+    }
+
+    /// Formats a value of a setting. `None` stands for its default.
+    pub fn format(&self, setting: &Setting, value: Option<u64>) -> String {
+        value.or_else(|| self.default_of(setting)).map_or_else(|| "default".to_owned(), |value| setting.format(value))
     }
 
     pub(super) fn add_thread(&self, thread: ThreadStats) {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::{
-    actor::tuning::{ActorSettings, ActorState},
+    actor::tuning::ActorState,
     metrics::{AtomicHistogram, SHORT_TIME_BUCKETS},
 };
 
@@ -176,22 +176,6 @@ impl Stats {
             restarts: 0.into(),
             turn_began_nanos: 0.into(),
             current_kind: kinds.len().into(),
-        }
-    }
-
-    /// Changes the settings that are not `None`. The caller must wake the actor afterwards.
-    pub(super) fn configure(&self, new: &ActorSettings) {
-        for (setting, value) in [
-            (&self.controls.capacity, new.capacity),
-            (&self.controls.capacity_bytes, new.bytes),
-            (&self.controls.batch_max, new.batch),
-        ] {
-            if let Some(value) = value {
-                setting.store(value, Relaxed);
-            }
-        }
-        if let Some(state) = new.state {
-            self.set_state(state);
         }
     }
 

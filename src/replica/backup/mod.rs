@@ -81,7 +81,7 @@ pub fn format_second(second: u64) -> String {
     format!("{}Z", &timestamp(Duration::from_secs(second.min(END_OF_YEAR_9999)))[..19])
 }
 
-/// The file with the budgets, in the directory `member`. Budgets are in the backup, but not in the store.
+/// The file with the stored limits and budgets, in the directory `member`. They are in the backup, but not in the store.
 pub const BUDGETS_FILE: &str = "budgets.json";
 
 /// Gives a restored member the budgets that its backup contains.

@@ -112,7 +112,7 @@ pub struct MemberReport {
     pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `admin::problems`.
     pub problems: Vec<String>,
-    /// Version of the member's budgets.
+    /// Version of the member's stored limits and budgets.
     pub budgets_version: u64,
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,

@@ -1,5 +1,5 @@
-//! The endpoints `/actors`, `/gates` and `/budgets`. They show the load of each actor and gate and the use of budgets, and
-//! change their limits while the server runs. `/causes` names the keys behind problems.
+//! The endpoints `/actors`, `/gates`, `/budgets` and `/limits`. They show the load of each actor and gate and the use of
+//! budgets, and change their limits while the server runs. `/causes` names the keys behind problems.
 //!
 //! Every client that can read `/metrics` can read these endpoints, except for names of keys. These and changes need the role
 //! `root`. Only resuming a paused
@@ -12,14 +12,11 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::{
-        ActorLimits, BudgetReport, ChangedSettings, ChangedValue, GateLimits, GateLoad, OwnerLimits, PrefixAmounts,
-        PrefixReport,
-    },
+    limits::{ActorLimits, BudgetReport, GateLimits, GateLoad, Kind, OwnerLimits, PrefixAmounts, PrefixReport},
     load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, SenderWait},
 };
 use actd_control::{
-    accounts::{budgets::BudgetChange, owners},
+    accounts::owners,
     monitor::{
         Health,
         counters::{EarlierCounters, Work},
@@ -28,11 +25,9 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Gate, Stats,
-        control::{self, SettingChange},
-        placement,
+        Gate, Stats, gate_table, placement,
         threads::{self, ThreadStats},
-        tuning::{ActorSettings, ActorState, GateSettings, OwnerBudget, PrefixBudget},
+        tuning::{ActorSettings, ActorState, OwnerBudget, PrefixBudget},
     },
     web::{self, BodyError, Response},
 };
@@ -47,10 +42,12 @@ use http::{Method, Request, StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::limits;
 use crate::{
     api::Handler,
     http::{allow_lists, runtime::ServedEndpoints},
     node::Node,
+    v2_api::basic_login,
 };
 
 /// Size limit of the body of a change request.
@@ -60,11 +57,11 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The status and the text of an error response.
-type Refusal = (StatusCode, String);
+pub(super) type Refusal = (StatusCode, String);
 
 /// Returns whether [`respond`] handles `path`.
 pub(crate) fn handles_path(path: &str) -> bool {
-    ["/actors", "/gates", "/budgets", "/causes"]
+    ["/actors", "/gates", "/budgets", "/limits", "/causes"]
         .iter()
         .any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
 }
@@ -114,7 +111,8 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
             let mut overview = report.overview(may_change);
             overview["may_change"] = json!(may_change);
-            if may_change || serves_clients && !node.replica.view().load().auth.is_enabled() {
+            let may_see_budgets = may_change || serves_clients && !node.replica.view().load().auth.is_enabled();
+            if may_see_budgets && limits::check_joined(node).is_ok() {
                 overview["budgets"] = budgets_json(node);
             }
             // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
@@ -133,12 +131,16 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             actor_json["types"] = report.message_type_totals(actor);
             Ok(actor_json)
         }
-        ["", name @ ("budgets" | "causes")] => {
+        ["", name @ ("budgets" | "limits" | "causes")] => {
             // Prefixes are names of keys.
             if node.replica.view().load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
-            Ok(if name == "budgets" { budgets_json(node) } else { json!(node.keys_behind_problems()) })
+            match name {
+                "budgets" => limits::check_joined(node).map(|()| budgets_json(node)),
+                "limits" => limits::check_joined(node).map(|()| json!(limits::report(node))),
+                _ => Ok(json!(node.keys_behind_problems())),
+            }
         }
         ["", "gates"] => Ok(gates().iter().map(gate_json).collect()),
         ["", "gates", name] => {
@@ -148,7 +150,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
     }
 }
 
-/// Handles a PATCH request, which changes the settings of an actor or a gate.
+/// Handles a PATCH request, which changes limits or the state of an actor.
 async fn change_settings<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Value, Refusal>
 where
     B: http_body::Body,
@@ -165,32 +167,20 @@ where
     let only_resumes =
         request.uri().path().starts_with("/actors/") && parse::<ActorSettings>(&body).is_ok_and(|new| new == resume);
     let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
-    let authorized_client = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
+    let author = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
         handler.node.replica.audit_denial(&caller, &audited, &reason);
         (StatusCode::FORBIDDEN, reason)
     })?;
-    let registry = &handler.node.registry;
-    let (name, changed) = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
-        ["", "actors", name] => (name, registry.configure(name, &parse::<ActorSettings>(&body)?)),
-        ["", "gates", name] => (name, registry.configure_gate(name, &parse::<GateSettings>(&body)?)),
-        ["", "budgets"] => {
-            let change = parse::<BudgetChange>(&body)?;
-            tracing::info!(?change, author = authorized_client, "changing budgets");
-            handler.node.replica.accounts().change_budgets(change).await.map_err(|e| (StatusCode::BAD_REQUEST, e))?;
-            handler.node.replica.audit_administration(&caller, &audited);
-            return Ok(budgets_json(&handler.node));
-        }
+    let node = &handler.node;
+    let answer = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
+        ["", "limits"] => json!(limits::change(node, parse(&body)?, author).await?),
+        ["", "actors", name] => json!(limits::change_actor(node, name, parse(&body)?, author).await?),
+        ["", "gates", name] => json!(limits::change_own(node, (Kind::Gate, name), parse(&body)?, author).await?),
+        ["", "budgets"] => limits::change_budgets(node, parse(&body)?, author).await.map(|()| budgets_json(node))?,
         _ => return Err((StatusCode::NOT_FOUND, "name an actor or a gate, as in /actors/wal".to_owned())),
     };
-    let changed = changed.map_err(|e| {
-        let is_unknown = matches!(e, control::Error::Unknown { .. });
-        (if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::BAD_REQUEST }, e.to_string())
-    })?;
-    handler.node.replica.audit_administration(&caller, &audited);
-    control::log_changes(name, &changed, &authorized_client);
-    let changed =
-        changed.into_iter().map(|SettingChange { setting, old, new }| (setting.to_owned(), ChangedValue { old, new }));
-    Ok(json!(ChangedSettings { name: name.to_owned(), changed: changed.collect() }))
+    node.replica.audit_administration(&caller, &audited);
+    Ok(answer)
 }
 
 /// Returns all budgets, with the current use of those of prefixes.
@@ -240,13 +230,21 @@ pub(crate) async fn authorized_client(
     let is_auth_enabled = handler.node.replica.view().load().auth.is_enabled();
     if is_auth_enabled && !(only_resumes && is_local) {
         let caller = handler.http_caller(request.headers());
-        handler
-            .node
-            .replica
-            .require_root(&caller)
-            .await
-            .map_err(|e| format!("{e}; log in as a user with the role root"))?;
-        return Ok(format!("root at {client}"));
+        // A login needs a quorum, but a password can be checked without one.
+        let checked = match caller.token.as_deref().and_then(basic_login) {
+            Some((name, password)) => {
+                let checked = handler.node.users.require_root_password(&caller, &name, &password).await;
+                // The caller of this function notes only refused changes.
+                if let (Err(e), &Method::GET) = (&checked, request.method()) {
+                    let audited = format!("GET {}", request.uri().path());
+                    handler.node.replica.audit_denial(&caller, &audited, &e.to_string());
+                }
+                checked.map(|()| name)
+            }
+            None => handler.node.replica.root_name(&caller).await,
+        };
+        let name = checked.map_err(|e| format!("{e}; log in as a user with the role root"))?;
+        return Ok(format!("{name} at {client}"));
     }
     if !is_local {
         return Err(
@@ -379,6 +377,7 @@ impl StatusReport<'_> {
                    now: &actd_kit::metrics::BucketCounts,
                    before| { times.and_then(|times| times.quantile(0.99, &now.since(before))) };
         let ActorSettings { capacity, bytes, batch, state } = ActorSettings::of(actor);
+        let help = placement::actor_info(actor.name).help;
         let state = json!(state).as_str().map(str::to_owned);
         ActorLoad {
             name: actor.name.to_owned(),
@@ -403,6 +402,9 @@ impl StatusReport<'_> {
                 .total_sender_wait
                 .map(|(actor, time)| SenderWait { actor: actor.to_owned(), seconds: time.as_secs_f64() }),
             settings: ActorLimits { capacity, bytes, batch, state },
+            protects: help.protects.to_owned(),
+            too_low: help.too_low.to_owned(),
+            too_high: help.too_high.to_owned(),
             state: self.actor_state(actor.name),
         }
     }
@@ -464,6 +466,8 @@ impl StatusReport<'_> {
 
 fn gate_json(gate: &Gate) -> Value {
     let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
+    let limit = |value: usize| (value != usize::MAX).then_some(value);
+    let help = gate_table::find(gate.name()).map(|info| info.help).unwrap_or_default();
     json!(GateLoad {
         name: gate.name().to_owned(),
         slots_used,
@@ -471,7 +475,10 @@ fn gate_json(gate: &Gate) -> Value {
         waiting: gate.waiting(),
         window: gate.window().0,
         waits: gate.total_waits(),
-        settings: GateLimits { slots, bytes },
+        settings: GateLimits { slots: limit(slots), bytes: limit(bytes) },
+        protects: help.protects.to_owned(),
+        too_low: help.too_low.to_owned(),
+        too_high: help.too_high.to_owned(),
     })
 }
 

@@ -25,6 +25,7 @@ pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod incidents;
 pub(crate) mod leave;
+mod limits;
 pub(crate) mod metrics;
 pub(crate) mod pprof;
 pub(crate) mod revision;

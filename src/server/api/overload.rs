@@ -156,7 +156,10 @@ fn overload_details(node: &Node) -> HashMap<String, String> {
     }
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
         let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());
-        let text = format!("{slots_used} of {slots} slots and {bytes_used} of {bytes} bytes are in use");
+        let usage = [(slots_used, slots, "slots"), (bytes_used, bytes, "bytes")].into_iter();
+        let limited = usage.filter(|(_, limit, _)| *limit != usize::MAX);
+        let parts: Vec<_> = limited.map(|(used, limit, unit)| format!("{used} of {limit} {unit}")).collect();
+        let text = format!("{} are in use", parts.join(" and "));
         details.insert(format!("gate_{}", gate.name()), text);
     }
     details

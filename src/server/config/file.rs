@@ -3,9 +3,16 @@
 //!
 //! Unlike on the command line, values are typed: a number in quotes is rejected. Durations are whole nanoseconds.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+};
 
-use actd_kit::{actor::tuning::Tuning, go::GoDuration};
+use actd_client::admin::limits;
+use actd_kit::{
+    actor::tuning::{Setting, Tuning},
+    go::GoDuration,
+};
 use serde_json::Value;
 
 use super::{
@@ -13,7 +20,7 @@ use super::{
     flags::{self, Flag, Kind},
 };
 
-/// The sections with settings that can change at runtime.
+/// The sections with settings that can change at runtime, in the order of [`limits::Kind::ALL`].
 const TUNING_SECTIONS: [&str; 4] = ["actors", "gates", "owners", "prefixes"];
 /// A known key is suggested for an unknown one if their similarity is at least this, from 0 (different) to 1 (equal).
 const SIMILARITY_MIN: f64 = 0.6;
@@ -120,21 +127,33 @@ pub fn parse_tuning(text: &str) -> Result<Tuning, Error> {
     tuning_in_document(&parse_document(text)?)
 }
 
+/// Parses the content of `--limits-file`, which has only these settings.
+pub fn parse_limits_file(text: &str) -> Result<Tuning, Error> {
+    let document = parse_document(text)?;
+    let mut sections = document.as_object().into_iter().flatten().map(|(section, _)| section);
+    match sections.find(|section| !TUNING_SECTIONS.contains(&&*section.to_lowercase())) {
+        Some(section) => {
+            Err(Error::Format(format!("there is no section {section:?}; there are {}", TUNING_SECTIONS.join(", "))))
+        }
+        None => tuning_in_document(&document),
+    }
+}
+
+/// Checks only the structure. A name or value that is refused later does not affect the others.
 fn tuning_in_document(document: &Value) -> Result<Tuning, Error> {
-    fn section<T: serde::de::DeserializeOwned + Default>(document: &Value, name: &str) -> Result<T, Error> {
-        match value_at(document, name)? {
-            Value::Null => Ok(T::default()),
-            found => serde_json::from_value(found.clone())
-                .map_err(|e| Error::Format(format!("section {name:?} in the configuration file is invalid: {e}"))),
+    let mut tuning = Tuning::new();
+    for (section, kind) in TUNING_SECTIONS.into_iter().zip(limits::Kind::ALL) {
+        let names: Option<BTreeMap<String, BTreeMap<String, Value>>> =
+            serde_json::from_value(value_at(document, section)?.clone())
+                .map_err(|e| Error::Format(format!("the section {section:?} is invalid: {e}")))?;
+        for (name, values) in names.unwrap_or_default() {
+            for (key, value) in values.into_iter().filter(|(_, value)| !value.is_null() && value != "default") {
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                tuning.push((Setting::new(kind, &name, &key), text));
+            }
         }
     }
-    let [actors, gates, owners, prefixes] = TUNING_SECTIONS;
-    Ok(Tuning {
-        actors: section(document, actors)?,
-        gates: section(document, gates)?,
-        owners: section(document, owners)?,
-        prefixes: section(document, prefixes)?,
-    })
+    Ok(tuning)
 }
 
 /// Returns the value at `path`, which consists of keys separated by dots. Returns null if there is none.

@@ -295,6 +295,11 @@ pub static TABLE: &[Group] = &[
             flag("max-client-memory-bytes", Uint(|c| &mut c.max_client_memory_bytes), "0",
                 "maximum memory for requests in progress and for responses that clients have not read; 0 means an eighth of \
                  the memory, at most 512 MiB"),
+            flag("limits-file", Text(|c| &mut c.limits_file), "",
+                "YAML or JSON file with limits of actors, gates, owners and prefixes; read again after SIGHUP; values that \
+                 are set with actdctl limit override it"),
+            flag("ignore-stored-limits", Bool(|c| &mut c.ignore_stored_limits), "false",
+                "use none of the values that were set with actdctl limit; they stay stored, and can still be changed"),
             flag("disk-reserve-bytes", Int(|c| &mut c.disk_reserve_bytes), "0",
                 "free disk space in bytes below which this member accepts no writes, until there is more space again; 0 means \
                  256 MiB, at most a tenth of the disk; a negative value means no limit"),

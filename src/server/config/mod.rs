@@ -23,7 +23,7 @@ use actd_kit::{
     go::{GoDuration, Url},
 };
 use actd_replica::backup::settings::{BackupUrl, KeepRule};
-pub use file::parse_tuning;
+pub use file::{parse_limits_file, parse_tuning};
 pub use gates::FeatureGates;
 pub use load::{Exit, StartupAction, load};
 pub use validate::Retention;
@@ -190,6 +190,8 @@ with_empty! {
         pub config_file: String,
         /// Can be set only in the configuration file.
         pub tuning: Tuning,
+        pub limits_file: String,
+        pub ignore_stored_limits: bool,
         pub print_version: bool,
     }
 }

@@ -432,8 +432,19 @@ fn headers_bytes(headers: &HeaderMap) -> usize {
 /// joined its cluster, so that operators see why it waits.
 fn is_about_state(path: &str) -> bool {
     let first_part = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    let pages =
-        ["actors", "cluster", "dashboard", "gates", "health", "history", "incidents", "livez", "metrics", "readyz"];
+    let pages = [
+        "actors",
+        "cluster",
+        "dashboard",
+        "gates",
+        "health",
+        "history",
+        "incidents",
+        "limits",
+        "livez",
+        "metrics",
+        "readyz",
+    ];
     pages.contains(&first_part)
 }
 

@@ -8,16 +8,22 @@ use std::{
     time::Instant,
 };
 
+use actd_client::admin::limits::Kind;
 use actd_control::accounts::{
     Accounts,
     audit::Filter,
     authors::{Change, Files},
-    budgets::{PublishedBudgets, Saved},
+    budgets::PublishedBudgets,
     core::{Core, Effect, FETCH_TIMEOUT, Message, Peer, Search},
+    limits::{
+        Difference, Limits,
+        stored::{Saved, Stored},
+    },
     owners::Owners,
 };
+use actd_control::monitor::{self, incidents::Event};
 use actd_kit::{
-    actor::{Environment, Worker, placement::ActorThreads, timers::unix_time},
+    actor::{Environment, Registry, Worker, placement::ActorThreads, timers::unix_time, tuning::Tuning},
     disk::{RealDisk, replace_file},
     logs::{RotatingFile, Rotation},
 };
@@ -36,10 +42,16 @@ use actd_store::{
 use anyhow::{Context, anyhow};
 use metrics::Counter;
 
-use crate::config::Config;
+use crate::{
+    config::{self, Config},
+    node::limit_exchange::trusted_urls,
+};
 
 pub(crate) struct Wiring {
     pub budgets: Arc<PublishedBudgets>,
+    pub member_id: u64,
+    pub registry: Registry,
+    pub monitor: Arc<monitor::Handle>,
     pub view: ViewCell,
     pub member_connections: Arc<dyn MemberConnections>,
     pub peer_client: Client,
@@ -62,11 +74,12 @@ struct ServerEnvironment {
     tokens_worker: Worker,
 }
 
-/// Opens the files, applies the budgets of the configuration, and starts the actor.
+/// Opens the files, applies the limits, and starts the actor.
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
     wiring: Wiring,
+    file_limits: Tuning,
 ) -> anyhow::Result<Arc<Accounts>> {
     let (audit_file, filter) = open_audit_log(config)?.unzip();
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
@@ -75,25 +88,33 @@ pub(crate) fn start(
     let audit = filter.map(|filter| (filter, wiring.audit_dropped.clone()));
     let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
     let budgets_path = config.member_path().join(BUDGETS_FILE);
-    let mut saved = read_budgets(&budgets_path);
-    if let Some(new) = saved.configured(&config.tuning, unix_time()).map_err(|e| anyhow!(e))? {
-        save_budgets(&budgets_path, &new).map_err(|e| anyhow!(e))?;
-        saved = new;
+    let limits = Limits {
+        member: config.name.clone(),
+        ignores_stored: config.ignore_stored_limits,
+        verifies_members: config.peer_tls.has_certificate() && config.peer_tls.verifies_clients(),
+        file: file_limits,
+        stored: read_stored_limits(&budgets_path),
+        counted_at: Some(Instant::now()),
+    };
+    if limits.ignores_stored {
+        tracing::warn!("this member uses none of the limits of `actdctl limit`, because of --ignore-stored-limits");
     }
-    owners.set_budgets(saved.budgets.owners.clone());
 
     let (accounts, inbox, queues) = Accounts::new(owners, wiring.budgets.clone(), audit);
-    accounts.prefixes.set_budgets(&saved.budgets.prefixes);
     let (view, connections) = (wiring.view.clone(), wiring.member_connections.clone());
+    let (own_id, verifies_members) = (wiring.member_id, limits.verifies_members);
     let peers = move || {
-        let peer = |member: &Member| Peer {
-            id: member.id,
-            urls: member.peer_urls.clone(),
-            budgets_version: connections.report(member.id).budgets_version,
+        let view = view.load();
+        let peer = |member: &Member| {
+            let urls = trusted_urls(&view, own_id, verifies_members, member).ok()?;
+            Some(Peer { id: member.id, urls, budgets_version: connections.report(member.id).budgets_version })
         };
-        view.load().members.iter().map(peer).collect()
+        view.members.iter().filter_map(peer).collect()
     };
-    let (accounts, core) = (Arc::new(accounts), Core::new(queues, Box::new(peers), wiring.budgets.clone(), saved));
+    for (setting, value) in limits.values() {
+        tracing::info!(%setting, value = setting.format(value), "a limit differs from its default");
+    }
+    let (accounts, core) = (Arc::new(accounts), Core::new(queues, Box::new(peers), wiring.budgets.clone(), limits));
     let environment = ServerEnvironment {
         accounts: accounts.clone(),
         wiring,
@@ -105,27 +126,51 @@ pub(crate) fn start(
         authors_worker: Worker::default(),
         tokens_worker: Worker::default(),
     };
+    environment.apply_limits();
     actor_threads.start(inbox, environment, move || core);
     Ok(accounts)
+}
+
+impl ServerEnvironment {
+    fn apply_limits(&self) {
+        let Wiring { registry, budgets, .. } = &self.wiring;
+        registry.set_limits(budgets.limits().values());
+        self.accounts.prefixes.set_budgets(&budgets.current().prefixes);
+        self.accounts.owners.set_budgets(budgets.current().owners.clone());
+    }
+
+    fn report(&self, Difference { setting, old, new, author }: Difference) {
+        let [old, new] = [old, new].map(|value| self.wiring.registry.format(&setting, value));
+        let text = format!("Limit changed: {setting} is {new} (was {old})");
+        let public_text = match setting.kind {
+            Kind::Actor | Kind::Gate => text.clone(),
+            Kind::Owner | Kind::Prefix => format!("Limit changed: {} of a budget is {new} (was {old})", setting.key),
+        };
+        // An earlier release does not tell who has made a change.
+        let text = if author.is_empty() { text } else { format!("{text}, by {author}") };
+        self.wiring.monitor.report(Event::Setting { text, public_text });
+        let (kind, name) = (setting.kind.to_string(), setting.name);
+        tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
+    }
 }
 
 impl Environment<Core> for ServerEnvironment {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
-            Effect::FetchBudgets { member, urls } => {
+            Effect::FetchLimits { member, urls } => {
                 let Wiring { peer_client, member_connections, .. } = &self.wiring;
                 let ask = |url| peer_client.budgets(url, member_connections.own_secret(), FETCH_TIMEOUT);
-                Message::BudgetsFetched { member, result: ask_member(&urls, ask).await.map_err(|e| e.to_string()) }
+                Message::LimitsFetched { member, result: ask_member(&urls, ask).await.map_err(|e| e.to_string()) }
             }
-            Effect::SaveBudgets(saved) => {
-                let (path, accounts) = (self.budgets_path.clone(), self.accounts.clone());
-                let save = move || {
-                    save_budgets(&path, &saved).map(|()| {
-                        accounts.prefixes.set_budgets(&saved.budgets.prefixes);
-                        accounts.owners.set_budgets(saved.budgets.owners);
-                    })
-                };
-                Message::BudgetsSaved(self.budgets_worker.run(save).await)
+            Effect::SaveLimits(saved) => {
+                let path = self.budgets_path.clone();
+                Message::LimitsSaved(self.budgets_worker.run(move || save_limits(&path, &saved)).await)
+            }
+            Effect::ApplyLimits(differences, reply) => {
+                self.apply_limits();
+                differences.into_iter().for_each(|difference| self.report(difference));
+                let _ = reply.map(|reply| reply.send(Ok(())));
+                Message::Done
             }
             Effect::SaveAuthors(changes, search) => {
                 let mut files = self.author_files.take();
@@ -169,23 +214,44 @@ impl Environment<Core> for ServerEnvironment {
     }
 }
 
-/// The file is created at the first change.
-fn read_budgets(path: &Path) -> Saved {
-    let read = fs::read(path).and_then(|content| serde_json::from_slice(&content).map_err(io::Error::other));
-    read.unwrap_or_else(|e| {
-        if e.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(path = %path.display(), "cannot read the budgets, so there are none: {e}");
-        }
-        Saved::default()
-    })
+pub(super) fn read_limits_file(config: &Config) -> anyhow::Result<Tuning> {
+    read_tuning(&config.limits_file, config::parse_limits_file)
 }
 
-fn save_budgets(path: &Path, saved: &Saved) -> Result<(), String> {
+/// Returns the limits in the configuration file, followed by those in `--limits-file`.
+pub(super) fn read_files_again(config: &Config) -> anyhow::Result<Tuning> {
+    Ok([read_tuning(&config.config_file, config::parse_tuning)?, read_limits_file(config)?].concat())
+}
+
+fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) -> anyhow::Result<Tuning> {
+    if path.is_empty() {
+        return Ok(Tuning::new());
+    }
+    let text = fs::read_to_string(path).map_err(|e| e.to_string());
+    let tuning = text.and_then(|text| parse(&text).map_err(|e| e.to_string()));
+    tuning.map_err(|e| anyhow!("cannot read the limits in {path}: {e}"))
+}
+
+/// The file is created at the first change. A damaged one is kept under another name.
+fn read_stored_limits(path: &Path) -> Stored {
+    match fs::read(path).and_then(|content| serde_json::from_slice::<Saved>(&content).map_err(io::Error::other)) {
+        Ok(saved) => return saved.into_stored(unix_time()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) => {
+            let copy = path.with_extension("damaged");
+            tracing::warn!(
+                path = %path.display(),
+                moved_to = fs::rename(path, &copy).ok().map(|()| copy.display().to_string()),
+                "cannot read the stored limits: {e}; this member takes those of the other members, if there are any"
+            );
+        }
+    }
+    Stored::default()
+}
+
+fn save_limits(path: &Path, saved: &Saved) -> Result<(), String> {
     let content = serde_json::to_vec_pretty(saved).map_err(|e| e.to_string())?;
-    replace_file(&RealDisk, path, &content)
-        .map_err(|e| format!("cannot save the budgets in {}: {e}", path.display()))?;
-    tracing::info!(version = saved.budgets.version, "the budgets of owners and prefixes have changed");
-    Ok(())
+    replace_file(&RealDisk, path, &content).map_err(|e| format!("cannot save the limits in {}: {e}", path.display()))
 }
 
 fn open_authors(path: &Path) -> Option<Files> {

@@ -145,9 +145,9 @@ fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> up
             view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
         }),
         budgets_unless: Box::new(move |version| {
-            let current = budgets.current();
-            let to_json = || serde_json::to_vec(&**current).expect("budgets are valid JSON");
-            (current.version != version).then(|| (current.version, to_json()))
+            let current = budgets.current().version;
+            let document = || budgets.limits().stored.document_without_trials();
+            (current != version).then(|| (current, serde_json::to_vec(&document()).expect("limits are valid JSON")))
         }),
         clock_state: Box::new(move || clock.clock_state()),
         metrics: replica.metrics().control.clone(),

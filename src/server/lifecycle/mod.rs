@@ -81,7 +81,7 @@ use security::Security;
 use tokio::runtime::Handle;
 
 use crate::{
-    config::{self, Config},
+    config::Config,
     http::{
         allow_lists::AllowLists,
         runtime::{Runtimes, ServedEndpoints},
@@ -140,6 +140,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
     let logins = Arc::new(wiring::logins(config)?);
+    let file_limits = [config.tuning.clone(), accounts::read_limits_file(config)?].concat();
     backup::check_restore_is_complete(config)?;
     let backup = PreparedBackup::new(config)?;
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
@@ -185,7 +186,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         .map(|client| client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current()));
 
     let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
-    let accounts = accounts::start(&mut actor_threads, config, accounts)?;
+    let accounts = accounts::start(&mut actor_threads, config, accounts, file_limits)?;
 
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(
@@ -256,7 +257,6 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         took = ?began.elapsed(),
         "ready to serve client requests"
     );
-    handles.registry.apply_tuning(&config.tuning);
     // Nothing else sets this value.
     let _ = node.has_joined.set(());
     ports::log_addresses(&client_urls);
@@ -307,15 +307,11 @@ impl RunningMember {
         &self.node
     }
 
-    /// Applies the limits and budgets of the configuration file again. Other settings need a restart.
-    pub fn reload_limits(&self, config_file: &str) {
-        let text = std::fs::read_to_string(config_file).map_err(|e| e.to_string());
-        match text.and_then(|text| config::parse_tuning(&text).map_err(|e| e.to_string())) {
-            Ok(tuning) => {
-                self.node.registry.apply_tuning(&tuning);
-                self.node.replica.accounts().configure_budgets(tuning);
-            }
-            Err(e) => tracing::warn!(file = config_file, "cannot read the limits again, so they stay as they are: {e}"),
+    /// Reads the limits in the configuration file and in `--limits-file` again. Other settings need a restart.
+    pub fn reload_limits(&self, config: &Config) {
+        match accounts::read_files_again(config) {
+            Ok(limits) => self.node.replica.accounts().configure_limits(limits),
+            Err(e) => tracing::warn!("cannot read the limits again, so they stay as they are: {e:#}"),
         }
     }
 

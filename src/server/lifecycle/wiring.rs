@@ -420,6 +420,9 @@ pub(crate) fn accounts(
 ) -> super::accounts::Wiring {
     super::accounts::Wiring {
         budgets,
+        member_id: handles.settings.member_id,
+        registry: handles.registry.clone(),
+        monitor: handles.monitor.clone(),
         view: handles.view.clone(),
         member_connections: transport,
         peer_client,

@@ -25,6 +25,8 @@ const LISTS_PER_CORE: usize = 2;
 /// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
 /// other members, so that neither must wait for the other.
 const HASH_THREADS_MAX: usize = 2;
+/// For gates that limit only the number or only the size of requests.
+const UNLIMITED: usize = usize::MAX;
 
 /// Returns the number of threads that hash passwords: half of the cores, so that passwords cannot occupy all cores.
 fn password_threads() -> usize {
@@ -74,17 +76,15 @@ impl Limits {
         Self {
             proposal_window: ProposalWindow::new(proposals.clone()),
             proposals,
-            reads: gate("reads", READS_MAX, READS_MAX),
-            // Only the memory is limited. The limit on the number of responses is too high to have an effect.
-            answer_pieces: gate("answer_pieces", ANSWER_PIECES_BYTES_MAX, ANSWER_PIECES_BYTES_MAX),
-            whole_answers: gate("answers_whole", whole_answers_bytes, whole_answers_bytes),
-            // Only the number is limited.
-            lists: gate("lists", lists, usize::MAX),
-            authors: gate("authors", 1, 1),
-            client_hashes: gate("client_hashes", HASH_THREADS_MAX, HASH_THREADS_MAX),
-            member_hashes: gate("member_hashes", HASH_THREADS_MAX, HASH_THREADS_MAX),
-            slow_hashes: gate("slow_hashes", 1, 1),
-            passwords: gate("passwords", password_threads(), password_threads()),
+            reads: gate("reads", READS_MAX, UNLIMITED),
+            answer_pieces: gate("answer_pieces", UNLIMITED, ANSWER_PIECES_BYTES_MAX),
+            whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
+            lists: gate("lists", lists, UNLIMITED),
+            authors: gate("authors", 1, UNLIMITED),
+            client_hashes: gate("client_hashes", HASH_THREADS_MAX, UNLIMITED),
+            member_hashes: gate("member_hashes", HASH_THREADS_MAX, UNLIMITED),
+            slow_hashes: gate("slow_hashes", 1, UNLIMITED),
+            passwords: gate("passwords", password_threads(), UNLIMITED),
         }
     }
 }

@@ -92,6 +92,15 @@ impl Replica {
         self.check_permission(caller, |access| access.check_root()).await
     }
 
+    /// Like [`Self::require_root`], but also returns the name of the user.
+    pub(crate) async fn root_name(&self, caller: &Caller) -> Result<String, Error> {
+        self.require_root(caller).await?;
+        Ok(match self.user(caller).await? {
+            User::Named { name, .. } => name.to_string(),
+            User::Anonymous | User::Member => "somebody".to_owned(),
+        })
+    }
+
     /// Returns a function that checks whether the caller may watch a range. The function is called again whenever users
     /// or roles change. The watch keeps its user even if the token of the user expires.
     pub(crate) async fn watch_permission(&self, caller: &Caller) -> MayRead {

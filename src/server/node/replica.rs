@@ -94,6 +94,11 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Adds an event to the timeline of incidents.
+    pub(crate) fn report_event(&self, event: monitor::incidents::Event) {
+        self.monitor.report(event);
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

@@ -77,7 +77,7 @@ function change(path, item) {
     : item.settings.state !== "running" ? [["Resume", () => send({ state: "running" })]]
       : [stop("Drain", "draining", `It finishes the ${plural(item.messages, "message")} in its inbox, then it pauses.`),
         stop("Pause", "paused")];
-  ask(actorTitle(item.name), "Changes take effect at once and last until the next start.", fields, "Apply", submit, states);
+  ask(actorTitle(item.name), "Changes take effect at once, on this member, and are kept over restarts.", fields, "Apply", submit, states);
 }
 const resume = path => api(path, { method: "PATCH", body: '{"state":"running"}' }).then(requestRefresh, e => alert(e.message));
 
@@ -253,10 +253,10 @@ function showTables({ actors, gates, owners, may_change, may_resume }) {
     number(actor.messages), number(actor.waiting), number(actor.per_second), seconds(actor.wait_p99_seconds),
     seconds(actor.service_p99_seconds), bar(actor.busy), button(`/actors/${actor.name}`, actor),
   ]), index => ({ "data-name": actors[index].name }));
-  // Some gates limit only the number or only the size. Their limits are the same number.
-  const isSize = ({ slots, bytes }) => slots !== bytes || bytes >= 2 ** 20;
-  const isCount = ({ slots, bytes }) => slots !== bytes || bytes < 2 ** 20;
-  const used = gate => Math.max(gate.slots_used / gate.settings.slots, gate.bytes_used / gate.settings.bytes);
+  // Some gates limit only the number or only the size.
+  const isSize = ({ bytes }) => bytes != null;
+  const isCount = ({ slots }) => slots != null;
+  const used = gate => Math.max(gate.slots_used / (gate.settings.slots ?? Infinity), gate.bytes_used / (gate.settings.bytes ?? Infinity));
   setTable($("gate-table"), [["Gate"], ["Requests", NUMBER], ["Limit", NUMBER], ["Size", `${NUMBER} wide`],
     ["Limit", `${NUMBER} wide`], ["Used"], ["Waiting", NUMBER], ["", "right"]],
   gates.map(gate => [gate.name, number(gate.slots_used), isCount(gate.settings) && number(gate.settings.slots),
