@@ -7,4 +7,7 @@ rule_files:
 scrape_configs:
   - job_name: actd
     static_configs:
-      - targets: ["127.0.0.1:2379", "127.0.0.1:2389", "127.0.0.1:2399"]
+      # The boards and alerts name a member by its label instance.
+      - {targets: ["127.0.0.1:2379"], labels: {instance: m1}}
+      - {targets: ["127.0.0.1:2389"], labels: {instance: m2}}
+      - {targets: ["127.0.0.1:2399"], labels: {instance: m3}}

@@ -67,6 +67,9 @@ fn dashboard_queries() -> Vec<(String, String)> {
         let panels = board["panels"].as_array().expect("panels");
         let ids: BTreeSet<u64> = panels.iter().filter_map(|panel| panel["id"].as_u64()).collect();
         assert_eq!(ids.len(), panels.len(), "{name}: two panels have the same id, or a panel has no id");
+        for annotation in board["annotations"]["list"].as_array().expect("annotations") {
+            found.push((format!("{name}: annotation"), annotation["expr"].as_str().expect("a query").to_owned()));
+        }
         for panel in panels {
             assert!(panel["description"].as_str().is_some_and(|text| !text.is_empty()), "{name}: {}", panel["title"]);
             for target in panel["targets"].as_array().expect("targets") {
@@ -91,11 +94,11 @@ fn query_prometheus(port: u16, query: &str) -> Result<Vec<Value>, String> {
 async fn send_various_requests(server: &Server) {
     let mut client = Client::connect(server).await;
     let mut watch =
-        WatchStream::with_watcher(&client, WatchCreateRequest { key: "k".into(), ..Default::default() }).await;
+        WatchStream::with_watcher(&client, WatchCreateRequest { key: "/app/k".into(), ..Default::default() }).await;
     client.grant(1).await;
     for n in 0..20 {
-        client.put(put("k", n.to_string())).await.expect("a put");
-        client.range(get("k")).await.expect("a range");
+        client.put(put("/app/k", n.to_string())).await.expect("a put");
+        client.range(get("/app/k")).await.expect("a range");
     }
     watch.events(20).await;
     client.put(PutRequest::default()).await.expect_err("a put without a key");
@@ -107,10 +110,11 @@ fn every_panel_has_data_and_no_alert_fires() {
     let prometheus = common::tool("prometheus");
     let program = common::server_under_test();
     // On a disk that others use, slow syncs would rightly cause alerts.
-    let server = Server::start_in(&common::memory_dir(), &program, &["--metrics=extensive"]);
-    let mut second = Server::prepare_in(&common::memory_dir(), &program, &["--metrics=extensive"]);
-    let [port, _] = common::free_ports();
     let dir = tempfile::tempdir().expect("create a directory");
+    let flags = ["--metrics=extensive", &format!("--backup-url=file://{}", dir.path().join("backup").display())];
+    let server = Server::start_in(&common::memory_dir(), &program, &flags);
+    let mut second = Server::prepare_in(&common::memory_dir(), &program, &flags);
+    let [port, _] = common::free_ports();
     block_on(async {
         let [first_url, second_url] = [&server, &second].map(|member| format!("http://127.0.0.1:{}", member.peer_port));
         let add = MemberAddRequest { peer_urls: vec![second_url.clone()], is_learner: false };
@@ -133,14 +137,15 @@ fn every_panel_has_data_and_no_alert_fires() {
         .stderr(Stdio::null())
         .spawn()
         .expect("Prometheus starts");
-    let dashboard_queries = dashboard_queries();
+    let (of_problems, dashboard_queries): (Vec<_>, Vec<_>) =
+        dashboard_queries().into_iter().partition(|(_, query)| query.contains("actd_problem"));
+    let without_data = |(_, query): &&(String, String)| {
+        let query = query.replace("$__rate_interval", "20s").replace("$instance", ".*");
+        !matches!(query_prometheus(port, &query), Ok(found) if !found.is_empty())
+    };
     let deadline = Instant::now() + TIMEOUT;
-    let (missing, alerts) = loop {
+    let (mut missing, alerts) = loop {
         block_on(async { tokio::join!(send_various_requests(&server), send_various_requests(&second)) });
-        let without_data = |(_, query): &&(String, String)| {
-            let query = query.replace("$__rate_interval", "20s").replace("$instance", ".*");
-            !matches!(query_prometheus(port, &query), Ok(found) if !found.is_empty())
-        };
         let missing: Vec<_> = dashboard_queries.iter().filter(without_data).cloned().collect();
         // An alert is pending for some time before it fires, so pending alerts count, too. With few samples, one stall
         // of a busy machine makes an alert about delays pending, until more samples have arrived.
@@ -150,6 +155,15 @@ fn every_panel_has_data_and_no_alert_fires() {
         }
         common::pause();
     };
+    // A paused applier is critical, and a paused verifier is a warning.
+    for actor in ["apply", "verifier"] {
+        crate::http::actors::patch(&server, &format!("/actors/{actor}"), &serde_json::json!({ "state": "paused" }));
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    while of_problems.iter().any(|query| without_data(&query)) && Instant::now() < deadline {
+        common::pause();
+    }
+    missing.extend(of_problems.iter().filter(without_data).cloned());
     let rules = common::http_get(port, "/api/v1/rules").expect("a response");
     prometheus.kill().expect("Prometheus runs");
     prometheus.wait().expect("it has ended");

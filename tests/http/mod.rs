@@ -1,6 +1,6 @@
 //! Tests the client port: its listeners, HTTP endpoints, the JSON gateway and server reflection.
 
-mod actors;
+pub mod actors;
 mod endpoints;
 mod gateway;
 mod history;

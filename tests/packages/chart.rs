@@ -170,7 +170,7 @@ fn values_select_the_objects() {
     for (name, text) in dashboards {
         serde_json::from_str::<Value>(text.as_str().unwrap()).unwrap_or_else(|e| panic!("{name}: {e}"));
     }
-    assert_eq!(dashboards.len(), 4);
+    assert_eq!(dashboards.len(), 5);
 }
 
 #[test]
