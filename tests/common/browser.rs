@@ -51,7 +51,11 @@ impl Browser {
         if rustix::process::geteuid().is_root() {
             args.push("--no-sandbox".into());
         }
-        let options = json!({ "args": args, "binary": chromium });
+        let mut options = json!({ "args": args, "binary": chromium });
+        // Chromium makes no window narrower than 500 pixels.
+        if width < 500 {
+            options["mobileEmulation"] = json!({ "deviceMetrics": { "width": width, "height": 850, "pixelRatio": 1 } });
+        }
         let logs = json!({ "browser": "ALL" });
         let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": logs });
         let created = browser.send("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
@@ -110,6 +114,26 @@ impl Browser {
             assert!(Instant::now() < deadline, "not true in time: {expression}\n{}", page.as_str().unwrap_or_default());
             crate::pause();
         }
+    }
+
+    /// Waits until the element with this selector is visible and contains `text`.
+    pub fn wait_for_text(&self, selector: &str, text: &str) {
+        let element = format!("document.querySelector({selector:?})");
+        self.wait_for(&format!("{element}?.checkVisibility() && {element}.innerText.includes({text:?})"));
+    }
+
+    /// Presses the mouse button in the middle of an element, and releases it `distance` pixels to the right.
+    pub fn drag(&self, selector: &str, distance: i32) {
+        let script =
+            format!("const found = document.querySelector({selector:?}); found.scrollIntoView(); return found");
+        let actions = json!([
+            { "type": "pointerMove", "origin": self.run(&script), "x": 0, "y": 0 },
+            { "type": "pointerDown", "button": 0 },
+            { "type": "pointerMove", "origin": "pointer", "x": distance, "y": 0 },
+            { "type": "pointerUp", "button": 0 },
+        ]);
+        let mouse = json!({ "actions": [{ "type": "pointer", "id": "mouse", "actions": actions }] });
+        assert_eq!(self.send("POST", &format!("/session/{}/actions", self.session), &mouse), Value::Null);
     }
 
     pub fn click(&self, selector: &str) {

@@ -23,3 +23,10 @@ test("the page loads every module, and imports have no cycles", () => {
   load("main.mjs", []);
   assert.deepEqual(loaded, new Set(modules));
 });
+
+test("the chart library is an unchanged copy of its release", () => {
+  for (const path of ["LICENSE", "dist/uPlot.iife.min.js", "dist/uPlot.min.css"]) {
+    const released = readFileSync(new URL(`node_modules/uplot/${path}`, import.meta.url), "utf8");
+    assert.ok(read(`uplot/${path.replace("dist/", "")}`) === released, path);
+  }
+});

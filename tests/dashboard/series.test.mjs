@@ -1,31 +1,40 @@
-// Tests what the dashboard says about a time in the charts.
+// Tests which time the charts show, and what the dashboard says about it.
 
 import assert from "node:assert/strict";
 import test from "node:test";
-import { highest, summarize } from "../../src/server/admin/dashboard/series.mjs";
+import { overlaps, spanOf, spanOfIncident, waits, zoom } from "../../src/server/admin/dashboard/series.mjs";
 
-const history = {
-  interval_seconds: 5,
-  bottleneck: ["wal", null, "apply", "apply", null, "wal", "apply"],
-  leader: [null, "a", null, "a", null, "b", "a"],
-};
-
-test("the highest value is the first one in the selection", () => {
-  const values = [9, null, 0, 5, 5, 7];
-  assert.deepEqual(highest(values, [1, 4]), { value: 5, index: 3 });
-  assert.deepEqual(highest(values, [1, 2]), { value: 0, index: 2 });
-  assert.equal(highest(values, [1, 1]), null);
-});
+const NOW = 1_800_000_000;
 
 test("the longest wait comes first", () => {
-  assert.deepEqual(summarize(history, [0, 6]).longest, [["apply", 15], ["wal", 10]]);
-  assert.deepEqual(summarize(history, [1, 2]).longest, [["apply", 5]]);
+  const history = { start: 100, interval_seconds: 5, bottleneck: ["wal", null, "apply", "apply", null, "wal", "apply"] };
+  assert.deepEqual(waits(history, { from: 100, to: 135 }), [["apply", 15], ["wal", 10]]);
+  assert.deepEqual(waits(history, { from: 105, to: 115 }), [["apply", 5]]);
 });
 
-test("neither the first leader nor a gap is a change of the leader", () => {
-  assert.deepEqual(summarize(history, [0, 4]).changes, []);
+test("the default period fits the data, up to an hour", () => {
+  assert.deepEqual([0, 300, 301, 3000, 50000].map(age => spanOf({}, NOW, NOW - age).last), [300, 300, 900, 3600, 3600]);
 });
 
-test("a change of the leader at the start of the selection counts", () => {
-  assert.deepEqual(summarize(history, [5, 6]).changes, [{ name: "b", before: "a", index: 5 }, { name: "a", before: "b", index: 6 }]);
+test("an address chooses the time, unless it is invalid", () => {
+  assert.deepEqual(spanOf({ from: "10", to: "70" }, NOW, NOW), { from: 10, to: 70 });
+  assert.deepEqual(spanOf({ last: "120" }, NOW, NOW), { from: NOW - 120, to: NOW, last: 120 });
+  for (const values of [{ from: "70", to: "10" }, { from: "1", to: "Infinity" }, { last: "-1" }, { last: "x" }]) {
+    assert.equal(spanOf(values, NOW, NOW).last, 300);
+  }
+});
+
+test("zooming keeps the middle, and stays within the last day", () => {
+  const ages = (from, to, factor, shift) => Object.values(zoom({ from: NOW - from, to: NOW - to }, factor, shift, NOW)).map(time => NOW - time);
+  assert.deepEqual(ages(1000, 600, .5, 0), [900, 700]);
+  assert.deepEqual(ages(1000, 600, 1, -.5), [1200, 800]);
+  assert.deepEqual(ages(500, 500, 3, 0), [530, 470]);
+  assert.deepEqual(ages(400, 0, 2, 0), [800, 0]);
+  assert.deepEqual(ages(86400, 86000, 1, -.5), [86400, 86000]);
+  assert.deepEqual(ages(86400, 0, 2, 0), [86400, 0]);
+});
+
+test("an incident that goes on reaches until now", () => {
+  const isShown = end_ms => overlaps(spanOfIncident({ start_ms: 1000, end_ms }, NOW), { from: NOW - 60, to: NOW });
+  assert.deepEqual([null, 2000].map(isShown), [true, false]);
 });

@@ -1,10 +1,9 @@
-// Tests how the dashboard formats and parses numbers, limits and addresses.
+// Tests how the dashboard formats and parses numbers and addresses.
 
 import assert from "node:assert/strict";
 import test from "node:test";
 import { address, parseAddress } from "../../src/server/admin/dashboard/address.mjs";
-import { bytes, duration, leaseName, number, plural, seconds } from "../../src/server/admin/dashboard/format.mjs";
-import { limitType, parseLimit, shownLimit } from "../../src/server/admin/dashboard/limits.mjs";
+import { bytes, dayAndClock, duration, leaseName, number, percent, plural, seconds } from "../../src/server/admin/dashboard/format.mjs";
 
 test("only small numbers have a decimal place", () => {
   assert.deepEqual([null, 0, .04, .26, 7, 99.94, 100.4, 1234567].map(number),
@@ -28,27 +27,13 @@ test("lease IDs keep all 64 bits", () => {
   assert.deepEqual(["255", "9223372036854775807", "-1"].map(leaseName), ["ff", "7fffffffffffffff", "ffffffffffffffff"]);
 });
 
-test("limits are sizes or whole numbers", () => {
-  assert.deepEqual(["7", "7 B", " 64 MiB ", "1.5KiB"].map(text => parseLimit("bytes", "Size", text)), [7, 7, 64 << 20, 1536]);
-  assert.equal(parseLimit("batch", "Batch", " 12 "), 12);
-  assert.deepEqual(["bytes", "bytes_per_second", "keys"].map(limitType), ["bytes", "bytes", "count"]);
+test("a small share is not shown as zero", () => {
+  assert.deepEqual([0, .0004, .0123, .5, 1.04].map(percent), ["0 %", "< 0.1 %", "1.2 %", "50 %", "104 %"]);
 });
 
-test("invalid limits are refused", () => {
-  for (const text of ["", "-1", "64 MB", "MiB", "1e3"]) {
-    assert.throws(() => parseLimit("bytes", "Size", text), { message: "Size: enter a size, such as 64 MiB" }, text);
-  }
-  for (const text of ["", "-1", "1.5", "1 KiB", "many"]) {
-    assert.throws(() => parseLimit("batch", "Batch", text), { message: "Batch: enter a whole number" }, text);
-  }
-});
-
-test("a limit that the user does not edit keeps its exact value", () => {
-  assert.deepEqual([shownLimit("bytes", 2 << 20), shownLimit("bytes", 0), shownLimit("batch", 2048)], ["2 MiB", "0 B", "2048"]);
-  assert.equal(shownLimit("bytes", 1025), "1025 B");
-  for (const value of [0, 1, 1025, 1536, 2 ** 30, 2 ** 30 + 1, 2 ** 50]) {
-    assert.equal(parseLimit("bytes", "Size", shownLimit("bytes", value)), value);
-  }
+test("only times of other days have a date", () => {
+  const noon = new Date(2030, 0, 2, 12, 0, 5) / 1000;
+  assert.deepEqual([noon, noon - 86400].map(time => dayAndClock(time, noon)), ["12:00:05", "1 Jan 2030, 12:00:05"]);
 });
 
 test("addresses leave out missing values, but keep empty ones", () => {

@@ -14,7 +14,9 @@ export const storage = (() => { try { return sessionStorage; } catch { return {}
 /** @type {string | null} */
 export let token = storage.token || null;
 /** How far the clock of this computer is behind the server's, in milliseconds. */
-export let clockOffset = 0;
+let clockOffset = 0;
+/** The time on the server's clock, in milliseconds since 1970. */
+export const serverTime = () => Date.now() + clockOffset;
 
 /** @param {string | null} newToken */
 export function setLogin(newToken, user = "") {
@@ -47,7 +49,9 @@ export async function api(path, options = {}) {
   const response = await fetch(path, { ...options, headers: authorization() });
   const text = await response.text();
   if (!response.ok) throw responseError(response.status, text);
-  clockOffset = (Date.parse(response.headers.get("date") ?? "") || Date.now()) - Date.now();
+  // The header has whole seconds, so a small difference says nothing.
+  const offset = (Date.parse(response.headers.get("date") ?? "") || Date.now()) + 500 - Date.now();
+  clockOffset = Math.abs(offset) > 2000 ? offset : 0;
   return JSON.parse(text);
 }
 /** @type {(path: string, body: object, options?: RequestInit) => Promise<any>} */

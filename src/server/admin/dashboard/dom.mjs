@@ -22,12 +22,8 @@ export const findAll = (parent, selector) => [.../** @type {NodeListOf<HTMLEleme
 export function el(tag, attributes = {}, ...children) {
   return fill(document.createElement(tag), attributes, children);
 }
-/** Like `el`, for SVG. */
-export function svg(tag, attributes = {}, ...children) {
-  return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
-}
 /** Sets attributes. Leaves out `null` and `false`. Names that begin with `on` add event listeners. */
-export function setAttributes(element, attributes) {
+function setAttributes(element, attributes) {
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
     else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
@@ -46,13 +42,15 @@ export function setContent(element, ...children) {
 }
 
 /**
- * Fills a table. Each column is a title and a class, each row a list of cells. Narrow screens show rows as cards.
+ * Fills a table. Each column is a title and a class, each row a list of cells. Narrow screens show rows as cards, in which
+ * columns of the class `full` get a line of their own. A table without rows is hidden.
  * @param {HTMLElement} table
  * @param {string[][]} columns
  * @param {unknown[][]} rows
  * @param {(index: number) => Attributes} attributes
  */
 export function setTable(table, columns, rows, attributes = () => ({})) {
+  table.hidden = !rows.length;
   table.replaceChildren(
     el("tr", { class: "head" }, columns.map(([title, style]) =>
       title ? el("th", { scope: "col", class: style }, title) : el("td"))),
@@ -63,9 +61,15 @@ export function setTable(table, columns, rows, attributes = () => ({})) {
 }
 export const NUMBER = "right number";
 
-/** @param {number} share From 0 to 1. */
-export const bar = share => el("div", { class: "bar", title: `${Math.round(share * 100)} %` },
-  el("i", { class: share > .8 && "high", style: `width:${Math.min(share, 1) * 100}%` }));
+/** Shows the parts of a text that are between backticks as code. */
+export const withCode = text => String(text ?? "").split("`").map((part, index) => index % 2 ? el("code", {}, part) : part).filter(Boolean);
+
+/**
+ * @param {number} share From 0 to 1.
+ * @param {number} high A larger share has the color of a warning.
+ */
+export const bar = (share, high = .8) => el("div", { class: "bar", title: `${Math.round(share * 100)} %` },
+  el("i", { class: share > high && "high", style: `width:${Math.min(share, 1) * 100}%` }));
 
 export const pause = milliseconds => new Promise(resolve => setTimeout(resolve, milliseconds));
 

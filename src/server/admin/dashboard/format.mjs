@@ -3,10 +3,14 @@
 /** @param {number | null | undefined} n */
 export const number = n =>
   n == null ? "–" : n >= 100 || n < .05 || Number.isInteger(n) ? Math.round(n).toLocaleString("en") : n.toFixed(1);
+/** A number for an axis: `12K`. */
+export const shortNumber = n => n.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 });
+/** @param {number} share From 0 to 1. */
+export const percent = share => share > 0 && share < .001 ? "< 0.1 %" : `${+(share * 100).toFixed(share < .1 ? 1 : 0)} %`;
 /** @param {number | null | undefined} s */
 export const seconds = s => s == null ? "–" : s >= 100 ? duration(s) : s >= 1 ? `${+s.toPrecision(2)} s`
   : s >= 1e-3 ? `${+(s * 1e3).toPrecision(2)} ms` : `${Math.round(s * 1e6)} µs`;
-export const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 /** @param {number | null | undefined} n */
 export function bytes(n) {
   if (n == null) return "–";
@@ -24,6 +28,16 @@ export function duration(s) {
     ?? ["second", 1];
   const count = Math.max(0, Math.floor(s / length));
   return `${count} ${unit}${count === 1 ? "" : "s"}`;
+}
+/**
+ * The time of day in the browser's time zone: `17:03:07`.
+ * @param {number} time Seconds since 1970.
+ */
+export const clock = time => new Date(time * 1000).toLocaleTimeString("en-GB");
+/** Like `clock`, with the date unless it is that of `now`. */
+export function dayAndClock(time, now) {
+  const [day, today] = [time, now].map(time => new Date(time * 1000).toLocaleDateString("en-GB", { dateStyle: "medium" }));
+  return day === today ? clock(time) : `${day}, ${clock(time)}`;
 }
 /** @type {(count: number, word: string) => string} */
 export const plural = (count, word) => `${number(count)} ${word}${count === 1 ? "" : "s"}`;

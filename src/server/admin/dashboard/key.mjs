@@ -1,10 +1,11 @@
 // The right side of the tab Keys: one key with its value, old values, and what can be done with it.
 
-import { post, range, watchKeys } from "./api.mjs";
+import { escapeBytes } from "./address.mjs";
+import { api, post, range, serverTime, watchKeys } from "./api.mjs";
 import { ask } from "./dialog.mjs";
 import { $, el, findAll, pause, setContent } from "./dom.mjs";
 import { encode, raw, shownName } from "./encoding.mjs";
-import { bytes, leaseName } from "./format.mjs";
+import { bytes, dayAndClock, leaseName } from "./format.mjs";
 import { link } from "./navigation.mjs";
 import { loadTree, markSelected } from "./tree.mjs";
 import { VIEWS, bestView, isKubernetes, preview, render } from "./value.mjs";
@@ -64,7 +65,7 @@ export async function openKey(key, revision) {
 }
 
 function showMissing(key, earlier) {
-  const name = atob(key), table = el("table", { "aria-label": "Old values" }), error = el("p", { class: "error", role: "alert" });
+  const name = atob(key), table = el("table", { class: "lines", "aria-label": "Old values" }), error = el("p", { class: "error", role: "alert" });
   setContent($("detail"), el("p", { class: "title" }, shownName(name)),
     el("p", {}, earlier ? "The key was deleted." : "There is no such key."), error,
     earlier ? el("div", { class: "scroll" }, table)
@@ -110,7 +111,7 @@ function showValue(key, kv, note) {
       await write(key, kv.mod_revision, { request_delete_range: { key } });
       if (!$("find").value) loadTree().then(markSelected);
     }) }, "Delete…");
-  const lease = el("span"), revisions = el("table", { "aria-label": "Values by revision" });
+  const lease = el("span"), revisions = el("table", { class: "lines", "aria-label": "Values by revision" });
   if (kv.lease) post("/v3/lease/timetolive", { ID: kv.lease }).then(found => lease.replaceChildren(" · ",
     link("leases", { id: kv.lease }, `lease ${leaseName(kv.lease)}`), `, ${found.TTL ?? 0} of ${found.grantedTTL} s left`), () => {});
   setContent($("detail"), el("p", { class: "title" }, shownName(name)),
@@ -135,12 +136,32 @@ export async function write(key, revision, operation) {
 const put = (key, newest, value) => write(key, newest?.mod_revision ?? "0",
   { request_put: { key, value, ignore_lease: newest?.lease ? true : undefined } });
 
+const REVISIONS_MAX = 20;
+/** Ends the previous request for authors. A key can change faster than the server answers. */
+let blameRequest = new AbortController();
+
+/** Says when a change happened and who made it. Members remember this only for recent changes. */
+const describeAuthor = change => change?.time
+  ? [dayAndClock(Date.parse(change.time) / 1000, serverTime() / 1000), " by ", el("b", { title: `From ${change.from}` }, change.by)]
+  : el("span", { class: "soft" }, "time and author unknown");
+
 /**
- * Lists up to 20 values of a key, back to its creation or to the last compaction. `newest` is the current version, or
+ * Lists the newest values of a key, back to its creation or to the last compaction. `newest` is the current version, or
  * `null` if the key does not exist.
  */
 async function listRevisions(key, latestVersion, table, newest, show) {
-  for (let kv = latestVersion, count = 0; kv && count < 20; count++) {
+  // The list does not wait for the authors, because the server asks the other members for them.
+  blameRequest.abort();
+  const { signal } = blameRequest = new AbortController();
+  const blame = api(`/blame?key=${escapeBytes(atob(key))}&limit=${2 * REVISIONS_MAX}`, { signal }).then(({ changes }) => changes, () => []);
+  const author = revision => {
+    const cell = el("td", { class: "author number" });
+    blame.then(changes => setContent(cell, describeAuthor(changes.find(change => String(change.revision) === revision))));
+    return cell;
+  };
+  if (!newest) blame.then(([last]) => last?.change === "deleted" && table.prepend(el("tr", {},
+    el("td", { class: "number" }, last.revision), author(String(last.revision)), el("td", { class: "soft", colspan: 3 }, "deleted"))));
+  for (let kv = latestVersion, count = 0; kv && count < REVISIONS_MAX; count++) {
     const version = kv, { value = "", mod_revision } = kv;
     const putBack = () => ask(`Put back the value of revision ${mod_revision}?`,
       [preview(value), newest ? "The current value stays in the list until a compaction removes it." : "This creates the key again."],
@@ -148,7 +169,7 @@ async function listRevisions(key, latestVersion, table, newest, show) {
         await put(key, newest, value);
         if (!newest && !$("find").value) loadTree().then(markSelected);
       });
-    table.append(el("tr", {}, el("td", { class: "number" }, mod_revision), el("td", { class: "mono" }, preview(value)),
+    table.append(el("tr", {}, el("td", { class: "number" }, mod_revision), author(mod_revision), el("td", { class: "mono text" }, preview(value)),
       el("td", { class: "right soft number" }, bytes(raw(value).length)),
       el("td", { class: "right" }, el("span", { class: "row" },
         show && el("button", { class: "button", "aria-label": `Show revision ${mod_revision}`, onclick: () => show(version) }, "Show"),
@@ -157,7 +178,7 @@ async function listRevisions(key, latestVersion, table, newest, show) {
     try { kv = (await range({ key, revision: String(BigInt(mod_revision) - 1n) })).kvs?.[0]; }
     catch (e) {
       const text = e.message.includes("compacted") ? "A compaction has removed the older ones." : e.message;
-      table.append(el("tr", {}, el("td", { class: "soft", colspan: 4 }, text)));
+      table.append(el("tr", {}, el("td", { class: "soft", colspan: 5 }, text)));
       return;
     }
   }

@@ -1,34 +1,161 @@
-// Limits and budgets as the user enters them.
+// The tab Limits: what differs from the defaults, from `/limits`, and the limits of this member's gates and actors.
 
-import { UNITS } from "./format.mjs";
+import { api, serverTime } from "./api.mjs";
+import { ask } from "./dialog.mjs";
+import { $, NUMBER, bar, el, findAll, redraw, setContent, setTable, withCode } from "./dom.mjs";
+import { bytes, dayAndClock, duration, number } from "./format.mjs";
+import { actorTitle, state } from "./state.mjs";
 
-/**
- * Parses a limit as the dialog shows it: a whole number, or a size such as `64 MiB`.
- * @param {string} name
- * @param {string} label
- * @param {string} text
- */
-export function parseLimit(name, label, text) {
-  const [, count, unit = "B"] = text.trim().match(/^(\d+(?:\.\d+)?)\s*([KMGT]iB|B)?$/) ?? [];
-  const value = Number(count) * 1024 ** UNITS.indexOf(unit);
-  if (name === "bytes" ? Number.isNaN(value) : !/^\s*\d+\s*$/.test(text)) {
-    throw new Error(`${label}: enter ${name === "bytes" ? "a size, such as 64 MiB" : "a whole number"}`);
-  }
-  return Math.round(value);
+/** The settings of each kind, with their labels. */
+const SETTINGS = {
+  gate: { slots: "Requests in progress", bytes: "Size of the requests" },
+  actor: { capacity: "Messages in the inbox", bytes: "Size of the inbox", batch: "Messages at once" },
+  owner: { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" },
+  prefix: { keys: "Keys", bytes: "Size", requests_per_second: "Requests per second", bytes_per_second: "Size per second",
+    show: "Named in metrics and without a login" },
+};
+const BUDGET_TEXTS = {
+  owner: "An owner is a user, the name in a certificate, or an address. Its rates apply on each member.",
+  prefix: "The size includes old revisions until they are compacted. The rates apply on each member.",
+};
+const TRIAL = "10m";
+
+/** The limits that differ from their defaults. */
+let limits = [];
+
+export async function loadLimits() {
+  const { own } = state;
+  let note = "Log in to see which limits differ from their defaults, and to change them.";
+  try {
+    const report = own && (own.may_change || !own.needs_login) && await api("/limits", { signal: AbortSignal.timeout(5000) });
+    limits = report ? report.limits : [];
+    if (report?.ignores_stored) note = "This member was started with `--ignore-stored-limits`, so it does not use the stored limits.";
+    else if (report) note = limits.length ? "" : "All limits have their defaults.";
+  } catch (e) { note = `Cannot load the limits: ${e.message}`; }
+  if (own) await redraw(() => showChanged(note));
 }
-/**
- * Returns a limit as text that `parseLimit` reads as the same number.
- * @param {string} name
- * @param {number} value
- */
-export function shownLimit(name, value) {
-  let unit = 0;
-  while (name === "bytes" && value && value % 1024 === 0 && unit < 4) { value /= 1024; unit++; }
-  return name === "bytes" ? `${value} ${UNITS[unit]}` : String(value);
+
+const button = (label, name, onclick) => state.own.may_change
+  && el("button", { class: "button", "aria-label": `${label} ${name}`, onclick }, label);
+const scopeOf = ({ source, member }) => source === "cluster" ? "all members" : source === "file" ? "this member (file)" : member;
+
+function showChanged(note) {
+  setContent($("limit-note"), withCode(note));
+  setTable($("limit-table"), [["Limit"], ["Value", NUMBER], ["Default", `soft ${NUMBER}`], ["Applies to", "full"], ["Changed", "full"], ["", "right"]],
+    limits.map(limit => {
+      const { kind, name, setting, member, value, remaining_seconds: remaining } = limit, title = `${name} ${setting}`;
+      const set = (question, action, value) => () => ask(question, `${kind} ${title}, for ${scopeOf(limit)}`, [], action,
+        () => send({ kind, name, member, values: { [setting]: value } }));
+      const beforeTrial = limits.find(other => other.remaining_seconds == null
+        && ["kind", "name", "setting", "source", "member"].every(field => other[field] === limit[field]))?.value;
+      const isOverridden = !limit.is_in_force && !limit.error && (!member || member === state.own.member.name);
+      return [
+        [el("b", {}, name), ` ${setting}`, el("small", { class: "soft" }, `${kind}: ${SETTINGS[kind]?.[setting]?.toLowerCase() ?? setting}`)],
+        el("span", {}, el("b", {}, value), limit.used != null && el("small", { class: "soft" }, `${limit.used} used`)), limit.default,
+        el("span", {}, scopeOf(limit), remaining != null && [" ", el("span", { class: "pill warning" }, `${duration(remaining)} left`)],
+          isOverridden && el("small", { class: "soft" }, "not in force on this member"), limit.error && el("small", { class: "error" }, limit.error)),
+        limit.time && el("span", {}, dayAndClock(Date.parse(limit.time) / 1000, serverTime() / 1000), limit.by && el("small", { class: "soft" }, `by ${limit.by}`)),
+        limit.source !== "file" && el("span", { class: "row" },
+          remaining != null && button("Keep…", title, set(`Keep ${value}?`, "Keep", value)),
+          kind in BUDGET_TEXTS && button("Change…", title, () => changeBudget(kind, name, member)),
+          remaining != null && beforeTrial ? button("End…", title, set(`Go back to ${beforeTrial}?`, "End the trial", beforeTrial))
+            : button("Reset…", title, set("Remove this value?", "Remove", "default"))),
+      ];
+    }));
 }
 
+/** The limit of a gate or an actor on this member, as text. */
+const shown = (setting, value) => value == null || (setting === "batch" && !value) ? "no limit" : setting === "bytes" ? bytes(value) : number(value);
+
+export function showLimits() {
+  const { gates, actors, may_change } = state.own;
+  $("new-budget").hidden = !may_change;
+  const title = (name, item) => [el("b", {}, name), el("small", { class: "soft" }, withCode(item.protects))];
+  const use = (setting, used, { settings }) => settings[setting] != null
+    && el("span", {}, el("span", { class: "soft" }, `${shown(setting, used)} of `), shown(setting, settings[setting]));
+  const share = (used, limit) => limit ? used / limit : 0;
+  setTable($("gate-table"), [["Gate, and what it protects", "text"], ["Requests", `full ${NUMBER}`], ["Size", `full ${NUMBER}`], ["Used"], ["Waiting", NUMBER], ["", "right"]],
+    gates.map(gate => [title(gate.name, gate), use("slots", gate.slots_used, gate), use("bytes", gate.bytes_used, gate),
+      bar(Math.max(share(gate.slots_used, gate.settings.slots), share(gate.bytes_used, gate.settings.bytes))),
+      el("span", { class: gate.waiting > 0 && "warning" }, number(gate.waiting)), button("Change…", gate.name, () => changePart("gate", gate))]),
+    index => ({ "data-name": gates[index].name }));
+  const limited = actors.filter(({ settings }) => (settings.bytes ?? settings.batch) != null);
+  setTable($("inbox-table"), [["Actor, and what its limits protect", "text"], ["Messages", `full ${NUMBER}`], ["Size", `full ${NUMBER}`], ["Used"], ["At once", NUMBER], ["", "right"]],
+    limited.map(actor => [title(actorTitle(actor.name), actor), use("capacity", actor.messages, actor), use("bytes", actor.bytes, actor),
+      bar(Math.max(share(actor.messages, actor.settings.capacity), share(actor.bytes, actor.settings.bytes))),
+      shown("batch", actor.settings.batch), button("Change…", actorTitle(actor.name), () => changePart("actor", actor))]),
+    index => ({ "data-name": limited[index].name }));
+}
+
+/** Opens the dialog for a gate or an actor. */
+function changePart(kind, { name, settings, protects, too_low, too_high }) {
+  const texts = Object.entries({ Protects: protects, "Too low": too_low, "Too high": too_high })
+    .map(([label, text]) => text && [el("b", {}, `${label}: `), withCode(text)]);
+  const known = Object.keys(SETTINGS[kind]).filter(setting => settings[setting] != null);
+  // The name without its number stands for all peers or all watch hubs.
+  const [group] = kind === "actor" ? name.split("-") : [name];
+  return change(kind, group, `${kind === "gate" ? "Gate" : group === name ? "Actor" : "All actors"} ${group}`, texts.filter(Boolean),
+    Object.fromEntries(known.map(setting => [setting, shown(setting, settings[setting])])));
+}
+
+/** Opens the dialog for an owner or a prefix. Without `name`, the dialog asks for it. */
+export function changeBudget(kind, name, member = null) {
+  const defaults = Object.keys(SETTINGS[kind]).map(setting => [setting, setting === "weight" ? "100" : "no limit"]);
+  return change(kind, name, name == null ? "New budget" : `Budget of ${name}`, [BUDGET_TEXTS[kind]], Object.fromEntries(defaults), member);
+}
+$("limit-owner").onclick = () => changeBudget("owner");
+$("limit-prefix").onclick = () => changeBudget("prefix");
+
 /**
- * Returns the name under which `parseLimit` and `shownLimit` know a setting of a budget.
- * @param {string} setting
+ * The fields show the values that are stored for the chosen members. Emptying a field removes its value.
+ * @param {Record<string, string>} current For each setting, its value on this member, or the default of a budget.
+ * @param {string | null} firstMember
  */
-export const limitType = setting => setting.startsWith("bytes") ? "bytes" : "count";
+async function change(kind, name, title, texts, current, firstMember = null) {
+  await loadLimits();
+  const ofSetting = setting => limits.filter(limit => limit.kind === kind && limit.name === name && limit.setting === setting);
+  // A trial hides the value that comes back after it.
+  const stored = (setting, member) => ofSetting(setting).filter(limit => limit.source !== "file" && (limit.member ?? "") === member)
+    .sort((a, b) => (b.remaining_seconds ?? 0) - (a.remaining_seconds ?? 0))[0];
+  const fields = Object.keys(current).map(setting => {
+    if (setting === "show") return { name: setting, label: SETTINGS[kind][setting], value: "", options: [["", "no"], ["true", "yes"]] };
+    const [changed] = ofSetting(setting);
+    const hint = kind in BUDGET_TEXTS ? `empty: ${current[setting]}`
+      : `now ${current[setting]}${changed ? `, default ${changed.default}` : ""}`;
+    return { name: setting, label: SETTINGS[kind][setting], value: "", hint, placeholder: setting.startsWith("bytes") ? "such as 64 MiB" : "" };
+  });
+  const members = state.own.members.filter(member => member.name).map(({ name }) => [name, `only ${name}`]);
+  const submit = entered => {
+    if (!(name ?? entered.name)) throw new Error(`Enter the name of the ${kind}.`);
+    const values = Object.keys(current).flatMap(setting => {
+      const [text, before] = [entered[setting].trim(), stored(setting, entered.member)];
+      return text === (before?.value ?? "") ? [] : [[setting, text || "default"]];
+    });
+    if (!values.length) throw new Error("Enter a new value.");
+    return send({ kind, name: name ?? entered.name, values: Object.fromEntries(values), member: entered.member || null, for: entered.for || null });
+  };
+  ask(title, texts, [...name == null ? [{ name: "name", label: kind === "owner" ? "Owner" : "Prefix", value: "" }] : [],
+    { name: "member", label: "Applies to", value: firstMember ?? "", options: [["", "all members"], ...members] }, ...fields,
+    { name: "for", label: "Lasts", value: "", options: [["", "until changed"], [TRIAL, "10 minutes"]] },
+  ], "Apply", submit);
+  const input = name => /** @type {HTMLInputElement} */ (findAll($("dialog"), `[name=${name}]`)[0]);
+  /** @type {string | null} */
+  let shownMember = null;
+  const showStored = () => {
+    for (const setting of Object.keys(current)) {
+      const isEdited = shownMember !== null && input(setting).value !== (stored(setting, shownMember)?.value ?? "");
+      if (!isEdited) input(setting).value = stored(setting, input("member").value)?.value ?? "";
+    }
+    shownMember = input("member").value;
+  };
+  input("member").onchange = showStored;
+  showStored();
+}
+
+/** Sends a change. If it has not reached all members, another dialog says so. */
+async function send(change) {
+  const { members, notes } = await api("/limits", { method: "PATCH", body: JSON.stringify(change) });
+  const missed = members.filter(member => member.error).map(({ name, error }) => `${name} does not use the change: ${error}`);
+  await loadLimits();
+  if (missed.length || notes.length) ask("The limit is changed", [...missed, ...notes].map(withCode), [], "Close", null);
+}

@@ -102,7 +102,7 @@ export async function showLeases({ id }, count = LEASES_MAX) {
     const leases = await Promise.all(all.slice(0, count).map(({ ID }) => post("/v3/lease/timetolive", { ID, keys: true })));
     setContent($("leases-state"), id ? link("leases", {}, "Show all leases") : `${plural(all.length, "lease")}. `,
       all.length > count && el("button", { class: "button", onclick: () => showLeases({}, count + 200) }, "Show more"));
-    setTable($("lease-table"), [["Lease"], ["Time left", NUMBER], ["TTL", NUMBER], ["Keys"], ["", "right"]], leases.map(lease => {
+    setTable($("lease-table"), [["Lease"], ["Time left", NUMBER], ["TTL", NUMBER], ["Keys", "full"], ["", "right"]], leases.map(lease => {
       const keys = (lease.keys ?? []).map(atob), isExpired = lease.TTL === "-1";
       return [el("span", { class: "mono" }, leaseName(lease.ID)), isExpired ? "expired" : seconds(Number(lease.TTL ?? 0)),
         isExpired ? null : seconds(Number(lease.grantedTTL ?? 0)),
@@ -146,10 +146,10 @@ export async function showSpace({ below = "" }) {
     const prefix = atob(child.prefix_base64 ?? encode(child.prefix));
     const name = shownName(prefix.slice(below.length)) || shownName(prefix);
     return [child.is_key ? link("keys", { key: prefix }, name, { class: "mono" }) : link("space", { below: prefix }, name, { class: "mono" }),
-      bar(child.bytes / (found.bytes || 1)), bytes(child.bytes), number(child.keys), growth(child.growth_bytes_per_hour),
+      bar(child.bytes / (found.bytes || 1), Infinity), bytes(child.bytes), number(child.keys), growth(child.growth_bytes_per_hour),
       !child.is_key && link("keys", { below: prefix }, "Keys", { "aria-label": `Show the keys below ${name}` })];
   });
   if (found.others?.count) rows.push([el("span", { class: "soft" }, `${number(found.others.count)} others`),
-    bar(found.others.bytes / (found.bytes || 1)), bytes(found.others.bytes), number(found.others.keys), null, null]);
-  setTable($("space-table"), [["Name"], ["Share", "wide"], ["Size", NUMBER], ["Keys", `${NUMBER} wide`], ["Growth per hour", NUMBER], ["", "right"]], rows);
+    bar(found.others.bytes / (found.bytes || 1), Infinity), bytes(found.others.bytes), number(found.others.keys), null, null]);
+  setTable($("space-table"), [["Name"], ["Share"], ["Size", NUMBER], ["Keys", NUMBER], ["Growth/h", NUMBER], ["", "right"]], rows);
 }

@@ -2,27 +2,36 @@
 
 import { address } from "./address.mjs";
 import { api, post, setLogin, storage, token } from "./api.mjs";
+import { showAdvice, showBanner, showNoAnswer } from "./banner.mjs";
 import { ask } from "./dialog.mjs";
-import { $, el, findAll, pause, redraw } from "./dom.mjs";
-import { charts, loadHistory } from "./history.mjs";
+import { $, findAll, pause, redraw } from "./dom.mjs";
+import { showHistory } from "./history.mjs";
+import { showInternals } from "./internals.mjs";
 import { forgetSearch, showKeys } from "./keys.mjs";
+import { loadLimits, showLimits } from "./limits.mjs";
 import { showChanges, showLeases, showSpace } from "./lists.mjs";
+import { showLoad } from "./load.mjs";
 import { currentAddress } from "./navigation.mjs";
-import { announce, latest, showCluster, showOverview } from "./overview.mjs";
+import { showOverview } from "./overview.mjs";
+import { state } from "./state.mjs";
 
-const TABS = { overview: () => { loadHistory(); showCluster(); }, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace };
+/** For each tab, the function that shows an address. `refresh` fills the tabs that have none. */
+const TABS = {
+  overview: showHistory, load: null, limits: null, internals: null, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace,
+};
 /** The last address of each tab, so that a click on the tab shows the same as before. */
 const lastAddress = {};
 
 function showAddress() {
-  const { tab, values } = currentAddress(), current = tab in TABS ? tab : "overview";
+  const { tab, values } = currentAddress(), current = Object.hasOwn(TABS, tab) ? tab : "overview";
   for (const other of Object.keys(TABS)) {
     $(other).hidden = other !== current;
     $(`tab-${other}`).setAttribute("aria-selected", String(other === current));
     $(`tab-${other}`).tabIndex = other === current ? 0 : -1;
   }
   lastAddress[current] = location.hash || address(current);
-  TABS[current](values);
+  TABS[current]?.(values);
+  if (answers) showState();
   refresh();
 }
 addEventListener("hashchange", showAddress);
@@ -38,20 +47,12 @@ findAll(document, "[role=tablist]")[0].onkeydown = event => {
   next.focus(); next.click();
 };
 
-/** Whether the server has `/du`, or `null` if this is not known yet. */
-let hasSpace = null;
 /** Shows the tabs and buttons that the server and the user's permissions allow. */
 function showAccess({ shows_keys, needs_login, may_change }) {
-  for (const tab of ["keys", "changes", "leases"]) $(`tab-${tab}`).hidden = !shows_keys;
-  $("tab-space").hidden = !shows_keys || !hasSpace;
+  for (const tab of ["keys", "changes", "leases", "space"]) $(`tab-${tab}`).hidden = !shows_keys;
   $("login").hidden = !needs_login || may_change || token !== null;
   $("logout").hidden = !needs_login || token === null;
   $("logout").textContent = `Log out ${storage.user ?? ""}`;
-  if (shows_keys && hasSpace === null) {
-    hasSpace = false;
-    // No key begins with these bytes, so this is cheap.
-    api("/du?prefix=%FF%FF%FF").then(() => true, e => e.status !== 404).then(found => { hasSpace = found; showAccess(latest); });
-  }
 }
 function logIn() {
   ask("Log in", "Changes and keys need a user.",
@@ -61,25 +62,52 @@ function logIn() {
 $("login").onclick = $("login-again").onclick = logIn;
 $("logout").onclick = () => { setLogin(null); location.reload(); };
 
+/** The views that show `state`. */
+const VIEWS = { overview: showOverview, load: showLoad, limits: showLimits, internals: showInternals };
+function showState() {
+  const { own } = state, name = own.member.name || own.member.id, { role } = own.members.find(member => member.is_self) ?? {};
+  const title = `${name}, ${!role ? "starting" : own.members.some(member => member.role === "leader") ? role : "no leader"}`;
+  document.title = `actd: ${title}`;
+  $("who").textContent = title;
+  showAccess(own); showBanner(); showAdvice();
+  for (const [tab, show] of Object.entries(VIEWS)) if (!$(tab).hidden) show();
+}
+const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
+const problemIds = own => own?.problems.map(problem => problem.id).join();
+
+/** Whether the last request for `/actors` has succeeded. */
+let answers = false;
 async function refresh() {
+  const before = state.own;
   try {
-    const all = await api("/actors", { signal: AbortSignal.timeout(5000) });
-    await redraw(() => { showAccess(all); showOverview(all); });
+    state.own = await api("/actors", { signal: AbortSignal.timeout(3000) });
   } catch (e) {
-    $("status").className = "card status critical";
-    $("status").replaceChildren(el("div", {}, `No answer from the server: ${e.message}`));
-    announce("error", "No answer from the server");
+    answers = false;
+    return redraw(() => showNoAnswer(e));
   }
+  answers = true;
+  state.own.members.sort(byName);
+  if (!$("limits").hidden) loadLimits();
+  if (before && problemIds(before) !== problemIds(state.own) && !$("overview").hidden) showHistory();
+  await redraw(showState);
 }
-/** Calls `update` again and again while the tab Overview is visible. */
-async function repeat(update, interval) {
+/** This is separate from `refresh`, because the server waits a second for a member that does not answer. */
+async function refreshMembers() {
+  const answer = await api("/cluster", { signal: AbortSignal.timeout(5000) }).catch(() => null);
+  if (!answer) return;
+  state.members = answer.members.sort(byName);
+  await redraw(() => answers && showState());
+}
+/** Calls `update` again and again while the page is visible. */
+async function repeat(update, milliseconds) {
   for (;;) {
-    await pause(interval());
-    if (!document.hidden && !$("overview").hidden) await update();
+    await pause(milliseconds);
+    if (!document.hidden) await update().catch(reportError);
   }
 }
-repeat(refresh, () => 1000);
-repeat(showCluster, () => 3000);
-repeat(loadHistory, () => Math.min(60, charts.data?.interval_seconds ?? 5) * 1000);
-document.addEventListener("visibilitychange", () => document.hidden || refresh());
+repeat(refresh, 1000);
+repeat(refreshMembers, 1000);
+repeat(async () => $("overview").hidden || showHistory(), 5000);
+document.addEventListener("visibilitychange", () => document.hidden || (refresh(), refreshMembers()));
 showAddress();
+refreshMembers();

@@ -1,4 +1,4 @@
-// Calculations on the points of `/history`.
+// Calculations on the points of `/history` and on incidents. Times are in seconds since 1970.
 
 /**
  * A response of `/history`. All arrays have one element for each point. `null` is a gap in the data.
@@ -7,32 +7,60 @@
  * @property {number} interval_seconds
  * @property {Record<string, (number | null)[]>} series
  * @property {(string | null)[]} bottleneck
- * @property {(string | null)[]} leader
  */
+/** @typedef {{ from: number, to: number }} Span */
+
+export const HOUR = 3600, DAY = 86400;
+/** The lengths that the buttons offer. */
+export const PERIODS = { "5 min": 300, "15 min": 900, "1 h": HOUR, "6 h": 6 * HOUR, "24 h": DAY };
+const SPAN_MIN = 60;
 
 /**
- * Returns the first of the highest values between two indexes, including both.
- * @type {(values: (number | null)[], points: number[]) => { value: number, index: number } | null}
- */
-export const highest = (values, [from, to]) => values.slice(from, to + 1).reduce((best, value, index) =>
-  value != null && (best === null || value > best.value) ? { value, index: from + index } : best,
-/** @type {{ value: number, index: number } | null} */ (null));
-
-/**
- * Returns how long requests waited for each actor, the longest time first, and the changes of the leader.
+ * The middle of the period of each point.
  * @param {History} data
- * @param {number[]} points The first and the last index.
  */
-export function summarize(data, [from, to]) {
-  const waits = new Map(), leaders = [];
-  for (let index = from; index <= to; index++) {
-    const part = data.bottleneck[index], leader = data.leader[index];
-    if (part) waits.set(part, (waits.get(part) ?? 0) + data.interval_seconds);
-    // The leader before the first selected point counts, too. A gap in the data is no change.
-    const before = leaders.at(-1)?.name ?? data.leader.slice(0, index).findLast(name => name != null);
-    if (leader != null && leader !== before) leaders.push({ name: leader, before, index });
+export const timesOf = data => data.bottleneck.map((_, index) => data.start + (index + .5) * data.interval_seconds);
+
+/**
+ * Returns the time that an address asks for: `from` and `to`, or the `last` seconds. The default is an hour, or less if the
+ * data begins later, at `first`.
+ * @param {{ from?: string, to?: string, last?: string }} values
+ * @returns {Span & { last?: number }}
+ */
+export function spanOf(values, now, first) {
+  const [from, to] = [Number(values.from), Number(values.to)];
+  if (from > 0 && from < to && to < now + DAY) return { from, to };
+  const fitting = Object.values(PERIODS).find(length => length >= Math.min(now - first, HOUR)) ?? HOUR;
+  const last = Number(values.last) > 0 ? Math.min(Number(values.last), DAY) : fitting;
+  return { from: now - last, to: now, last };
+}
+
+/**
+ * Makes a span `factor` times as long and moves it by `shift` times its length. It stays within the last day.
+ * @param {Span} span
+ * @returns {Span}
+ */
+export function zoom({ from, to }, factor, shift, now) {
+  const length = Math.round(Math.max(SPAN_MIN, Math.min((to - from) * factor, DAY)));
+  const end = Math.round(Math.max(now - DAY + length, Math.min((from + to + length) / 2 + shift * length, now)));
+  return { from: end - length, to: end };
+}
+
+/** @returns {Span} */
+export const spanOfIncident = ({ start_ms, end_ms }, now) => ({ from: start_ms / 1000, to: end_ms == null ? now : end_ms / 1000 });
+/** @type {(a: Span, b: Span) => boolean} */
+export const overlaps = (a, b) => a.from <= b.to && b.from <= a.to;
+
+/**
+ * Returns how long requests waited for each actor, the longest time first.
+ * @param {History} data
+ * @param {Span} span
+ */
+export function waits(data, { from, to }) {
+  const found = new Map();
+  for (const [index, time] of timesOf(data).entries()) {
+    const actor = data.bottleneck[index];
+    if (actor && from <= time && time <= to) found.set(actor, (found.get(actor) ?? 0) + data.interval_seconds);
   }
-  const changes = leaders.filter(({ before }) => before != null);
-  const longest = [...waits].sort((a, b) => b[1] - a[1]);
-  return { longest, changes };
+  return [...found].sort((a, b) => b[1] - a[1]);
 }

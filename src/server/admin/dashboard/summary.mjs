@@ -1,0 +1,124 @@
+// Decides what the page says about the cluster. `own` and `members` are those of `state.mjs`.
+
+import { bytes, number, percent, plural, seconds } from "./format.mjs";
+
+/** @typedef {"" | "warning" | "critical"} Severity */
+
+/** Requests that wait or take longer than this many seconds are slow. */
+const SLOW = .1;
+
+const sum = (items, field) => items.reduce((total, item) => total + (item[field] ?? 0), 0);
+/** Returns the item with the highest value in this field, if any has one. */
+const withHighest = (items, field) => items.filter(item => item[field] != null).sort((a, b) => b[field] - a[field])[0];
+const isVoter = member => !["learner", "standby"].includes(member.role);
+const nameOf = member => member.name || member.id;
+const leaderOf = members => members.find(member => member.answers && member.role === "leader");
+
+export const isSlow = bottleneck => Boolean(bottleneck) && (bottleneck.seconds ?? Infinity) > SLOW;
+
+/**
+ * Returns the first line of the banner for a member that reports no problem. The server reports a problem only when it has
+ * lasted for a while, so the page checks the facts before it calls the cluster healthy.
+ * @returns {{ severity: Severity, text: string }}
+ */
+export function headline(own, members) {
+  const warning = text => ({ severity: /** @type {Severity} */ ("warning"), text });
+  if (!own.members.some(member => member.role === "leader")) return warning("This member knows no leader.");
+  const isSilent = ({ id }) => members.some(member => member.id === id && !member.answers);
+  const missing = own.members.filter(member => !member.connected || isSilent(member));
+  if (missing.length) return warning(`No answer from ${missing.map(nameOf).join(", ")}.`);
+  const stopped = own.actors.find(actor => actor.settings.state !== "running");
+  if (stopped) return warning(`The actor ${stopped.name} is ${stopped.settings.state}.`);
+  for (const severity of /** @type {Severity[]} */ (["critical", "warning"])) {
+    for (const member of members.filter(member => !member.is_self)) {
+      const problem = member.problems.find(problem => problem.severity === severity);
+      if (problem) return { severity, text: `${nameOf(member)}: ${problem.text}` };
+    }
+  }
+  const { share } = failures(members);
+  if (share >= .01) return warning(`${percent(share)} of the requests fail.`);
+  for (const kind of ["write", "read"]) {
+    const slowest = withHighest(members, `${kind}_p99_seconds`), time = slowest?.[`${kind}_p99_seconds`];
+    if (time > SLOW) return warning(`Some ${kind}s through ${nameOf(slowest)} are slow: their p99 is ${seconds(time)}.`);
+  }
+  const isIdle = !own.bottleneck && !own.member.requests_per_second && !sum(members, "requests_per_second");
+  return { severity: "", text: isIdle ? "No problems. There are no requests at the moment." : "No problems. Requests are fast." };
+}
+
+/** Requests count when they begin and failures when they end, so there can be more failures than requests. */
+function failures(members) {
+  const rate = sum(members, "failed_per_second");
+  return { rate, share: rate && Math.min(1, rate / sum(members, "requests_per_second")) };
+}
+
+/** A member leads or follows only while it answers and there is a leader. */
+export function roleOf(member, members) {
+  return !isVoter(member) || (member.answers && leaderOf(members)) ? member.role : "voter";
+}
+
+/** @returns {{ name: string, title: string, value: string, note: string, severity: Severity, share?: number }[]} */
+export function tiles(own, members) {
+  /** @type {(value: number, warning: number, critical: number) => Severity} */
+  const judge = (value, warning, critical) => value >= critical ? "critical" : value >= warning ? "warning" : "";
+  const answering = members.filter(member => member.answers), leader = leaderOf(members);
+  const hasQuorum = 2 * answering.filter(isVoter).length > members.filter(isVoter).length;
+  const failed = failures(members), [busiest] = mergeLoad(members, "owners", "name");
+  const requests = sum(members, "requests_per_second");
+  const time = (kind, title) => {
+    const slowest = withHighest(members, `${kind}_p99_seconds`), value = slowest?.[`${kind}_p99_seconds`];
+    const note = !slowest ? `no ${kind}s answered` : members.length > 1 ? `slowest: ${nameOf(slowest)}` : "";
+    return { name: kind, title, value: seconds(value), note, severity: value > SLOW ? judge(value, SLOW, 1) : "" };
+  };
+  const limited = members.filter(member => member.quota_bytes);
+  const fullest = withHighest(limited.map(member => ({ ...member, share: member.store_bytes / member.quota_bytes })), "share");
+  const isFull = own.problems.some(problem => problem.id === "store_full");
+  return [
+    {
+      name: "members", title: "Members up", value: `${answering.length} of ${members.length}`,
+      note: !hasQuorum ? "no quorum" : leader ? `${nameOf(leader)} leads` : "no leader",
+      severity: !hasQuorum || !leader ? "critical" : answering.length < members.length ? "warning" : "",
+    },
+    {
+      name: "requests", title: "Requests/s", value: number(requests), severity: "",
+      note: requests && busiest ? `most load: ${busiest.name}` : "",
+    },
+    {
+      name: "errors", title: "Errors/s", value: number(failed.rate), severity: judge(failed.share, .01, .05),
+      note: failed.rate ? `${percent(failed.share)} of the requests` : "",
+    },
+    time("write", "Write time, p99"),
+    time("read", "Read time, p99"),
+    fullest ? {
+      name: "quota", title: "Quota used", value: percent(fullest.share), share: fullest.share,
+      note: `${bytes(fullest.store_bytes)} of ${bytes(fullest.quota_bytes)}`,
+      severity: isFull ? "critical" : judge(fullest.share, .8, .95),
+    } : {
+      name: "quota", title: "Data", value: bytes(own.member.store_bytes), severity: "",
+      note: `${plural(own.member.keys, "key")}, no quota`,
+    },
+  ];
+}
+
+/** All members have the same keys, so these fields of a prefix are not added up. */
+const REPLICATED = ["keys", "bytes"];
+
+/**
+ * Adds up the owners or prefixes of all members, the most expensive first. `members` of a row names those with its load.
+ * @param {any[]} members
+ * @param {"owners" | "prefixes"} list
+ * @param {string} key The field that identifies a row.
+ */
+export function mergeLoad(members, list, key) {
+  const rows = new Map();
+  for (const member of members) {
+    for (const item of member[list] ?? []) {
+      const row = rows.get(item[key]) ?? { [key]: item[key], cost: 0, members: [] };
+      for (const [field, value] of Object.entries(item).filter(([, value]) => typeof value === "number")) {
+        row[field] = REPLICATED.includes(field) ? Math.max(row[field] ?? 0, value) : (row[field] ?? 0) + value;
+      }
+      if (item.cost > 0 || item.watchers > 0) row.members.push(nameOf(member));
+      rows.set(item[key], row);
+    }
+  }
+  return [...rows.values()].sort((a, b) => b.cost - a.cost || (b.bytes ?? 0) - (a.bytes ?? 0));
+}

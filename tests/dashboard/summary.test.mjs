@@ -1,0 +1,67 @@
+// Tests what the dashboard says about the cluster.
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import { headline, mergeLoad, roleOf, tiles } from "../../src/server/admin/dashboard/summary.mjs";
+
+/** Returns the answers of `/actors` and `/cluster` for a healthy cluster of a, b and c, after `change` has changed them. */
+function cluster(change = () => {}) {
+  const members = ["a", "b", "c"].map((name, index) => ({
+    id: name, name, role: index ? "follower" : "leader", is_self: !index, answers: true, connected: true, problems: [],
+    requests_per_second: 100, failed_per_second: 0, write_p99_seconds: .005, store_bytes: 512, quota_bytes: 1024,
+  }));
+  const own = { member: {}, members, problems: [], actors: [{ name: "wal", settings: { state: "running" } }] };
+  change(...members, own);
+  return [own, members];
+}
+const tile = (name, change) => {
+  const { value, note, severity } = tiles(...cluster(change)).find(tile => tile.name === name);
+  return [value, note, severity];
+};
+
+test("requests are fast only if nothing speaks against it", () => {
+  const cases = {
+    "No problems. Requests are fast.": () => {},
+    "No problems. There are no requests at the moment.": (a, b, c) => [a, b, c].forEach(one => { one.requests_per_second = 0; }),
+    "This member knows no leader.": a => { a.role = "follower"; },
+    "No answer from b, c.": (_, b, c) => { b.connected = c.answers = false; },
+    "The actor wal is paused.": (_a, _b, _c, own) => { own.actors[0].settings.state = "paused"; },
+    "c: The disk does not respond": (_a, _b, c) => c.problems.push({ severity: "critical", text: "The disk does not respond" }),
+    "10 % of the requests fail.": (_, b) => { b.failed_per_second = 30; },
+    "Some writes through b are slow: their p99 is 2 s.": (_, b) => { b.write_p99_seconds = 2; },
+  };
+  for (const [expected, change] of Object.entries(cases)) {
+    const { text, severity } = headline(...cluster(change));
+    assert.deepEqual([text, severity === ""], [expected, expected.startsWith("No problems")]);
+  }
+});
+
+test("only members that answer lead or follow", () => {
+  const roles = change => cluster(change)[1].map((member, _, members) => roleOf(member, members));
+  assert.deepEqual(roles((_, b) => { b.answers = false; }), ["leader", "voter", "follower"]);
+  assert.deepEqual(roles((a, _, c) => { a.answers = false; c.role = "standby"; }), ["voter", "voter", "standby"]);
+});
+
+test("the tile of the members counts only voters for the quorum", () => {
+  assert.deepEqual(tile("members"), ["3 of 3", "a leads", ""]);
+  assert.deepEqual(tile("members", (_, b) => { b.answers = false; }), ["2 of 3", "a leads", "warning"]);
+  assert.deepEqual(tile("members", (_, b, c) => { b.answers = false; c.role = "learner"; }), ["2 of 3", "no quorum", "critical"]);
+});
+
+test("tiles show the worst member, and react", () => {
+  assert.deepEqual(tile("errors"), ["0", "", ""]);
+  assert.deepEqual(tile("errors", (_, b) => { b.failed_per_second = 600; }), ["600", "100 % of the requests", "critical"]);
+  assert.deepEqual(tile("write", (_, b) => { b.write_p99_seconds = .2; }), ["200 ms", "slowest: b", "warning"]);
+  assert.deepEqual(tile("read"), ["–", "no reads answered", ""]);
+  assert.deepEqual(tile("quota"), ["50 %", "512 B of 1 KiB", ""]);
+  assert.deepEqual(tile("quota", (_, b) => { b.quota_bytes = 600; }), ["85 %", "512 B of 600 B", "warning"]);
+});
+
+test("rates are added up over the members, and sizes are not", () => {
+  const [, members] = cluster((a, b) => {
+    a.prefixes = [{ prefix: "/one/", cost: 3, bytes: 1 }, { prefix: "/spread/", cost: 2, bytes: 7 }];
+    b.prefixes = [{ prefix: "/spread/", cost: 2, bytes: 7 }, { prefix: "/one/", cost: 0, bytes: 1 }];
+  });
+  assert.deepEqual(mergeLoad(members, "prefixes", "prefix"),
+    [{ prefix: "/spread/", cost: 4, bytes: 7, members: ["a", "b"] }, { prefix: "/one/", cost: 3, bytes: 1, members: ["a"] }]);
+});
