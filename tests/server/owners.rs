@@ -265,5 +265,7 @@ fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
         };
         assert!(text.contains("127.0.0.2 lists ") && text.contains(" keys a second, mostly below /pods/"), "{text}");
         assert!(text.contains("127.0.0.1 has 10000 watchers, mostly below /locks/"), "{text}");
+        let watchers = r#"actd_prefix_watchers{prefix="/locks/"}"#;
+        eventually("the watchers of the prefix", || server.metric(watchers) == Some(10_000.0));
     });
 }

@@ -242,7 +242,7 @@ impl Prober {
     async fn ask_without_timeout(&self, endpoint: &str) -> Result<Answer, String> {
         let target = self.target_for(endpoint);
         let page = (Method::GET, "/cluster");
-        match request(Some(TIMEOUT), &target, None, page, String::new()).await {
+        match request(None, &target, None, page, String::new()).await {
             Ok(body) => {
                 let status: ClusterStatus =
                     serde_json::from_slice(&body).map_err(|e| format!("invalid answer: {e}"))?;
@@ -261,8 +261,9 @@ impl Prober {
     /// Checks the client port of a member: whether it answers, its clock, and its version.
     async fn check_port(&self, endpoint: &str) -> Result<(Option<f64>, Versions), String> {
         let page = (Method::GET, "/version");
-        let response =
-            request_full_response(Some(TIMEOUT), &self.target_for(endpoint), None, page, String::new()).await;
+        let target = self.target_for(endpoint);
+        let response = tokio::time::timeout(TIMEOUT, request_full_response(None, &target, None, page, String::new()));
+        let response = response.await.map_err(|_| format!("{endpoint}: no answer within {TIMEOUT:?}"))?;
         let response = match response.map_err(|exit| exit.text.replace("/version: ", ": ")) {
             Ok(response) => response,
             Err(error) => return Err(admin::explain(&self.call, &self.target, endpoint, error).await),

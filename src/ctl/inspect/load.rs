@@ -57,9 +57,10 @@ pub(super) struct ClusterLoad {
 
 impl ClusterLoad {
     pub(super) fn of<'a>(members: impl IntoIterator<Item = MemberShare<'a>>) -> Self {
-        let (mut load, mut cost) = (Self::default(), 0.0);
+        let (mut load, mut cost, mut prefix_cost) = (Self::default(), 0.0, 0.0);
         for member in members {
             cost += member.cost;
+            prefix_cost += cost_of_all_keys(member.prefixes).unwrap_or(member.cost);
             for new in member.owners {
                 add(&mut load.owners, member.name, new, |known| known.name == new.name, OwnerLoad::add);
             }
@@ -68,8 +69,7 @@ impl ClusterLoad {
             }
         }
         rank(&mut load.owners, |owner| owner.cost, cost);
-        // Listed prefixes can overlap others, so the sum of all prefixes is no base for a share.
-        rank(&mut load.prefixes, |prefix| prefix.cost, cost);
+        rank(&mut load.prefixes, |prefix| prefix.cost, prefix_cost);
         load
     }
 
@@ -125,6 +125,15 @@ impl ClusterLoad {
         };
         self.prefixes.iter().map(row).collect()
     }
+}
+
+/// Returns the cost of all keys, unless the member has hidden some prefixes. The cost of all owners is only a substitute for
+/// it, because that includes time in the applier.
+fn cost_of_all_keys(prefixes: &[PrefixLoad]) -> Option<f64> {
+    let contains = |outer: &str, inner: &str| inner != outer && inner.starts_with(outer);
+    let outermost =
+        prefixes.iter().filter(|inner| !prefixes.iter().any(|outer| contains(&outer.prefix, &inner.prefix)));
+    prefixes.iter().any(|load| load.prefix == OTHER_KEYS).then(|| outermost.map(|load| load.cost).sum())
 }
 
 fn add<T: Clone>(sums: &mut Vec<Sum<T>>, member: &str, new: &T, is_same: impl Fn(&T) -> bool, add: fn(&mut T, &T)) {
@@ -196,6 +205,19 @@ mod tests {
         assert_eq!(load_of(&[(0.001, &[("x", 0.0009), ("y", 0.0001)])]).dominant_owner(), None);
         assert_eq!(load_of(&[(0.5, &[("x", 0.5)]), (0.5, &[("x", 0.5)])]).dominant_owner(), None);
         assert_eq!(load_of(&[(1.0, &[("x", 0.1), ("y", 0.001)])]).dominant_owner(), None);
+    }
+
+    #[test]
+    fn the_share_of_a_prefix_counts_each_request_once() {
+        let shares = |costs: &[(&str, f64)]| {
+            let load =
+                |(name, cost): &(&str, f64)| PrefixLoad { prefix: (*name).into(), cost: *cost, ..Default::default() };
+            let prefixes: Vec<_> = costs.iter().map(load).collect();
+            let load = ClusterLoad::of([MemberShare { name: "a", cost: 8.0, owners: &[], prefixes: &prefixes }]);
+            load.prefixes.iter().map(|sum| sum.share).collect::<Vec<_>>()
+        };
+        assert_eq!(shares(&[("/a/", 3.0), ("/a/b/", 2.0), (OTHER_KEYS, 1.0)]), [0.75, 0.5, 0.25]);
+        assert_eq!(shares(&[("/a/b/", 2.0)]), [0.25], "the other prefixes are hidden");
     }
 
     #[test]
