@@ -30,6 +30,11 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "",
         "Rates, latencies, sizes and bottlenecks of this member in the last `hour` or `day`.",
     ),
+    (
+        "GET /incidents?since=1h",
+        "Story",
+        "The [incidents](incidents.md) of all members. Under authentication, only root sees prefixes. `public=true` omits them.",
+    ),
     ("GET /actors", "LoadReport", "The load of this member."),
     ("GET /actors/wal", "ActorLoad", "One actor, with its times by type of message."),
     (

@@ -43,9 +43,12 @@ pub(crate) async fn fetch(
     period: Option<Duration>,
 ) -> Result<Story, String> {
     let mut client = None;
-    if period.is_some() && !endpoints.is_empty() {
+    if period.is_some() && !endpoints.is_empty() && (target.user.is_some() || !call.flags.auth_jwt_token.is_empty()) {
         let login = call.client_of(Target { endpoints: endpoints.to_vec(), ..target.clone() });
-        client = tokio::time::timeout(TIMEOUT, login).await.ok().and_then(Result::ok);
+        match tokio::time::timeout(TIMEOUT, login).await.unwrap_or_else(|_| Err(Exit::failed("timeout"))) {
+            Ok(logged_in) => client = Some(logged_in),
+            Err(exit) => eprintln!("Cannot log in, so the incidents name no prefixes and users: {}", exit.text),
+        }
     }
     let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
     let ask = async |endpoint: &String| {
@@ -105,7 +108,7 @@ pub(crate) fn tell(story: &Story) -> String {
             let _ = writeln!(text, "The records of {name} begin at {}.", format_time(time));
         }
         if let Some(time) = dropped_until_ms.filter(|time| *time > story.since_ms) {
-            let _ = writeln!(text, "{name} has dropped some of its most frequent records up to {}.", format_time(time));
+            let _ = writeln!(text, "{name} has dropped or lost some of its records up to {}.", format_time(time));
         }
     }
     text

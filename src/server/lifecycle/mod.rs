@@ -242,7 +242,10 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         // never finish.
         end = membership.end() => match end {
             End::Removed => bail!(after_removal(config, &node, &transport).await?),
-            End::Restart => bail!(end),
+            End::Restart => {
+                monitor.stop(&node, Instant::now() + STOP_TIMEOUT).await;
+                bail!(end)
+            }
         },
     }
     if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {

@@ -136,10 +136,13 @@ impl Log {
     /// Returns what can be read from a file, and whether this is all of it.
     pub(crate) fn decode(file: &[u8]) -> (Self, bool) {
         let (header, rest) = file.split_at(file.len().min(HEADER_LEN));
-        let header = decode_line(header).filter(Header::is_valid).unwrap_or_default();
+        let mut header = decode_line(header).filter(Header::is_valid).unwrap_or_default();
         let lines = || rest.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let records: Vec<Record> = lines().filter_map(decode_line).take(RECORDS_MAX).collect();
         let is_complete = header.is_valid() && records.len() == lines().count();
+        if !is_complete && header.is_valid() {
+            header.dropped_until_ms = Some(header.alive_ms);
+        }
         (Self { header, records }, is_complete)
     }
 }

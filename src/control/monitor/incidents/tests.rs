@@ -321,6 +321,7 @@ fn a_damaged_file_loses_only_the_damaged_line() {
         let (log, is_complete) = Log::decode(&damaged);
         // Without its line feed, a line takes the next one with it.
         assert!(!is_complete && log.records.len() >= if content[position] == b'\n' { 1 } else { 2 }, "{position}");
+        assert_eq!(log.header.dropped_until_ms.is_some(), log.header.is_valid(), "the story must mention the loss");
         let (log, _) = Log::decode(&content[..position]);
         let first = Recorder::new(log, 1, "m1", START_MS).log().records.last().unwrap().id.clone();
         assert_eq!(first, if content[..position].contains(&b'}') { "crashed" } else { "started" });
