@@ -171,24 +171,28 @@ impl Admin {
         parse_json(&body)
     }
 
-    /// Asks all members. Fails only if none of them answers.
-    pub(crate) async fn get_from_all<T: DeserializeOwned>(&self, path: &str) -> Result<Answers<T>, Exit> {
+    /// Returns the name of each member with its answer or the reason why there is none, in the order of the names.
+    pub(crate) async fn get_bodies_from_all(&self, path: &str) -> Vec<(String, Result<Bytes, String>)> {
         // A login needs a quorum, but operators need these answers most when there is none.
         let (client, endpoints) = tokio::join!(self.log_in(), self.find_members());
         let client = client.ok();
         let ask = async |(member, endpoint): (&MemberConnection, Result<String, String>)| {
             let answer = async {
                 let (timeout, page) = (self.call.timeout(), (Method::GET, path));
-                let body = send(timeout, &self.target, &endpoint?, client, page, String::new()).await;
-                body.and_then(|body| parse_json::<T>(&body)).map_err(|exit| exit.text)
+                send(timeout, &self.target, &endpoint?, client, page, String::new()).await.map_err(|exit| exit.text)
             };
             (name_of(member), answer.await)
         };
         let mut results = join_all(self.report.members.iter().zip(endpoints).map(ask)).await;
         results.sort_by(|a, b| a.0.cmp(&b.0));
+        results
+    }
+
+    /// Asks all members. Fails only if none of them answers.
+    pub(crate) async fn get_from_all<T: DeserializeOwned>(&self, path: &str) -> Result<Answers<T>, Exit> {
         let mut answers = Answers { members: Vec::new(), missing: Vec::new() };
-        for (name, result) in results {
-            match result {
+        for (name, result) in self.get_bodies_from_all(path).await {
+            match result.and_then(|body| parse_json::<T>(&body).map_err(|exit| exit.text)) {
                 Ok(answer) => answers.members.push((name, answer)),
                 Err(reason) => answers.missing.push(MissingMember { name, reason }),
             }

@@ -31,7 +31,7 @@ use crate::{
     bench::check,
     cluster::{alarms, endpoints, members, migrate, recover, users},
     files::{export, save},
-    inspect::{blame, doctor, du, limits, top},
+    inspect::{blame, bundle, doctor, du, limits, top},
     keys::{concurrency, kv, leases, migrate_v2, mirror, txn, watch},
 };
 
@@ -87,6 +87,7 @@ static ACTDCTL: Command = Command::new(
             &check::CHECK,
             &bench::BENCH,
             &doctor::DOCTOR,
+            &bundle::BUNDLE,
             &recover::RECOVER,
             &top::TOP,
             &du::DU,

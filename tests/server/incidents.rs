@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{
     du::{run, run_successfully},
-    owners::get_json,
+    owners::{enable_auth, get_json, start},
 };
 
 /// Runs `actdctl` with the endpoints of all `members`, and returns its output.
@@ -101,6 +101,9 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     assert_eq!(wait_for(&members[1], "no_quorum", "missing").seen_by, ["n1"]);
     let text = run_with_all(&members, "doctor --since=1h");
     assert!(text.contains("goes on  critical  No quorum") && text.contains("records of n2 are missing"), "{text}");
+    let dir = tempfile::tempdir().expect("create a directory");
+    let text = run_with_all(&members, &format!("bundle {}", dir.path().join("bundle.tar.gz").display()));
+    assert!(text.starts_with("n0 is missing: ") && text.contains("\nWrote "), "{text}");
     members[0].spawn();
     members[2].restart();
     wait_for_end(&members[1], "no_quorum");
@@ -161,4 +164,78 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     for id in ["store_full", "disk_hangs"] {
         assert_eq!(story.incidents.iter().filter(|incident| incident.id == id).count(), 1, "{id}: {story:#?}");
     }
+}
+
+/// Returns the names and the contents of all files in a new bundle.
+fn bundle(server: &Server, login: &str) -> String {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let path = dir.path().join("bundle.tar.gz");
+    let args = format!("{login}bundle {}", path.display());
+    run_successfully(server, &args);
+    assert!(!run(server, &args).status.success(), "a file was overwritten");
+    let tar = |flags| {
+        let output = Command::new("tar").arg(flags).arg(&path).output().expect("run tar");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("UTF-8")
+    };
+    tar("-tzf") + &tar("-xzOf")
+}
+
+#[test]
+fn keys_and_secrets_stay_out_of_bundles_and_away_from_strangers() {
+    let [metrics_port, _] = common::free_ports();
+    let server = start(&[
+        &format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"),
+        "--quota-backend-bytes=1000000",
+        "--initial-cluster-token=MARKER-token",
+        "--discovery-user=MARKER-user",
+        "--discovery-password=MARKER-password",
+        "--distributed-tracing-address=http://MARKER:MARKER@127.0.0.1:1",
+    ]);
+    run_successfully(&server, "limit prefix /MARKER/jobs/ keys=1000");
+    run_successfully(&server, "user add MARKER-name:MARKER-password");
+    wait_for(&server, "limit", "/MARKER/jobs/");
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        for n in 0..100 {
+            client.put(put(format!("/MARKER/jobs/{n}"), "MARKER".repeat(1_400))).await.expect("the store has space");
+        }
+    });
+    wait_for(&server, "store_fills", "below /MARKER/jobs/");
+    run_successfully(&server, "del --prefix /MARKER/jobs/");
+    let deletion = wait_for(&server, "keys", "mostly below /MARKER/jobs/");
+    assert!(deletion.text.contains(" keys were deleted after revision "), "{deletion:?}");
+
+    let check = |what: &str, text: String| {
+        assert!(text.contains("keys were deleted") && text.contains("The store is almost full"), "{what}: {text}");
+        assert_eq!(text.lines().find(|line| line.contains("MARKER")), None, "{what}");
+        text
+    };
+    let files = check("the bundle", bundle(&server, ""));
+    for expected in ["/m0/metrics.txt", "/m0/limits.json", "etcd_server_has_leader 1", "--quota-backend-bytes=1000000"]
+    {
+        assert!(files.contains(expected), "{expected}");
+    }
+    let get = |port, path| common::http_get(port, path).expect("the endpoint exists");
+    check("the metrics port", get(metrics_port, "/incidents"));
+
+    // The records were made while authentication was disabled.
+    enable_auth(&server);
+    check("the client port", get(server.client_port, "/incidents"));
+    check("the peer port", get(server.peer_port, "/members/incidents"));
+    run_successfully(&server, "--user root:pw user grant-role MARKER-name all");
+    run_successfully(&server, "--user root:pw limit owner MARKER-name weight=2");
+    run_successfully(&server, "--user root:pw limit prefix /MARKER/jobs/ show=true");
+    eventually("metrics with the markers", || {
+        run_successfully(&server, "--user MARKER-name:MARKER-password put /MARKER/jobs/last MARKER");
+        let metrics = get(server.client_port, "/metrics");
+        metrics.contains(r#"owner="MARKER-name""#) && metrics.contains(r#"prefix="/MARKER/jobs/""#)
+    });
+    check("the bundle of root", bundle(&server, "--user root:pw "));
+    let told_to = |user| {
+        let output = run(&server, &format!("--user {user}:pw doctor --since=1h")).stdout;
+        String::from_utf8_lossy(&output).split_once("Incidents since").expect("a story").1.to_owned()
+    };
+    check("another user", told_to("alice"));
+    assert!(told_to("root").contains("mostly below /MARKER/jobs/"));
 }

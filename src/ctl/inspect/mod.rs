@@ -2,6 +2,7 @@
 
 mod actors;
 pub(crate) mod blame;
+pub(crate) mod bundle;
 pub(crate) mod doctor;
 pub(crate) mod du;
 mod incidents;
