@@ -124,7 +124,7 @@ impl Authority {
 /// A connector for `Endpoint::connect_with_connector`. tonic's own TLS needs a Cargo feature that `actd` does not
 /// enable.
 #[derive(Clone)]
-pub struct TlsConnector(Connector);
+pub struct TlsConnector(pub Connector);
 
 impl Service<Uri> for TlsConnector {
     type Response = TokioIo<Stream<TcpStream>>;

@@ -3,6 +3,7 @@
 mod advisories;
 mod audit;
 mod auth;
+mod authorities;
 mod bad_input;
 mod bootstrap;
 mod budgets;

@@ -16,7 +16,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use super::{
     Error, Identity, Settings, address,
     certificate::Certificate,
-    files::CertificateAndKey,
+    files::{self, CertificateAndKey, FileBacked, Reloader},
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::ClientVerifier,
 };
@@ -65,7 +65,9 @@ impl ListenerKind {
 /// A handshake takes milliseconds of CPU time. Run [`Acceptor::accept`] on a separate runtime, so that it does not
 /// delay requests.
 pub struct Acceptor {
-    config: Arc<ServerConfig>,
+    /// Built anew when the trusted CA file changes.
+    config: Arc<FileBacked<ServerConfig>>,
+    reloader: Reloader,
     listener_kind: ListenerKind,
     /// Whether a client's certificate must be valid for the address that the client connects from.
     checks_address: bool,
@@ -80,26 +82,10 @@ impl Acceptor {
         if !settings.has_certificate() {
             return Err(Error::new("TLS needs a certificate and its key; set both files"));
         }
-        let provider = settings.provider()?;
-        let pair = CertificateAndKey::new(&settings.cert_file, &settings.key_file, provider.clone())?;
-        if !settings.client_cert_file.is_empty() {
-            CertificateAndKey::new(&settings.client_cert_file, &settings.client_key_file, provider.clone())?;
-        }
-        let builder = ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&settings.versions())
-            .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?;
-        let builder = if settings.verifies_clients() {
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier::new(settings, &provider)?))
-        } else {
-            builder.with_no_client_auth()
-        };
-        let mut config = builder.with_cert_resolver(Arc::new(pair));
-        config.alpn_protocols = listener_kind.protocols();
-        // Disable the resumption of sessions: it would skip the check whether the client's certificate was revoked.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
+        let mut reloader = Reloader::default();
         Ok(Self {
-            config: Arc::new(config),
+            config: load_config(&mut reloader, settings.clone(), listener_kind)?,
+            reloader,
             listener_kind,
             checks_address: matches!(listener_kind, ListenerKind::Peers | ListenerKind::Metrics)
                 && !settings.skip_client_san_verification,
@@ -144,9 +130,10 @@ impl Acceptor {
         let hello = hello.map_err(|e| self.rejected(client_address, e))?;
         let server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 
+        self.reloader.reload().await;
         // `acquire` fails only if the semaphore is closed, which never happens.
         let handshake_slot = self.handshake_slots.acquire().await;
-        let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(self.config.clone())));
+        let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(self.config.get())));
         let finished = timeout(HANDSHAKE_SLOT_TIMEOUT, &mut handshake).await;
         drop(handshake_slot);
         let stream = match finished {
@@ -190,6 +177,40 @@ impl Acceptor {
             error: with_etcd_text(error),
         }
     }
+}
+
+fn load_config(
+    reloader: &mut Reloader,
+    settings: Settings,
+    listener_kind: ListenerKind,
+) -> Result<Arc<FileBacked<ServerConfig>>, Error> {
+    let provider = settings.provider()?;
+    let pair = Arc::new(CertificateAndKey::load(reloader, &settings.cert_file, &settings.key_file, provider.clone())?);
+    if !settings.client_cert_file.is_empty() {
+        // Only checked here. Connectors use it.
+        let (cert_file, key_file) = (&settings.client_cert_file, &settings.client_key_file);
+        CertificateAndKey::load(&mut Reloader::default(), cert_file, key_file, provider.clone())?;
+    }
+    let revocation_list = (settings.verifies_clients() && !settings.crl_file.is_empty())
+        .then(|| files::load_revocation_list(reloader, &settings.crl_file))
+        .transpose()?;
+    reloader.load_with_authorities(&settings.trusted_ca_file.clone(), move |authorities| {
+        let builder = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&settings.versions())
+            .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?;
+        let builder = if settings.verifies_clients() {
+            let verifier = ClientVerifier::new(&settings, authorities, revocation_list.clone(), &provider)?;
+            builder.with_client_cert_verifier(Arc::new(verifier))
+        } else {
+            builder.with_no_client_auth()
+        };
+        let mut config = builder.with_cert_resolver(pair.clone());
+        config.alpn_protocols = listener_kind.protocols();
+        // Disable the resumption of sessions: it would skip the check whether the client's certificate was revoked.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(config)
+    })
 }
 
 impl fmt::Debug for Acceptor {

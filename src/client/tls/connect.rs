@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use super::{
     Error, Settings,
     certificate::Certificate,
-    files::CertificateAndKey,
+    files::{CertificateAndKey, FileBacked, Reloader},
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::{ServerVerifier, parse_host_name},
 };
@@ -22,7 +22,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Does handshakes with servers. Cheap to clone.
 #[derive(Clone)]
 pub struct Connector {
-    config: Arc<ClientConfig>,
+    /// Built anew when the trusted CA file changes.
+    config: Arc<FileBacked<ClientConfig>>,
+    reloader: Arc<Reloader>,
+    /// The application protocols to negotiate.
+    protocols: Vec<Vec<u8>>,
     /// If set, the server's certificate must be valid for this name instead of the host that this process connects to.
     server_name: Option<ServerName<'static>>,
 }
@@ -32,36 +36,19 @@ impl Connector {
     /// `settings`, or the server certificate if there is no client certificate.
     pub fn new(settings: &Settings) -> Result<Self, Error> {
         settings.check()?;
-        let provider = settings.provider()?;
-        let verifier = ServerVerifier::new(settings, &provider)?;
-        let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&settings.versions())
-            .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
-        let (cert_file, key_file) = match settings.client_cert_file.as_str() {
-            "" => (&settings.cert_file, &settings.key_file),
-            _ => (&settings.client_cert_file, &settings.client_key_file),
-        };
-        let mut config = if cert_file.is_empty() {
-            builder.with_no_client_auth()
-        } else {
-            builder.with_client_cert_resolver(Arc::new(CertificateAndKey::new(cert_file, key_file, provider)?))
-        };
-        // Disable the resumption of sessions: after the client certificate was replaced, a resumed session would still
-        // use the old one.
-        config.resumption = Resumption::disabled();
+        let mut reloader = Reloader::default();
+        let config = load_config(&mut reloader, settings.clone())?;
         let server_name = match settings.server_name.as_str() {
             "" => None,
             name => Some(parse_host_name(name)?),
         };
-        Ok(Self { config: Arc::new(config), server_name })
+        Ok(Self { config, reloader: Arc::new(reloader), protocols: Vec::new(), server_name })
     }
 
     /// Makes the connector negotiate HTTP/2, which gRPC needs, instead of HTTP/1.1.
     #[must_use]
     pub fn for_grpc(mut self) -> Self {
-        Arc::make_mut(&mut self.config).alpn_protocols = vec![b"h2".to_vec()];
+        self.protocols = vec![b"h2".to_vec()];
         self
     }
 
@@ -76,13 +63,43 @@ impl Connector {
             None => parse_host_name(host).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?,
         };
         let socket = PeekedSocket { first_byte: None, socket };
-        let handshake = TlsConnector::from(self.config.clone()).connect(name, socket);
+        self.reloader.reload().await;
+        let mut config = ClientConfig::clone(&self.config.get());
+        config.alpn_protocols.clone_from(&self.protocols);
+        let handshake = TlsConnector::from(Arc::new(config)).connect(name, socket);
         let too_late = |_| io::Error::new(io::ErrorKind::TimedOut, "net/http: TLS handshake timeout");
         let stream = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(too_late)?.map_err(with_etcd_text)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let identity = certificate.and_then(|der| Certificate::parse(der)?.identity());
         Ok(Stream::tls(stream, identity))
     }
+}
+
+fn load_config(reloader: &mut Reloader, settings: Settings) -> Result<Arc<FileBacked<ClientConfig>>, Error> {
+    let provider = settings.provider()?;
+    let (cert_file, key_file) = match settings.client_cert_file.as_str() {
+        "" => (&settings.cert_file, &settings.key_file),
+        _ => (&settings.client_cert_file, &settings.client_key_file),
+    };
+    let pair = (!cert_file.is_empty())
+        .then(|| CertificateAndKey::load(reloader, cert_file, key_file, provider.clone()).map(Arc::new))
+        .transpose()?;
+    let ca_file = if settings.insecure_skip_verify { String::new() } else { settings.trusted_ca_file.clone() };
+    reloader.load_with_authorities(&ca_file, move |authorities| {
+        let builder = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&settings.versions())
+            .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(&settings, authorities, &provider)?));
+        let mut config = match pair.clone() {
+            Some(pair) => builder.with_client_cert_resolver(pair),
+            None => builder.with_no_client_auth(),
+        };
+        // Disable the resumption of sessions: after the client certificate was replaced, a resumed session would still
+        // use the old one.
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    })
 }
 
 impl fmt::Debug for Connector {

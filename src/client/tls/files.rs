@@ -1,8 +1,15 @@
-//! Loads certificates, keys and revocation lists, and reloads them when their files change.
+//! Loads certificates, keys, trusted authorities and revocation lists, and reloads them when their files change.
+//!
+//! Each handshake begins with [`Reloader::reload`], so it uses the files as they were when it began. Reading them is cheap
+//! compared with a handshake. While a file is invalid, or a read hangs, the last valid value stays in use.
 
 use std::{
     fmt, fs, io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
     time::{Duration, Instant},
 };
 
@@ -17,34 +24,114 @@ use rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::{CertifiedKey, SigningKey},
 };
+use tokio::{sync::oneshot, time::timeout};
 
 use super::{
     Error,
     certificate::{Certificate, RevocationList},
+    verify::Authorities,
 };
 
-/// Interval between attempts to reload invalid files. It limits the number of log lines, because each failed attempt
-/// writes one.
-const RELOAD_PAUSE: Duration = Duration::from_secs(1);
+/// How long a handshake waits for its files.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A value that is parsed from files, and parsed again when the files change. Each use reads the files, which is cheap
-/// compared with a handshake. While the files are invalid, the last valid value stays in use.
+/// Reloads all files of an acceptor or a connector. They are read on another thread, because a file system can hang.
+#[derive(Default)]
+pub(crate) struct Reloader {
+    values: Vec<Arc<dyn Reload>>,
+    /// When the last read began. Locked during a read, so there is at most one thread.
+    last_read: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    has_timed_out: AtomicBool,
+}
+
+trait Reload: Send + Sync {
+    fn reload(&self);
+}
+
+impl Reloader {
+    /// Parses a value from `files`, and keeps it up to date.
+    pub(crate) fn load<T: Send + Sync + 'static>(
+        &mut self,
+        files: Vec<DescribedPath>,
+        parse_contents: impl Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync + 'static,
+    ) -> Result<Arc<FileBacked<T>>, Error> {
+        let contents = read_all(&files)?;
+        let value = Arc::new(FileBacked {
+            value: Mutex::new(Arc::new(parse_contents(&contents)?)),
+            last_contents: Mutex::new(Ok(contents)),
+            parse_contents: Box::new(parse_contents),
+            files,
+        });
+        if !value.files.is_empty() {
+            self.values.push(value.clone());
+        }
+        Ok(value)
+    }
+
+    /// Like [`Self::load`], for a value that depends on the certificates in `ca_file`. If that is empty, `build` is
+    /// called once, with `None`.
+    pub(crate) fn load_with_authorities<T: Send + Sync + 'static>(
+        &mut self,
+        ca_file: &str,
+        build: impl Fn(Authorities) -> Result<T, Error> + Send + Sync + 'static,
+    ) -> Result<Arc<FileBacked<T>>, Error> {
+        if ca_file.is_empty() {
+            return self.load(Vec::new(), move |_| build(None));
+        }
+        let file = DescribedPath::new("CA file", ca_file);
+        self.load(vec![file.clone()], move |contents| {
+            let certificates = file.certificates_in(&contents[0])?;
+            if certificates.iter().all(|der| Certificate::parse(der).is_none()) {
+                return Err(file.unusable_file_error("all of its certificates are damaged"));
+            }
+            build(Some(certificates))
+        })
+    }
+
+    /// Returns when the values reflect the files as they are now, or after [`READ_TIMEOUT`]. Does not wait for a read
+    /// that has already timed out.
+    pub(crate) async fn reload(&self) {
+        if self.values.is_empty() || (self.has_timed_out.load(Relaxed) && self.last_read.try_lock().is_err()) {
+            return;
+        }
+        self.has_timed_out.store(false, Relaxed);
+        if timeout(READ_TIMEOUT, self.read()).await.is_err() && !self.has_timed_out.swap(true, Relaxed) {
+            tracing::warn!("reading the TLS files hangs, the previous ones stay in use; check their file system");
+        }
+    }
+
+    async fn read(&self) {
+        let now = Instant::now();
+        let mut last_read = self.last_read.clone().lock_owned().await;
+        // One read serves all handshakes that began before it.
+        if last_read.is_some_and(|began| began > now) {
+            return;
+        }
+        *last_read = Some(Instant::now());
+        let (values, (done, is_done)) = (self.values.clone(), oneshot::channel::<()>());
+        // Not in the pool of the runtime: the end of the process would wait for a read that hangs there.
+        let started = thread::Builder::new().name("read-tls".to_owned()).spawn(move || {
+            values.iter().for_each(|value| value.reload());
+            drop((last_read, done));
+        });
+        if let Err(e) = started {
+            tracing::warn!("cannot start a thread to reload TLS files, the previous ones stay in use: {e}");
+        }
+        let _ = is_done.await;
+    }
+}
+
+/// A value that is parsed from files, and parsed again when the files change.
 pub(crate) struct FileBacked<T> {
     files: Vec<DescribedPath>,
     parse_contents: Box<ParseContents<T>>,
-    current: Mutex<CurrentValue<T>>,
+    value: Mutex<Arc<T>>,
+    /// The result of the last read. Each result is parsed and logged only once.
+    last_contents: Mutex<Result<Vec<Vec<u8>>, Error>>,
 }
 
 /// Parses a value from the contents of its files.
 type ParseContents<T> = dyn Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync;
-
-struct CurrentValue<T> {
-    value: Arc<T>,
-    /// The contents of the files from which `value` was parsed.
-    contents: Vec<Vec<u8>>,
-    /// After a failed reload: the time of the next attempt.
-    retry_at: Option<Instant>,
-}
 
 /// The path of a file, and a description of its content for error messages.
 #[derive(Clone, Debug)]
@@ -82,44 +169,32 @@ impl DescribedPath {
     }
 }
 
-impl<T> FileBacked<T> {
-    fn new(
-        files: Vec<DescribedPath>,
-        parse_contents: impl Fn(&[Vec<u8>]) -> Result<T, Error> + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
-        let contents = files.iter().map(DescribedPath::read).collect::<Result<Vec<_>, _>>()?;
-        let current = CurrentValue { value: Arc::new(parse_contents(&contents)?), contents, retry_at: None };
-        Ok(Self { files, parse_contents: Box::new(parse_contents), current: Mutex::new(current) })
-    }
+fn read_all(files: &[DescribedPath]) -> Result<Vec<Vec<u8>>, Error> {
+    files.iter().map(DescribedPath::read).collect()
+}
 
+impl<T> FileBacked<T> {
     pub(crate) fn get(&self) -> Arc<T> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.retry_at.is_some_and(|at| Instant::now() < at) {
-            return current.value.clone();
+        self.value.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl<T: Send + Sync> Reload for FileBacked<T> {
+    fn reload(&self) {
+        let contents = read_all(&self.files);
+        let mut last_contents = self.last_contents.lock().unwrap_or_else(PoisonError::into_inner);
+        if contents == *last_contents {
+            return;
         }
-        match self.changed_value(&current.contents) {
-            Ok(None) => {}
-            Ok(Some(changed_value)) => {
+        last_contents.clone_from(&contents);
+        match contents.and_then(|contents| (self.parse_contents)(&contents)) {
+            Ok(value) => {
+                *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(value);
                 let files: Vec<_> = self.files.iter().map(|file| file.path.as_str()).collect();
                 tracing::info!(files = files.join(", "), "reloaded TLS files");
-                *current = changed_value;
             }
-            Err(e) => {
-                tracing::warn!("cannot reload TLS files, the previous ones stay in use: {e}");
-                current.retry_at = Some(Instant::now() + RELOAD_PAUSE);
-            }
+            Err(e) => tracing::warn!("cannot reload TLS files, the previous ones stay in use: {e}"),
         }
-        current.value.clone()
-    }
-
-    /// Reads the files and parses them if their contents differ from `known`. Returns `None` if they are the same.
-    fn changed_value(&self, known: &[Vec<u8>]) -> Result<Option<CurrentValue<T>>, Error> {
-        let contents = self.files.iter().map(DescribedPath::read).collect::<Result<Vec<_>, _>>()?;
-        if contents == known {
-            return Ok(None);
-        }
-        let value = Arc::new((self.parse_contents)(&contents)?);
-        Ok(Some(CurrentValue { value, contents, retry_at: None }))
     }
 }
 
@@ -156,23 +231,29 @@ fn private_key(file: &DescribedPath, pem: &[u8], provider: &CryptoProvider) -> R
 
 /// A certificate with its private key, for a client or a server.
 #[derive(Debug)]
-pub(crate) struct CertificateAndKey(FileBacked<CertifiedKey>);
+pub(crate) struct CertificateAndKey(Arc<FileBacked<CertifiedKey>>);
 
 impl CertificateAndKey {
-    pub(crate) fn new(cert_file: &str, key_file: &str, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
+    pub(crate) fn load(
+        reloader: &mut Reloader,
+        cert_file: &str,
+        key_file: &str,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, Error> {
         let (cert_file, key_file) = (DescribedPath::new("certificate", cert_file), DescribedPath::new("key", key_file));
-        FileBacked::new(vec![cert_file.clone(), key_file.clone()], move |contents| {
-            let chain = cert_file.certificates_in(&contents[0])?;
-            let key = private_key(&key_file, &contents[1], &provider)?;
-            let certificate = Certificate::parse(&chain[0])
-                .ok_or_else(|| cert_file.unusable_file_error("its first certificate is damaged"))?;
-            if key.public_key().is_some_and(|public_key| public_key.as_ref() != certificate.public_key) {
-                let reason = format!("it does not belong to the certificate {}", cert_file.path);
-                return Err(key_file.unusable_file_error(reason));
-            }
-            Ok(CertifiedKey::new(chain, key))
-        })
-        .map(Self)
+        reloader
+            .load(vec![cert_file.clone(), key_file.clone()], move |contents| {
+                let chain = cert_file.certificates_in(&contents[0])?;
+                let key = private_key(&key_file, &contents[1], &provider)?;
+                let certificate = Certificate::parse(&chain[0])
+                    .ok_or_else(|| cert_file.unusable_file_error("its first certificate is damaged"))?;
+                if key.public_key().is_some_and(|public_key| public_key.as_ref() != certificate.public_key) {
+                    let reason = format!("it does not belong to the certificate {}", cert_file.path);
+                    return Err(key_file.unusable_file_error(reason));
+                }
+                Ok(CertifiedKey::new(chain, key))
+            })
+            .map(Self)
     }
 
     pub(crate) fn get(&self) -> Arc<CertifiedKey> {
@@ -197,9 +278,12 @@ impl ResolvesClientCert for CertificateAndKey {
 }
 
 /// Loads a revocation list in DER or PEM format.
-pub(crate) fn load_revocation_list(path: &str) -> Result<FileBacked<RevocationList>, Error> {
+pub(crate) fn load_revocation_list(
+    reloader: &mut Reloader,
+    path: &str,
+) -> Result<Arc<FileBacked<RevocationList>>, Error> {
     let file = DescribedPath::new("revocation list", path);
-    FileBacked::new(vec![file.clone()], move |contents| {
+    reloader.load(vec![file.clone()], move |contents| {
         let der = match CertificateRevocationListDer::from_pem_slice(&contents[0]) {
             Ok(list) => list.to_vec(),
             Err(_) => contents[0].clone(),

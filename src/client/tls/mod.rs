@@ -1,9 +1,9 @@
 //! TLS for connections with clients and members.
 //!
 //! [`Settings`] contain the paths of the files. An [`Acceptor`] does the handshake as a server, a [`Connector`] as a
-//! client. Both return a [`Stream`], which knows the names in the other side's certificate. Certificates, keys and
-//! revocation lists are reloaded when their files change. As in etcd, the trusted CA file is read only once. Sessions
-//! are never resumed, so the certificates of every connection are checked.
+//! client. Both return a [`Stream`], which knows the names in the other side's certificate. Certificates, keys, trusted
+//! authorities and revocation lists are reloaded when their files change. Sessions are never resumed, so the
+//! certificates of every new connection are checked. Open connections are not checked again.
 //!
 //! This module knows nothing about listening sockets, HTTP, and users.
 

@@ -26,8 +26,11 @@ use webpki::RawPublicKeyEntity;
 use super::{
     Error, Settings,
     certificate::{Certificate, Purpose, RevocationList},
-    files::{self, DescribedPath, FileBacked},
+    files::{self, FileBacked},
 };
+
+/// The content of the trusted CA file. `None` if no such file is configured.
+pub(crate) type Authorities = Option<Vec<CertificateDer<'static>>>;
 
 /// The certificates in the trusted CA file. If no such file is configured, the CA certificates of the system.
 #[derive(Debug)]
@@ -47,10 +50,8 @@ fn root_store<'a>(cas: impl Iterator<Item = &'a CertificateDer<'static>>) -> Arc
 }
 
 impl TrustedCertificates {
-    fn new(settings: &Settings, provider: &CryptoProvider, purpose: Purpose) -> Result<Self, Error> {
-        let file = &settings.trusted_ca_file;
-        let certificates =
-            if file.is_empty() { files::system_cas() } else { DescribedPath::new("CA file", file).certificates() }?;
+    fn new(authorities: Authorities, provider: &CryptoProvider, purpose: Purpose) -> Result<Self, Error> {
+        let certificates = authorities.map_or_else(files::system_cas, Ok)?;
         // IMPORTANT: use only CA certificates as roots, because `rustls-webpki` does not check this. If a client
         // certificate was a root, its owner could issue certificates for any user.
         let may_sign = |der: &&CertificateDer<'_>| {
@@ -220,12 +221,17 @@ pub(crate) struct ClientVerifier {
     /// Names of the trusted CAs. They are sent to clients, which use them to choose a suitable certificate.
     ca_names: Vec<DistinguishedName>,
     allowed_names: AllowedNames,
-    revocation_list: Option<FileBacked<RevocationList>>,
+    revocation_list: Option<Arc<FileBacked<RevocationList>>>,
 }
 
 impl ClientVerifier {
-    pub(crate) fn new(settings: &Settings, provider: &Arc<CryptoProvider>) -> Result<Self, Error> {
-        let trust = TrustedCertificates::new(settings, provider, Purpose::Client)?;
+    pub(crate) fn new(
+        settings: &Settings,
+        authorities: Authorities,
+        revocation_list: Option<Arc<FileBacked<RevocationList>>>,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, Error> {
+        let trust = TrustedCertificates::new(authorities, provider, Purpose::Client)?;
         let chain_verifier = chain_verifier(&trust.roots, provider);
         let mut ca_names = Vec::new();
         // Send no names of the system's CAs, because there are too many.
@@ -233,10 +239,6 @@ impl ClientVerifier {
             let certificates = trust.certificates.iter().filter_map(|der| Certificate::parse(der));
             ca_names.extend(certificates.map(|certificate| DistinguishedName::in_sequence(certificate.subject)));
         }
-        let revocation_list = match settings.crl_file.as_str() {
-            "" => None,
-            file => Some(files::load_revocation_list(file)?),
-        };
         Ok(Self {
             trust,
             chain_verifier,
@@ -322,11 +324,11 @@ pub(crate) struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    pub(crate) fn new(settings: &Settings, provider: &CryptoProvider) -> Result<Self, Error> {
+    pub(crate) fn new(settings: &Settings, authorities: Authorities, provider: &CryptoProvider) -> Result<Self, Error> {
         let trust = if settings.insecure_skip_verify {
             None
         } else {
-            Some(TrustedCertificates::new(settings, provider, Purpose::Server)?)
+            Some(TrustedCertificates::new(authorities, provider, Purpose::Server)?)
         };
         let algorithms = provider.signature_verification_algorithms;
         Ok(Self { trust, allowed_names: AllowedNames::new(settings)?, algorithms })
