@@ -1,23 +1,25 @@
 //! Writes `tracing` events as log lines. Owns the log outputs. The formats are in `line`, rotated files in `rotation`.
 //!
-//! Each line is written under a lock and with a single write, so lines of several threads do not mix. An error in a hot
-//! path cannot fill the disk: if a message is repeated within a second, the first 100 are written, and then only every
-//! 100th.
+//! Each line is written under a lock, so lines of several threads do not mix. A reader of the log that hangs does not stop
+//! the server (`stream`). An error in a hot path cannot fill the disk: if a message is repeated within a second, the first
+//! 100 are written, and then only every 100th.
 
 mod line;
 mod notice;
 mod rotation;
 pub mod secrets;
+mod stream;
 
 use std::{
     collections::HashMap,
     fmt,
     fs::{File, OpenOptions},
-    io::{self, Write},
+    io,
+    os::fd::AsFd,
     panic::Location,
     path::Path,
-    sync::{Arc, Mutex, PoisonError, TryLockError},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError},
+    time::{Duration, Instant},
 };
 
 use line::Line;
@@ -25,6 +27,7 @@ pub use line::{Format, local_time, timestamp};
 pub use notice::{Level, Notice};
 pub use rotation::{RotatingFile, Settings as Rotation};
 use serde_json::Value;
+use stream::Stream;
 use tracing::{
     field::{Field, Visit},
     level_filters::LevelFilter,
@@ -33,6 +36,8 @@ use tracing_subscriber::{
     layer::{Context, Layer, SubscriberExt},
     registry::LookupSpan,
 };
+
+use crate::actor::timers::unix_time;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -58,12 +63,24 @@ pub fn init(settings: &Settings) -> Result<ProcessLog, Error> {
     let logs = Logs::open(settings)?;
     let subscriber = tracing_subscriber::registry().with(logs.layer());
     tracing::subscriber::set_global_default(subscriber).map_err(|_| Error::AlreadyStarted)?;
+    let _ = PROCESS_LOGS.set(logs.clone());
     Ok(ProcessLog { logs })
+}
+
+static PROCESS_LOGS: OnceLock<Logs> = OnceLock::new();
+
+/// Writes the lines for which an output had no room, as far as it has room now. Reports lines that were dropped.
+pub(crate) fn flush() {
+    if let Some(logs) = PROCESS_LOGS.get()
+        && let Ok(mut sink) = logs.sink.try_lock()
+    {
+        logs.flush(&mut sink);
+    }
 }
 
 /// Writes the notices to stderr, for a process that exits before its configuration is loaded.
 pub fn print(notices: &[Notice], format: Format) {
-    let logs = Logs::new(vec![Output::Stderr], format, Level::Info);
+    let logs = Logs::new(Output::open("stderr", None).into_iter().collect(), format, Level::Info);
     for notice in notices {
         logs.notice(notice);
     }
@@ -120,9 +137,7 @@ impl ProcessLog {
 
 #[derive(Debug)]
 enum Output {
-    Stdout,
-    Stderr,
-    File(File),
+    Stream(Stream),
     Rotating(RotatingFile),
     #[cfg(test)]
     Memory(Arc<Mutex<Vec<u8>>>),
@@ -130,12 +145,15 @@ enum Output {
 
 impl Output {
     fn open(name: &str, rotation: Option<&Rotation>) -> Result<Output, Error> {
+        let stream = |file: File| Output::Stream(Stream::new(file));
         match (name, rotation) {
             // systemd writes the stderr of a service to its journal.
-            ("default" | "stderr" | "systemd/journal", _) => Ok(Output::Stderr),
-            ("stdout", _) => Ok(Output::Stdout),
+            ("default" | "stderr" | "systemd/journal", _) => {
+                io::stderr().as_fd().try_clone_to_owned().map(File::from).map(stream)
+            }
+            ("stdout", _) => io::stdout().as_fd().try_clone_to_owned().map(File::from).map(stream),
             (path, Some(rotation)) => RotatingFile::open(Path::new(path), rotation.clone()).map(Output::Rotating),
-            (path, None) => OpenOptions::new().create(true).append(true).open(path).map(Output::File),
+            (path, None) => OpenOptions::new().create(true).append(true).open(path).map(stream),
         }
         .map_err(|source| Error::Open { path: name.to_owned(), source })
     }
@@ -143,16 +161,10 @@ impl Output {
     /// Writes a line. `now` is the time since 1970. It becomes part of the name of a rotated file.
     fn write(&mut self, line: &[u8], now: Duration) -> io::Result<()> {
         match self {
-            Output::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(line)?;
-                stdout.flush()
-            }
-            Output::Stderr => io::stderr().lock().write_all(line),
-            Output::File(file) => file.write_all(line),
+            Output::Stream(stream) => stream.write(line),
             Output::Rotating(file) => file.write(line, now),
             #[cfg(test)]
-            Output::Memory(buffer) => buffer.lock().expect("no holder of this lock panics").write_all(line),
+            Output::Memory(buffer) => io::Write::write_all(&mut *buffer.lock().expect("no holder panics"), line),
         }
     }
 }
@@ -257,12 +269,30 @@ impl Logs {
     }
 
     fn write_to(&self, sink: &mut Sink, line: &Line) {
-        #[allow(clippy::disallowed_methods)] // log lines have a timestamp
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let now = unix_time();
         if !sink.sampler.admit(now.as_secs(), line.level, &line.message) {
             return;
         }
+        self.flush(sink);
         sink.write(&line.render(self.format, now), now);
+    }
+
+    fn flush(&self, sink: &mut Sink) {
+        for output in &mut sink.outputs {
+            let Output::Stream(stream) = output else { continue };
+            let _ = stream.flush(Duration::ZERO);
+            let count = stream.take_dropped_lines();
+            if count > 0 {
+                let line = Line {
+                    level: Level::Warn,
+                    logger: None,
+                    caller: caller(file!(), line!()),
+                    message: "dropped log lines, because the program that reads the log was too slow".to_owned(),
+                    fields: vec![("count".to_owned(), count.into())],
+                };
+                let _ = stream.write(line.render(self.format, unix_time()).as_bytes());
+            }
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while.
+//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while, and that they are
+//! served while the reader of the log does.
 
 use std::time::{Duration, Instant};
 
@@ -82,4 +83,28 @@ fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
     });
     eventually("a write", || run(other, "put a 1").status.success().then_some(()));
     assert!(!leads(&members[stalled]));
+}
+
+#[test]
+fn clients_are_served_while_nobody_reads_the_log() {
+    use std::io::{Read, Write};
+
+    use rustix::fs::{CWD, FileType, Mode, OFlags};
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("log");
+    rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let mut pipe =
+        std::fs::File::from(rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK, Mode::empty()).unwrap());
+    // The pipe is full from the beginning.
+    while pipe.write(b"\n").is_ok() {}
+    let server = start(&[&format!("--log-outputs={}", path.display())]);
+    run_successfully(&server, "put a 1");
+    let mut log = Vec::new();
+    eventually("the lines that had to wait", || {
+        let _ = pipe.read_to_end(&mut log);
+        ["starting actd", "ready to serve client requests"]
+            .iter()
+            .all(|text| String::from_utf8_lossy(&log).contains(text))
+    });
 }

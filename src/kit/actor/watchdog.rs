@@ -1,4 +1,4 @@
-//! Logs actors that hang. Runs on the main thread, which has no actors.
+//! Logs actors that hang, and writes log lines that had to wait for their reader. Runs on the main thread, which has no actors.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ pub async fn watch(registry: Registry) {
     let mut last_check = Instant::now();
     loop {
         next_tick(TURN_MAX).await;
+        crate::logs::flush();
         for (actor, message_kind, turn_time) in hanging_actors(&registry, Instant::now()) {
             tracing::warn!(
                 actor,
