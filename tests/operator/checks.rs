@@ -124,8 +124,11 @@ impl World {
             false => Duration::MAX,
         };
         for Deletion { name, age, is_from_other_site } in deletions {
-            // A member that stops can upload changes that are old already.
-            let second = Object::parse(&name, 0).and_then(|object| object.to_second.checked_sub(START_SECOND));
+            // A member that stops can upload changes that are old already. So can one that has waited for its clock to be
+            // set right. Its changes have a time before the start of the run if that clock was an hour behind.
+            let since_start =
+                |second: u64| second.checked_sub(START_SECOND).or((second + 3600).checked_sub(START_SECOND));
+            let second = Object::parse(&name, 0).and_then(|object| since_start(object.to_second));
             let age = age.max(second.map_or(age, |second| now().saturating_sub(secs(second))));
             assert!(!is_from_other_site, "a cluster has deleted the backup of another one: {name}");
             assert!(age >= age_min, "an object of the backup was deleted too early, after {age:?}: {name}");
