@@ -30,5 +30,6 @@ mod snapshot_files;
 mod stalls;
 mod tls;
 mod tracing;
+mod tuning;
 mod v2;
 mod web_page;

@@ -13,6 +13,7 @@ pub struct LoadReport {
     pub members: Vec<MemberConnection>,
     pub problems: Vec<Problem>,
     pub bottleneck: Option<Bottleneck>,
+    pub advice: Vec<Advice>,
     pub actors: Vec<ActorLoad>,
     /// The owners with the highest rates, those with the highest cost first.
     pub owners: Vec<OwnerLoad>,
@@ -53,6 +54,16 @@ pub struct MemberConnection {
     pub connected: bool,
     /// Number of log entries that the member has not received yet. Only the leader knows it.
     pub lag_entries: Option<u64>,
+}
+
+/// What to do about requests that wait.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Advice {
+    /// What was measured, what would help, and what that costs.
+    pub text: String,
+    /// The command that tries it. Empty if no limit would help.
+    pub command: String,
 }
 
 /// The actor for which most requests wait.

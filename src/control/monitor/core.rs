@@ -16,6 +16,7 @@ use actd_store::{
 
 use super::{
     Control, Effect, Handle, Health, Message, Period, Timer,
+    advice::Advisor,
     incidents::{self, Log},
     load::{CLIENTS, SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
     main_writer::{MainWriter, Store},
@@ -52,6 +53,7 @@ pub struct Monitor {
     wiring: Wiring,
     started_at: Instant,
     health: Health,
+    advisor: Advisor,
     detector: Detector,
     silences: Silences,
     recorder: Recorder,
@@ -94,7 +96,7 @@ impl Actor for Monitor {
                 self.health.load.inspection = inspection;
                 turn.run(Effect::SampleLoad, SHORT_TIMEOUT, Message::LoadSampled(None));
             }
-            Message::LoadSampled(sample) => self.on_sample(sample.as_ref(), turn),
+            Message::LoadSampled(sample) => self.on_sample(sample, turn),
             Message::Observed(observation) => self.search_problems(*observation, turn),
             Message::DisksRead(disks) => {
                 if let Some(disks) = disks {
@@ -187,6 +189,7 @@ impl Monitor {
             wiring,
             started_at: now,
             health: Health { history: Arc::new(history), incidents: incidents.log().clone(), ..Health::default() },
+            advisor: Advisor::default(),
             detector: Detector::default(),
             silences: Silences::default(),
             incidents,
@@ -208,11 +211,16 @@ impl Monitor {
     }
 
     /// The load is sampled ten times a second while the member is busy, otherwise once. Problems are searched once a second.
-    fn on_sample(&mut self, sample: Option<&Sample>, turn: &mut Turn<Self>) {
+    fn on_sample(&mut self, sample: Option<Sample>, turn: &mut Turn<Self>) {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
-        let is_busy =
-            sample.is_some_and(|sample| self.update(|health| health.load.add(sample, &raft, &view, turn.now)));
+        let is_busy = sample.is_some_and(|sample| {
+            let is_busy = self.update(|health| health.load.add(&sample, &raft, &view, turn.now));
+            self.advisor.add(sample.usage, turn.now) || is_busy
+        });
         if self.samples_since_search == 0 {
+            // The search for problems publishes this.
+            let name = view.members.get(self.wiring.member_id).map_or("", |member| &member.name);
+            self.health.advice = self.advisor.advice(&self.health.load, name);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
             turn.run(Effect::UpdatePrefixes, SHORT_TIMEOUT, Message::NoResult);
             if self.main_writer.begin_search(store_of(&view), self.wiring.quota_bytes, turn.now) {

@@ -15,7 +15,7 @@ use actd_kit::actor::{placement, tuning::ActorState};
 use actd_replica::raft::{CurrentState, Inspection};
 use actd_store::{apply::View, cluster::ids::hex};
 
-use super::counters::EarlierCounters;
+use super::{advice::Usage, counters::EarlierCounters};
 
 /// Interval between two measurements of the waiting work while the member is busy.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,6 +57,7 @@ pub struct Sample {
     pub watch_lag: u64,
     /// Number of gRPC calls since the process started.
     pub calls: u64,
+    pub usage: Usage,
 }
 
 /// The load of the last seconds.

@@ -19,10 +19,9 @@
 //!   worker of their own. So the disk guard and the search for problems go on, with the last known values.
 //! - **A pause** is refused, because it would switch off the disk guard.
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
-//! - **The log's output blocks**, like a pipe that nobody reads. Each thread then hangs at its next line, also this one and the
-//!   watchdog.
 //! - **A panic** ends the process.
 
+pub mod advice;
 mod core;
 pub mod counters;
 pub mod files;
@@ -38,7 +37,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use actd_client::admin::problems::Problem;
+use actd_client::admin::{load::Advice, problems::Problem};
 use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
@@ -62,6 +61,7 @@ pub struct Health {
     pub speed: Speed,
     /// All problems that exist now, the worst first.
     pub problems: Vec<Problem>,
+    pub advice: Vec<Advice>,
     /// The disks that could be read.
     pub disks: Vec<DiskObservation>,
     /// Whether so little disk space is left that this member accepts no writes.

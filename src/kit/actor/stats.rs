@@ -256,6 +256,11 @@ impl Stats {
         self.refusals[reason as usize].fetch_add(1, Relaxed);
     }
 
+    /// Number of messages that were refused because the data lane had reached its capacity.
+    pub fn refused_when_full(&self) -> u64 {
+        self.refusals[Refusal::Full as usize].load(Relaxed)
+    }
+
     /// Counts a restart of the actor after a panic.
     pub(super) fn count_restart(&self) {
         self.restarts.fetch_add(1, Relaxed);

@@ -111,6 +111,14 @@ impl ThreadStats {
     }
 }
 
+/// Returns the CPU time of the whole process.
+pub fn process_cpu_time() -> Duration {
+    let mut time = libc::timespec::default();
+    // SAFETY: the function writes one `timespec`, and the pointer refers to one.
+    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// Returns the CPU time of all threads of the process by name, also of those that libraries have started. Empty without
 /// `/proc`. The sum of a name falls when one of its threads ends.
 pub fn cpu_times() -> BTreeMap<String, Duration> {

@@ -326,6 +326,7 @@ impl StatusReport<'_> {
                 },
                 text: load.explain_wait(actor),
             }),
+            advice: self.health.advice.clone(),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
             owners,
             prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),

@@ -10,6 +10,7 @@ use actd_control::{
     accounts::owners,
     monitor::{
         Control, Effect, Message, Monitor, Period, Wiring,
+        advice::{ActorUsage, GateUsage, Usage},
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
@@ -21,7 +22,7 @@ use actd_kit::{
     actor::{
         Environment, Inbox, Sender, Worker,
         placement::{ActorThreads, stop_actor},
-        threads::ThreadStats,
+        threads::{self, ThreadStats},
         timers::unix_time,
         watchdog,
     },
@@ -220,8 +221,15 @@ fn sample_load(node: &Node) -> Sample {
     limits.proposal_window.adapt();
     let unread = limits.answer_pieces.slot_usage().0 + limits.whole_answers.slot_usage().0;
     let blocked_watchers: usize = hubs.iter().map(|hub| hub.blocked_watchers()).sum();
-    let actors = node.registry.actors();
+    let (actors, now) = (node.registry.actors(), Instant::now());
     Sample {
+        usage: Usage {
+            gates: node.registry.gates().iter().map(GateUsage::of).collect(),
+            actors: actors.iter().map(|actor| ActorUsage::of(actor, now)).collect(),
+            cpu_time: threads::process_cpu_time(),
+            // There is one hub for each core.
+            cores: hubs.len(),
+        },
         actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64, actor.controls.state())).collect(),
         unread: (blocked_watchers + unread) as u64,
         watch_lag: hubs.iter().map(|hub| hub.lag()).max().unwrap_or(0),
