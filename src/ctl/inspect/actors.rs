@@ -5,7 +5,7 @@ use std::time::Duration;
 use actd_cli::{Exit, exit::write, go};
 use actd_client::admin::{
     limits::{GateLoad, Kind, format_count_limit, format_size_limit},
-    load::{ActorLoad, Bottleneck, LoadReport},
+    load::{ActorLoad, Advice, Bottleneck, LoadReport},
 };
 use serde_json::Value;
 
@@ -60,17 +60,28 @@ fn actors_tables(answers: &Answers<LoadReport>) -> String {
         if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
             shown += &format!("{name}: Most requests wait for {actor}: {text}\n");
         }
+        shown += &advice_text(name, &report.advice);
     }
     shown + &answers.missing_text()
 }
 
+pub(super) fn advice_text(member: &str, advice: &[Advice]) -> String {
+    let lines = |Advice { text, command }: &Advice| match command.as_str() {
+        "" => format!("{member}: {text}\n"),
+        _ => format!("{member}: {text}\n  Try: {command}\n"),
+    };
+    advice.iter().map(lines).collect()
+}
+
 pub(super) async fn show_gates(call: &Call) -> Result<(), Exit> {
     let format = Format::of(call)?;
-    let answers = Admin::connect(call).await?.get_from_all::<Value>("/gates").await?;
+    let admin = Admin::connect(call).await?;
     if format == Format::Json {
-        return write(format!("{}\n", answers.to_json("gates")).as_bytes());
+        return write(format!("{}\n", admin.get_from_all::<Value>("/gates").await?.to_json("gates")).as_bytes());
     }
-    write(gates_table(&answers.parse()?).as_bytes())
+    let (gates, loads) = tokio::try_join!(admin.get_from_all("/gates"), admin.get_from_all::<LoadReport>("/actors"))?;
+    let advice: String = loads.members.iter().map(|(name, report)| advice_text(name, &report.advice)).collect();
+    write((gates_table(&gates) + &advice).as_bytes())
 }
 
 fn gates_table(answers: &Answers<Vec<GateLoad>>) -> String {

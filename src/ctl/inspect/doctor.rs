@@ -449,7 +449,9 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
             (_, all) => format!("{answering} of {all} members checked.\n"),
         };
-        write((outside_text + &summary + &past).as_bytes())?;
+        let advice: String =
+            members.iter().map(|member| super::actors::advice_text(&member.name, &member.advice)).collect();
+        write((outside_text + &advice + &summary + &past).as_bytes())?;
     }
     match found.exit_code() {
         0 => Ok(()),

@@ -181,6 +181,9 @@ impl ScreenData {
                 None => lines.push(Line::from("No problems. Hardly any requests wait.").green()),
             }
         }
+        for (name, report) in &self.reports {
+            lines.extend(super::actors::advice_text(name, &report.advice).lines().flat_map(wrap));
+        }
         lines.extend(self.release_note.iter().flat_map(|note| wrap(note)));
         lines
     }
