@@ -26,6 +26,8 @@ pub struct Options {
     pub tls: Option<Authority>,
     /// Directory for the results.
     pub out: PathBuf,
+    /// Set if the results replace those in `benches/README.md`. Says how `actd` was built.
+    pub readme_build: Option<String>,
 }
 
 impl Options {
@@ -39,7 +41,10 @@ impl Options {
             authority.sign("server");
             authority
         });
+        let readme_build = args.text("--update-readme");
+        assert!(readme_build.is_none() || !args.has("--rows"), "--update-readme needs all rows; remove --rows");
         Self {
+            readme_build,
             actd_release: args.text("--actd-release").map(PathBuf::from),
             rows: args.text("--rows").map_or_else(Vec::new, |rows| rows.split(',').map(str::to_owned).collect()),
             keys: args.number("--keys", 100, 10_000),

@@ -1,4 +1,5 @@
-//! Prints the table, and saves the results as `results.json` and `latency.svg`.
+//! Prints the table, and saves the results as `results.json` and `latency.svg`. Can also write them into
+//! `benches/README.md`.
 
 use std::{fmt, fs, path::Path, process::Command};
 
@@ -14,7 +15,13 @@ use crate::{
 /// The names of the [`Options::programs`].
 const SERVERS: [&str; 3] = ["actd", "etcd", "release"];
 
+/// The lines before and after the results in `benches/README.md`.
+const MARKS: [&str; 2] =
+    ["<!-- begin of the results of versus_etcd -->\n", "<!-- end of the results of versus_etcd -->\n"];
+
 pub struct Report {
+    /// The printed settings and table.
+    text: String,
     versions: Vec<String>,
     rows: Vec<Value>,
     /// Latencies over the offered load, for each server.
@@ -25,24 +32,26 @@ impl Report {
     /// Prints the settings and the header of the table.
     pub fn begin(options: &Options) -> Self {
         let versions: Vec<String> = options.programs().map(version).collect();
-        for (server, version) in SERVERS.iter().zip(&versions) {
-            println!("{server}: {version}");
+        let latencies = options.programs().map(|_| Vec::new()).collect();
+        let mut report = Self { text: String::new(), versions: versions.clone(), rows: Vec::new(), latencies };
+        for (server, version) in SERVERS.iter().zip(versions) {
+            report.print(format!("- {server}: {version}"));
         }
-        println!("processor: {}", processor());
-        println!(
-            "{} keys, or {} in rows with a large store; values of {} B; {} rounds of {:?}; {} TLS\n",
+        report.print(format!("- processor: {}", processor()));
+        report.print(format!(
+            "- {} keys, or {} in rows with a large store; values of {} B; {} rounds of {:?}; {} TLS\n",
             options.keys,
             options.many_keys,
             options.value_bytes,
             options.args.rounds,
             options.args.round_time,
             if options.tls.is_some() { "with" } else { "without" }
-        );
+        ));
         let release = options.actd_release.is_some().then(|| ["release", "÷ etcd", "÷ actd"].map(str::to_owned));
         let release_columns = if release.is_some() { "---:|---:|---:|" } else { "" };
-        print_line(["row", "actd", "etcd", "unit", "ratio", "goal", "met"], release);
-        println!("|---|---:|---:|---|---:|---|---|{release_columns}");
-        Self { versions, rows: Vec::new(), latencies: options.programs().map(|_| Vec::new()).collect() }
+        report.print_cells(["row", "actd", "etcd", "unit", "ratio", "goal", "met"], release);
+        report.print(format!("|---|---:|---:|---|---:|---|---|{release_columns}"));
+        report
     }
 
     /// Prints one row. `values` has one result for each server.
@@ -58,7 +67,7 @@ impl Report {
         let [ours, theirs, goal] = [format_number(actd), format_number(etcd), row.goal.to_string()];
         let release_cells =
             release.map(|value| [format_number(value), format_ratio(value, etcd), format_ratio(value, actd)]);
-        print_line([row.name, &ours, &theirs, row.unit, &format_ratio(actd, etcd), &goal, met], release_cells);
+        self.print_cells([row.name, &ours, &theirs, row.unit, &format_ratio(actd, etcd), &goal, met], release_cells);
         self.rows.push(json!({
             "row": row.name, "actd": actd, "etcd": etcd, "unit": row.unit, "ratio": ratio, "goal": goal, "met": is_met,
             "release": release,
@@ -84,6 +93,36 @@ impl Report {
         if self.latencies.iter().any(|points| !points.is_empty()) {
             write(&options.out.join("latency.svg"), &plot::svg(&self.latencies));
         }
+        if let Some(build) = &options.readme_build {
+            self.update_readme(build);
+        }
+    }
+
+    fn update_readme(&self, build: &str) {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
+        let page = fs::read_to_string(dir.join("README.md")).expect("read the page");
+        let [begin, end] = MARKS;
+        let (before, rest) = page.split_once(begin).expect("the page marks where the results begin");
+        let (_, after) = rest.split_once(end).expect("the page marks where the results end");
+        let date = output_of(Command::new("date").args(["-u", "+%F"]));
+        let commit = output_of(Command::new("git").current_dir(&dir).args(["describe", "--always", "--dirty"]));
+        let plot = "![Latency of puts over the offered load](latency.svg)";
+        let results = format!("{date}, commit {commit}, built with `{build}`.\n\n{}\n{plot}", self.text);
+        write(&dir.join("README.md"), &format!("{before}{begin}\n{results}\n\n{end}{after}"));
+        write(&dir.join("latency.svg"), &plot::svg(&self.latencies));
+    }
+
+    /// Prints a line of a Markdown table. `release` contains the cells for the second build of `actd`.
+    fn print_cells(&mut self, [row, actd, etcd, unit, ratio, goal, met]: [&str; 7], release: Option<[String; 3]>) {
+        let release: String = release.iter().flatten().map(|cell| format!(" {cell:>7} |")).collect();
+        self.print(format!(
+            "| {row:<32} | {actd:>7} | {etcd:>7} | {unit:<8} | {ratio:>5} | {goal:<12} | {met:<3} |{release}"
+        ));
+    }
+
+    fn print(&mut self, line: String) {
+        println!("{line}");
+        self.text.extend([&line, "\n"]);
     }
 }
 
@@ -95,20 +134,17 @@ fn write(path: &Path, text: &str) {
 /// Returns the version and the implementation, for example `3.7.1, go1.26.8`.
 fn version(program: &Path) -> String {
     // Remove the variable `ETCD_BIN`, because etcd would read it as a flag.
-    let output = Command::new(program).arg("--version").env_remove("ETCD_BIN").output();
-    let text = String::from_utf8(output.expect("the program starts").stdout).expect("the version is text");
+    let text = output_of(Command::new(program).arg("--version").env_remove("ETCD_BIN"));
     let value = |name| text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown").trim();
     format!("{}, {}", value("etcd Version:"), value("Go Version:"))
 }
 
-fn format_ratio(value: f64, base: f64) -> String {
-    if base == 0.0 { String::new() } else { format!("{:.2}", value / base) }
+fn output_of(command: &mut Command) -> String {
+    String::from_utf8_lossy(&command.output().expect("the program starts").stdout).trim().to_owned()
 }
 
-/// Prints a line of a Markdown table. `release` contains the cells for the second build of `actd`.
-fn print_line([row, actd, etcd, unit, ratio, goal, met]: [&str; 7], release: Option<[String; 3]>) {
-    let release: String = release.iter().flatten().map(|cell| format!(" {cell:>7} |")).collect();
-    println!("| {row:<32} | {actd:>7} | {etcd:>7} | {unit:<8} | {ratio:>5} | {goal:<12} | {met:<3} |{release}");
+fn format_ratio(value: f64, base: f64) -> String {
+    if base == 0.0 { String::new() } else { format!("{:.2}", value / base) }
 }
 
 impl Goal {
