@@ -4,11 +4,7 @@
 //!
 //! Codes such as G-8 name rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use std::{
-    collections::HashSet,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{collections::HashSet, path::Path, time::Duration};
 
 use actd_client::pb::{
     etcdserverpb::{
@@ -25,6 +21,7 @@ use bytes::Bytes;
 use common::{
     Client, Server,
     calls::{Op, TIMEOUT, WatchStream, block_on, get, put, unconditional_txn},
+    eventually_async,
 };
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -284,19 +281,11 @@ async fn trigger_store_errors(server: &Server, errors: &mut TriggeredErrors) {
     errors.add("election: not leader", election.proclaim(ProclaimRequest { leader, value: "".into() }).await);
     // Downgrades are refused until the cluster version is set. After that, the status contains the storage version. So
     // the test waits until the status contains this version.
-    let deadline = Instant::now() + TIMEOUT;
-    while c
-        .maintenance
-        .status(StatusRequest {})
-        .await
-        .expect("the status request succeeds")
-        .into_inner()
-        .storage_version
-        != "3.7.0"
-    {
-        assert!(Instant::now() < deadline, "timed out waiting for the storage version");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually_async(async || {
+        let status = c.maintenance.status(StatusRequest {}).await.expect("the status request succeeds");
+        status.into_inner().storage_version == "3.7.0"
+    })
+    .await;
     // Action 0 validates, 1 enables and 2 cancels a downgrade.
     let downgrade = |action, version: &str| {
         let mut maintenance = c.maintenance.clone();
@@ -519,15 +508,18 @@ async fn trigger_errors_without_leader(errors: &mut TriggeredErrors) {
         request.metadata_mut().insert("hasleader", value.parse().expect("a value"));
         c.kv.range(request).await.expect("a read: only the value `true` requires a leader");
     }
-    // This call fails at the deadline of the client, which is earlier than the timeout of the server.
-    let asked = Instant::now();
+    // These calls fail at the deadline of the client. So both end before an earlier call that waits for the server's timeout.
+    let mut writes = c.clone();
+    let write = tokio::spawn(async move { writes.put(put("k", "v")).await });
     let headers = [("content-type", "application/grpc"), ("grpc-timeout", "300m")];
-    match try_send_raw(&server, "/etcdserverpb.KV/Put", &headers, b"\0\0\0\0\x03\x0a\x01k").await {
-        Ok(outcome) => errors.add("context deadline exceeded", outcome),
-        // The gRPC library of etcd sometimes resets the stream before the handler responds.
-        Err(reset) => assert!(std::env::var_os("ACTD_UNDER_TEST").is_some(), "{reset}"),
+    for _ in 0..2 {
+        match try_send_raw(&server, "/etcdserverpb.KV/Put", &headers, b"\0\0\0\0\x03\x0a\x01k").await {
+            Ok(outcome) => errors.add("context deadline exceeded", outcome),
+            // The gRPC library of etcd sometimes resets the stream before the handler responds.
+            Err(reset) => assert!(std::env::var_os("ACTD_UNDER_TEST").is_some(), "{reset}"),
+        }
     }
-    assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+    assert!(!write.is_finished(), "the server ignores the deadline of the client");
     let transfer = MoveLeaderRequest { target_id: 5 };
     errors.add("etcdserver: not leader", c.maintenance.move_leader(transfer).await);
     errors.add(
@@ -535,14 +527,14 @@ async fn trigger_errors_without_leader(errors: &mut TriggeredErrors) {
         c.cluster.member_add(member_add_request("http://127.0.0.1:2", true)).await,
     );
     // Each of these requests fails only after the server's request timeout.
-    let (mut reads, mut writes, mut renews) = (c.clone(), c.clone(), c.lease.clone());
+    let (mut reads, mut renews) = (c.clone(), c.lease.clone());
     let renewal = async {
         let requests = tokio_stream::iter([LeaseKeepAliveRequest { id: lease }]);
         renews.lease_keep_alive(requests).await?.into_inner().message().await
     };
-    let (read, write, renewed) = tokio::join!(reads.range(get("k")), writes.put(put("k", "v")), renewal);
+    let (read, write, renewed) = tokio::join!(reads.range(get("k")), write, renewal);
     errors.add("etcdserver: request timed out", read);
-    errors.add("context deadline exceeded", write);
+    errors.add("context deadline exceeded", write.expect("the task does not panic"));
     errors.add("etcdserver: no leader", renewed);
     // A watch stream that does not require a leader stays open.
     let mut leader_optional = leader_optional;

@@ -350,15 +350,15 @@ fn progress_is_reported_on_request_and_periodically() {
         };
         assert_eq!((progress.watch_id, progress.created, progress.canceled), (0, false, false));
         // The response to a progress request applies to all watchers of the stream, so its watch ID is -1.
-        let asked = Instant::now();
-        loop {
+        // The API server waits for it no longer than 3 s, or 15 periodic responses.
+        for periodic_count in 0.. {
             let response = watching.progress().await;
             if response.watch_id == -1 {
                 assert_eq!(response.header.expect("the response has a header").revision, write_revision);
                 break;
             }
+            assert!(periodic_count < 15, "only periodic responses arrive");
         }
-        assert!(asked.elapsed() < Duration::from_secs(3), "the API server waits no longer than 3 s");
     });
 }
 

@@ -11,6 +11,7 @@ use actd_client::pb::etcdserverpb::{
 use common::{
     Client, Server,
     calls::{TIMEOUT, WatchStream, block_on, delete, etcd_error, get_all, keys, put, refusal, text},
+    eventually_async,
 };
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -26,6 +27,17 @@ const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
+}
+
+/// Checks that `key` is deleted in time. Its lease has at most `ttl` seconds left.
+async fn expect_expiry(c: &mut Client, key: &'static str, ttl: i64) {
+    let deadline = Instant::now() + Duration::from_secs(ttl as u64) + EXPIRY_DELAY_MAX;
+    eventually_async(async || {
+        let is_deleted = c.record(key).await.is_none();
+        assert!(is_deleted || Instant::now() < deadline, "the lease of {key} did not expire");
+        is_deleted
+    })
+    .await;
 }
 
 /// Starts a server and runs the test with a client.
@@ -274,11 +286,7 @@ fn keys_are_deleted_when_their_lease_expires() {
         assert_eq!(list_leases(&mut c).await, [renewed]);
         assert_eq!(grant(&mut c, expiring, 60).await.expect("the ID of the expired lease").id, expiring);
         // After its last renewal, the lease of the key `r` expires, too.
-        let deadline = Instant::now() + Duration::from_secs(RENEWED_TTL as u64) + EXPIRY_DELAY_MAX;
-        while c.record("r").await.is_some() {
-            assert!(Instant::now() < deadline, "the lease did not expire after its last renewal");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        expect_expiry(&mut c, "r", RENEWED_TTL).await;
     });
 }
 
@@ -366,11 +374,7 @@ fn leases_expire_after_a_restart() {
     block_on(async {
         let mut c = Client::connect(&server).await;
         // After the restart, the lease has its full TTL again. Then it expires.
-        let deadline = Instant::now() + Duration::from_secs(MIN_TTL as u64 + 1) + EXPIRY_DELAY_MAX;
-        while c.record("k").await.is_some() {
-            assert!(Instant::now() < deadline, "the lease did not expire");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        expect_expiry(&mut c, "k", MIN_TTL + 1).await;
         assert!(list_leases(&mut c).await.is_empty());
     });
 }
@@ -421,11 +425,7 @@ fn leases_do_not_expire_while_the_corrupt_alarm_is_active() {
         let expired = time_to_live(&mut c, id).await;
         assert!(expired.ttl <= 0 && expired.granted_ttl == MIN_TTL, "{expired:?}");
         c.maintenance.alarm(alarm(2)).await.expect("the alarm is disarmed");
-        let deadline = Instant::now() + EXPIRY_DELAY_MAX;
-        while c.record("k").await.is_some() {
-            assert!(Instant::now() < deadline, "the lease did not expire after the alarm");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        expect_expiry(&mut c, "k", 0).await;
     });
 }
 

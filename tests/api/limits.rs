@@ -5,7 +5,7 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::TcpStream,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{
@@ -14,7 +14,7 @@ use actd_client::pb::etcdserverpb::{
 };
 use bytes::Bytes;
 use common::{
-    Client, Server,
+    Client, Server, eventually,
     raw::{RawCodec, channel},
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -68,15 +68,10 @@ fn put(value_bytes: usize) -> PutRequest {
 }
 
 fn wait_for_metric(server: &Server, name: &str, value: f64) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually(&format!("{name} is {value}"), || {
         let now = server.metric(name);
-        if now == Some(value) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{name} is {now:?}, not {value}");
-        common::pause();
-    }
+        (now == Some(value)).then_some(()).ok_or(now)
+    });
 }
 
 #[test]
@@ -451,22 +446,20 @@ fn cancelled_calls_are_counted_as_ended() {
     let sum = |puts: &[(String, f64)], name_prefix: &str| -> f64 {
         puts.iter().filter(|(name, _)| name.starts_with(name_prefix)).map(|(_, count)| count).sum()
     };
-    let deadline = Instant::now() + TIMEOUT;
     rt.block_on(cancel_some_puts());
-    loop {
+    eventually("each put is counted as handled, and some as canceled", || {
         let puts = put_metrics();
         let handled = |code: &str| sum(&puts, &format!("grpc_server_handled_total{{grpc_code=\"{code}\""));
         if sum(&puts, "grpc_server_started_total") == handled("OK") + handled("Canceled") {
             if handled("Canceled") > 0.0 {
-                break;
+                return Ok(());
             }
             // On a busy machine, the client may cancel all calls before the server has received them. So the test tries
             // again.
             rt.block_on(cancel_some_puts());
         }
-        assert!(Instant::now() < deadline, "{puts:?}");
-        common::pause();
-    }
+        Err(puts)
+    });
 }
 
 /// The calls contain no request message, two messages instead of one, or a malformed message.

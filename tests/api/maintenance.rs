@@ -13,9 +13,10 @@ use actd_client::pb::etcdserverpb::{
 use common::{
     Client, Server,
     calls::{
-        Op, TIMEOUT, WatchStream, block_on, compare, conditional_txn, delete, delete_range, etcd_error, get, get_all,
-        put, refusal, unconditional_txn,
+        Op, WatchStream, block_on, compare, conditional_txn, delete, delete_range, etcd_error, get, get_all, put,
+        refusal, unconditional_txn,
     },
+    eventually_async,
 };
 use tonic::{Code, Status};
 
@@ -49,15 +50,7 @@ async fn status(c: &mut Client) -> StatusResponse {
 /// Waits until the cluster version and the storage version are set, and returns the status.
 async fn status_with_versions(c: &mut Client) -> StatusResponse {
     // Reference: semantics.md C-36
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let status = status(c).await;
-        if status.storage_version == "3.7.0" {
-            return status;
-        }
-        assert!(Instant::now() < deadline, "{status:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually_async(async || Some(status(c).await).filter(|status| status.storage_version == "3.7.0")).await
 }
 
 async fn alarm(c: &mut Client, action: i32, member_id: u64, alarm: i32) -> Result<Vec<AlarmMember>, Status> {
@@ -104,16 +97,14 @@ fn the_status_has_the_fields_of_etcd_3_7() {
         assert!(!downgrade_info.enabled && downgrade_info.target_version.is_empty());
         // Writes increase the indexes and sizes.
         c.set("k", vec![b'x'; 100_000]).await;
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        eventually_async(async || {
             let later = self::status(&mut c).await;
             assert!(later.raft_index > status.raft_index && later.raft_applied_index > status.raft_applied_index);
             assert_eq!(later.header.expect("the response has a header").revision, 2);
-            if later.db_size >= status.db_size + 100_000 && later.db_size_in_use > status.db_size_in_use {
-                break;
-            }
-            assert!(Instant::now() < deadline, "{later:?}");
-        }
+            let has_grown = later.db_size >= status.db_size + 100_000 && later.db_size_in_use > status.db_size_in_use;
+            has_grown.then_some(()).ok_or(later)
+        })
+        .await;
     });
     for (flag, reported_quota) in [("--quota-backend-bytes=-1", -1), ("--quota-backend-bytes=5000000", 5_000_000)] {
         with_client(&[flag], |mut c| async move {
@@ -300,12 +291,8 @@ fn the_quota_counts_the_exact_size_of_a_request() {
 async fn disarm_nospace_alarm(c: &mut Client) {
     // Reference: semantics.md M-17
     let member = status(c).await.leader;
-    let deadline = Instant::now() + TIMEOUT;
-    while alarm(c, GET_ALARMS, 0, NO_ALARM_TYPE).await.expect("a list")
-        != [AlarmMember { member_id: member, alarm: NOSPACE }]
-    {
-        assert!(Instant::now() < deadline, "the refusal did not raise an alarm");
-    }
+    let raised = [AlarmMember { member_id: member, alarm: NOSPACE }];
+    eventually_async(async || alarm(c, GET_ALARMS, 0, NO_ALARM_TYPE).await.expect("a list") == raised).await;
     alarm(c, DEACTIVATE_ALARM, member, NOSPACE).await.expect("the alarm is cleared");
 }
 
@@ -323,10 +310,7 @@ fn a_full_member_recovers_after_compaction_and_defragmentation() {
         };
         assert_eq!((refused.code(), refused.message().to_owned()), no_space_error());
         assert!(writes >= 10, "{writes} writes");
-        let deadline = Instant::now() + TIMEOUT;
-        while alarm(&mut c, GET_ALARMS, 0, NOSPACE).await.expect("a list").is_empty() {
-            assert!(Instant::now() < deadline, "no alarm was raised");
-        }
+        eventually_async(async || !alarm(&mut c, GET_ALARMS, 0, NOSPACE).await.expect("a list").is_empty()).await;
         // With the alarm, even small puts are refused.
         assert_eq!(refusal(c.put(put("small", "")).await), no_space_error());
         assert_eq!(c.range(get("k")).await.expect("the read succeeds").count, 1);
@@ -334,14 +318,8 @@ fn a_full_member_recovers_after_compaction_and_defragmentation() {
         let full = status(&mut c).await;
         let revision = c.revision().await;
         c.compact(revision, true).await.expect("the compaction succeeds");
-        let deadline = Instant::now() + TIMEOUT;
-        let compacted = loop {
-            let now = status(&mut c).await;
-            if now.db_size_in_use < full.db_size_in_use / 2 {
-                break now;
-            }
-            assert!(Instant::now() < deadline, "{now:?}");
-        };
+        let has_shrunk = |now: &StatusResponse| now.db_size_in_use < full.db_size_in_use / 2;
+        let compacted = eventually_async(async || Some(status(&mut c).await).filter(has_shrunk)).await;
         let response =
             c.maintenance.defragment(DefragmentRequest {}).await.expect("the defragmentation succeeds").into_inner();
         assert!(response.header.is_none());
@@ -585,11 +563,7 @@ fn downgrades_can_be_validated_enabled_and_cancelled() {
         let job = status(&mut c).await.downgrade_info.expect("the status contains downgrade_info");
         assert_eq!((job.enabled, job.target_version.as_str()), (false, ""));
         // After the cancellation, the cluster version is raised again.
-        let deadline = Instant::now() + TIMEOUT;
-        while downgrade(&mut c, VALIDATE_DOWNGRADE, "3.6").await.is_err() {
-            assert!(Instant::now() < deadline, "the cluster version was not raised after the cancellation");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        eventually_async(async || downgrade(&mut c, VALIDATE_DOWNGRADE, "3.6").await).await;
     });
 }
 
@@ -609,15 +583,7 @@ fn periodic_auto_compaction_keeps_one_retention_period() {
             async move { c.range(RangeRequest { revision: 2, ..get("k") }).await }
         };
         // The first compaction runs after one retention period.
-        let deadline = Instant::now() + TIMEOUT;
-        let refused = loop {
-            match read_first_revision(&c).await {
-                Ok(_) => {}
-                Err(status) => break status,
-            }
-            assert!(Instant::now() < deadline, "no compaction");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        };
+        let refused = eventually_async(async || read_first_revision(&c).await.err()).await;
         assert!(began.elapsed() >= Duration::from_millis(1_900), "after {:?}", began.elapsed());
         assert_eq!(refused.message(), "etcdserver: mvcc: required revision has been compacted");
         // The revision that was current one retention period ago, and all later ones, can still be read.

@@ -11,7 +11,10 @@ use std::{
 use actd_client::pb::etcdserverpb::{
     AuthUserChangePasswordRequest, AuthUserListRequest, AuthenticateRequest, auth_client::AuthClient,
 };
-use common::calls::{etcd_error, refusal};
+use common::{
+    calls::{etcd_error, refusal},
+    eventually,
+};
 use tonic::{Code, transport::Endpoint};
 
 use crate::attacks::scene::{Protection, Scene};
@@ -40,9 +43,7 @@ fn wrong_passwords_from_another_address_hardly_delay_a_login() {
             });
         }
         // All attempts have arrived when the first ones are refused.
-        while refused.load(Ordering::Relaxed) < 2 {
-            common::pause();
-        }
+        eventually("two logins are refused", || refused.load(Ordering::Relaxed) >= 2);
         let before = refused.load(Ordering::Relaxed);
         scene.client("carol", "secret").log_in().await.expect("carol logs in");
         refused.load(Ordering::Relaxed) - before

@@ -33,7 +33,7 @@ use actd_client::{
         },
     },
 };
-use common::{Server, frames::resident_bytes, tls::Authority};
+use common::{Server, eventually, frames::resident_bytes, tls::Authority};
 use tokio::runtime::Runtime;
 
 pub const ROOT_PASSWORD: &str = "correct horse";
@@ -147,9 +147,7 @@ impl Scene {
                 }
             })
         });
-        while !writes_began.load(Ordering::Acquire) && !writer.is_finished() {
-            common::pause();
-        }
+        eventually("the writes begin", || writes_began.load(Ordering::Acquire) || writer.is_finished());
         attack();
         attack_ended.store(true, Ordering::Release);
         writer.join().unwrap_or_else(|_| panic!("a write failed\n{}", self.server.stderr_tail()))

@@ -1,10 +1,7 @@
 //! A cluster of one actd and two etcd members. All store the same users and roles, check the same permissions, and
 //! accept the tokens of the others.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
 
 use actd_client::pb::{
     authpb::{Permission, User, UserAddOptions, permission::Type},
@@ -15,6 +12,7 @@ use actd_replica::snapshot::{
     bbolt::{Reader, Visitor},
 };
 use bytes::Bytes;
+use common::eventually_async;
 use prost::Message;
 use tonic::{Code, Request, transport::Channel};
 
@@ -105,12 +103,12 @@ async fn use_a_name_that_is_not_text(member: &Member) {
 /// by another one.
 async fn check_permissions(member: &Member, token: &str) {
     let mut c = member.client();
-    let deadline = Instant::now() + TIMEOUT;
     // An etcd member accepts a token only after it has applied the login, also if another member has issued the token.
-    while let Err(e) = c.kv.put(with_token(token, new_put_request("a"))).await {
-        assert!(e.code() == Code::Unauthenticated && Instant::now() < deadline, "alice has the permission: {e}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_async(async || {
+        let written = c.kv.put(with_token(token, new_put_request("a"))).await;
+        written.inspect_err(|e| assert_eq!(e.code(), Code::Unauthenticated, "alice has the permission: {e}"))
+    })
+    .await;
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable: true, ..Default::default() };
     assert_eq!(c.kv.range(with_token(token, all.clone())).await.expect_err("denied").code(), Code::PermissionDenied);
     assert_eq!(
@@ -222,39 +220,31 @@ fn actd_and_etcd_members_share_users_roles_and_tokens() {
         cluster.members[2].kill();
         cluster.restart(2);
         let mut ours = AuthClient::new(cluster.members[2].channel());
-        let deadline = Instant::now() + TIMEOUT;
         // The member may still be starting.
-        while ours.auth_status(AuthStatusRequest {}).await.is_err() {
-            assert!(Instant::now() < deadline, "the member does not respond");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || ours.auth_status(AuthStatusRequest {}).await).await;
         check_permissions(&cluster.members[2], &log_in(&mut ours, "alice").await).await;
 
         // As the leader, the actd member revokes expired leases. It must do this as `root`, because revoking a lease
         // needs permission for its keys.
         let target_id = cluster.members[2].id;
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let status = status_of(&cluster.members[0], &root).await;
-            if status.leader == target_id {
-                break;
-            }
-            assert!(Instant::now() < deadline, "the actd member does not become leader");
-            for member in cluster.members.iter().filter(|member| member.id == status.leader) {
+        eventually_async(async || {
+            let leader = status_of(&cluster.members[0], &root).await.leader;
+            if let Some(member) = cluster.members.iter().find(|member| member.id == leader && leader != target_id) {
                 let _ =
                     member.client().maintenance.move_leader(with_token(&root, MoveLeaderRequest { target_id })).await;
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            leader == target_id
+        })
+        .await;
         let mut lease = cluster.members[0].client().lease;
         let grant = LeaseGrantRequest { ttl: 1, id: 0 };
         let id = lease.lease_grant(with_token(&root, grant)).await.expect("a lease").into_inner().id;
         kv.put(with_token(&root, PutRequest { lease: id, ..new_put_request("leased") })).await.expect("a put");
         let leased = RangeRequest { key: "leased".into(), ..Default::default() };
-        while kv.range(with_token(&root, leased.clone())).await.expect("a range").into_inner().count > 0 {
-            assert!(Instant::now() < deadline + TIMEOUT, "the lease does not end");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || {
+            kv.range(with_token(&root, leased.clone())).await.expect("a range").into_inner().count == 0
+        })
+        .await;
 
         auth.auth_disable(with_token(&root, AuthDisableRequest {})).await.expect("disabled");
         cluster.wait_until_equal().await;

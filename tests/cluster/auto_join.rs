@@ -6,18 +6,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::{
     Client,
     pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, StatusRequest},
 };
-use common::Server;
+use common::{Server, eventually_async};
 
 use crate::cluster::run;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the members n0, n1 and so on. The first `founders` of them are in the `--initial-cluster` of all.
 fn prepare(members: usize, founders: usize) -> Vec<Server> {
@@ -38,18 +36,15 @@ fn client(servers: &[Server]) -> Client {
 
 /// Waits until the cluster has exactly these voters, and no learner.
 async fn wait_for_voters(client: &Client, names: &[&str]) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually_async(async || {
         let members = client.member_list(MemberListRequest { linearizable: true }).await.map(|list| list.members);
         let mut voters: Vec<&str> =
             members.iter().flatten().filter(|member| !member.is_learner).map(|member| &member.name[..]).collect();
         voters.sort_unstable();
-        if voters == names && members.as_ref().is_ok_and(|members| members.len() == names.len()) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "expected the voters {names:?}, found {members:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let is_expected = voters == names && members.as_ref().is_ok_and(|members| members.len() == names.len());
+        is_expected.then_some(()).ok_or_else(|| format!("expected the voters {names:?}, found {members:?}"))
+    })
+    .await;
 }
 
 /// Starts a cluster of three members. Also returns a client for it.
@@ -72,24 +67,17 @@ fn leave(server: &Server) -> Result<(), String> {
 /// Removes a member. Retries while there is no leader, or while the cluster counts as unhealthy because a new member has
 /// just connected.
 async fn remove(client: &Client, id: u64) {
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(e) = client.member_remove(MemberRemoveRequest { id }).await {
+    eventually_async(async || match client.member_remove(MemberRemoveRequest { id }).await {
         // An earlier attempt can have succeeded although it timed out.
-        if e.message() == "etcdserver: member not found" {
-            return;
-        }
-        assert!(Instant::now() < deadline, "cannot remove the member: {e}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        Err(e) if e.message() != "etcdserver: member not found" => Err(e),
+        _ => Ok(()),
+    })
+    .await;
 }
 
 /// Waits until all of these members have logged `text`.
 async fn wait_for_log(servers: &[Server], text: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    while let Some(server) = servers.iter().find(|server| !server.log().contains(text)) {
-        assert!(Instant::now() < deadline, "{}", server.stderr_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_async(async || servers.iter().all(|server| server.log().contains(text)).then_some(()).ok_or(text)).await;
 }
 
 #[test]

@@ -16,7 +16,7 @@ use prost::Message;
 use tonic::Code;
 
 use crate::cluster::{
-    members::{Cluster, Member, TIMEOUT},
+    members::{Cluster, Member},
     run,
 };
 
@@ -55,17 +55,13 @@ async fn compact(cluster: &Cluster, member: usize, revision: i64) {
 }
 
 async fn wait_for_alarm(cluster: &Cluster, member_id: u64) {
-    let deadline = Instant::now() + TIMEOUT;
     let wanted = format!("memberID:{member_id} alarm:CORRUPT");
-    loop {
+    eventually_async(async || {
         let leader = cluster.wait_for_leader().await;
         let status = cluster.members[leader].client().maintenance.status(StatusRequest {}).await;
-        if status.is_ok_and(|status| status.into_inner().errors.contains(&wanted)) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {wanted}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        status.is_ok_and(|status| status.into_inner().errors.contains(&wanted))
+    })
+    .await;
 }
 
 #[test]
@@ -117,22 +113,13 @@ fn corrupted_data_is_detected_after_a_compaction() {
         // All members return the same hash for the compaction.
         let mut hashes = Vec::new();
         for member in &cluster.members {
-            let deadline = Instant::now() + TIMEOUT;
-            let hash = loop {
-                let mut maintenance = member.client().maintenance;
-                let hash = maintenance
-                    .hash_kv(HashKvRequest { revision: 2 })
-                    .await
-                    .expect("the hash is available")
-                    .into_inner();
+            let hash = eventually_async(async || {
+                let answer = member.client().maintenance.hash_kv(HashKvRequest { revision: 2 }).await;
                 // The stored hash of the compaction has the previous compact revision, -1. Until this hash is stored,
                 // the member responds with a newly computed hash, which has the new compact revision.
-                if hash.compact_revision == -1 {
-                    break hash;
-                }
-                assert!(Instant::now() < deadline, "{} has no hash of the compaction: {hash:?}", member.name);
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            };
+                Some(answer.expect("the hash is available").into_inner()).filter(|hash| hash.compact_revision == -1)
+            })
+            .await;
             hashes.push((hash.hash, hash.compact_revision, hash.hash_revision));
         }
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");

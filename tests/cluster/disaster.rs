@@ -1,16 +1,12 @@
 //! Lost disks: a cluster that has lost its quorum is rebuilt from the data of one member, and a member that has lost
 //! acknowledged data cannot return with its old ID.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::collections::BTreeSet;
 
 use actd_client::pb::etcdserverpb::{HashKvRequest, LeaseGrantRequest, MemberListRequest, PutRequest, RangeRequest};
 use common::eventually_async;
 
-use crate::cluster::{
-    SHORT_LOG_FLAGS,
-    members::{Cluster, TIMEOUT},
-    run,
-};
+use crate::cluster::{SHORT_LOG_FLAGS, members::Cluster, run};
 
 const KEYS: i64 = 200;
 
@@ -103,11 +99,8 @@ fn a_cluster_can_be_rebuilt_from_one_member() {
         assert_eq!(count_keys(&cluster, 2).await, KEYS + 4);
         // The cluster has a quorum without the first member.
         cluster.members[0].kill();
-        let deadline = Instant::now() + TIMEOUT;
         let mut kv = cluster.members[1].client().kv;
-        while let Err(e) = kv.put(PutRequest { key: "k-last".into(), ..Default::default() }).await {
-            assert!(Instant::now() < deadline, "{e}");
-        }
+        eventually_async(async || kv.put(PutRequest { key: "k-last".into(), ..Default::default() }).await).await;
     });
 }
 

@@ -6,7 +6,7 @@ use actd_client::pb::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     MoveLeaderRequest, alarm_request::AlarmAction,
 };
-use common::{Client, calls::put};
+use common::{Client, calls::put, eventually_async};
 use futures_util::future::join_all;
 use tokio::{task::JoinSet, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
@@ -123,29 +123,25 @@ fn renewals_of_expired_leases_do_not_delay_other_renewals() {
             AlarmRequest { action: AlarmAction::Activate as i32, alarm: AlarmType::Corrupt as i32, member_id: 0 };
         follower.maintenance.clone().alarm(alarm).await.expect("the alarm is raised");
         let (live, expiring) = ids.split_at(30);
-        let deadline = Instant::now() + Duration::from_secs(30);
         for granted in expiring {
-            let id = granted.id;
-            let time = actd_client::pb::etcdserverpb::LeaseTimeToLiveRequest { id, keys: false };
-            while lease.lease_time_to_live(time).await.expect("a response").into_inner().ttl >= 0 {
-                assert!(Instant::now() < deadline, "the lease does not expire");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+            let time = actd_client::pb::etcdserverpb::LeaseTimeToLiveRequest { id: granted.id, keys: false };
+            eventually_async(async || lease.lease_time_to_live(time).await.expect("a response").into_inner().ttl < 0)
+                .await;
         }
         let mut waiting = JoinSet::new();
         for granted in expiring {
             let (client, id) = (follower.clone(), granted.id);
             waiting.spawn(async move { renew_lease(&client, id).await });
         }
-        let began = Instant::now();
+        let all_received = "grpc_server_msg_received_total{grpc_method=\"LeaseKeepAlive\",\
+                                    grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"} 30\n";
+        let metrics = || common::http_get(cluster.members[(leader + 1) % 3].client_port, "/metrics");
+        eventually_async(async || metrics().is_some_and(|text| text.contains(all_received))).await;
+        // These renewals overtake the renewals of the expired leases.
         for granted in live {
             assert_eq!(renew_lease(&follower, granted.id).await, granted.ttl);
-            if granted.id == live[9].id {
-                assert!(waiting.try_join_next().is_none(), "renewals of expired leases no longer wait");
-            }
         }
-        // A renewal must not wait for renewals of expired leases, which time out after 7 s.
-        assert!(began.elapsed() < Duration::from_secs(20), "30 renewals took {:?}", began.elapsed());
+        assert!(waiting.try_join_next().is_none(), "renewals of expired leases no longer wait");
         waiting.abort_all();
     });
 }

@@ -18,7 +18,7 @@ use actd_client::pb::{
     record::KeyValue,
 };
 use bytes::Bytes;
-use common::{Client, EventRecord};
+use common::{Client, EventRecord, eventually_async};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{sync::mpsc::Sender, task::JoinSet};
 use tonic::{Code, Status};
@@ -157,16 +157,11 @@ impl Load {
     /// Waits until `n` more writes have succeeded.
     pub async fn wait_for_writes(&self, n: usize) {
         let wanted = self.acknowledged_writes() + n;
-        // With lossy links on a busy machine, a call can take more than a second.
-        let deadline = Instant::now() + 3 * TIMEOUT;
-        while self.acknowledged_writes() < wanted {
-            assert!(
-                Instant::now() < deadline,
-                "the load makes no progress: {} of {wanted} writes",
-                self.acknowledged_writes()
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually_async(async || {
+            let missing = wanted.saturating_sub(self.acknowledged_writes());
+            (missing == 0).then_some(()).ok_or_else(|| format!("{missing} of {n} writes are missing"))
+        })
+        .await;
     }
 
     /// Restarts the measurement of the longest pause between writes.

@@ -4,14 +4,14 @@ use std::{
     fs::File,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{
     HashKvRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, StatusRequest, StatusResponse,
 };
 use actd_store::cluster::bootstrap::InitialCluster;
-use common::Client;
+use common::{Client, eventually_async, repeat_while_refused};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -21,7 +21,6 @@ use crate::cluster::relay::Network;
 
 /// Timeout for everything that a test waits for.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Member {
     pub name: String,
@@ -223,18 +222,10 @@ impl Member {
 
     /// Waits until the process has ended by itself, and returns the exit code.
     pub async fn wait_until_ended(&mut self) -> Option<i32> {
-        let mut child = self.child.take().expect("the process is running");
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = child.try_wait().expect("the child process exists") {
-                return status.code();
-            }
-            if Instant::now() > deadline {
-                let _ = child.kill();
-                panic!("timed out waiting until {} ends", self.name);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let child = self.child.as_mut().expect("the process is running");
+        let status = eventually_async(async || child.try_wait().expect("the child process exists")).await;
+        self.child = None;
+        status.code()
     }
 
     pub async fn status(&self) -> Option<StatusResponse> {
@@ -309,14 +300,7 @@ impl Cluster {
 
     /// Waits for a leader that a majority knows. Returns its position in `members`.
     pub async fn wait_for_leader(&self) -> usize {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(leader) = self.leader().await {
-                return leader;
-            }
-            assert!(Instant::now() < deadline, "no leader within {TIMEOUT:?}");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        eventually_async(async || self.leader().await.ok_or("no leader")).await
     }
 
     /// The leader of the highest term, if a majority knows it. A killed one does not count: the others still report it
@@ -340,8 +324,7 @@ impl Cluster {
     /// Waits until all running members report the same leader and term. Returns the leader's position in `members`, and
     /// the term.
     pub async fn wait_for_agreement(&self) -> (usize, u64) {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        eventually_async(async || {
             let mut reported = Vec::new();
             for member in self.members.iter().filter(|m| m.is_running()) {
                 reported.push(member.status().await.map(|status| (status.leader, status.raft_term)));
@@ -350,11 +333,11 @@ impl Cluster {
                 && reported.iter().all(|other| *other == reported[0])
                 && let Some(leader) = self.members.iter().position(|member| member.id == leader)
             {
-                return (leader, term);
+                return Ok((leader, term));
             }
-            assert!(Instant::now() < deadline, "the members report different leaders: {reported:?}");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            Err(format!("the members report different leaders: {reported:?}"))
+        })
+        .await
     }
 
     pub fn ids(&self) -> Vec<u64> {
@@ -365,17 +348,9 @@ impl Cluster {
     pub async fn add(&mut self, via: usize, is_learner: bool) -> usize {
         let new = self.add_stopped_member();
         let request = MemberAddRequest { peer_urls: vec![self.members[new].peer_url()], is_learner };
-        let deadline = Instant::now() + TIMEOUT;
-        let added = loop {
-            match self.members[via].client().cluster.member_add(request.clone()).await {
-                Ok(added) => break added.into_inner(),
-                // Connections count as healthy only after some seconds, so the request is repeated.
-                Err(e) if Instant::now() < deadline && e.message().contains("unhealthy") => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                Err(e) => panic!("a member cannot be added: {e}"),
-            }
-        };
+        // Connections count as healthy only after some seconds, so the request is repeated.
+        let add = async || self.members[via].client().cluster.member_add(request.clone()).await;
+        let added = repeat_while_refused("unhealthy", add).await.into_inner();
         let urls: Vec<String> = self.members.iter().map(Member::name_and_url).collect();
         let member = &mut self.members[new];
         member.set_id(added.member.expect("the member").id);
@@ -391,24 +366,15 @@ impl Cluster {
     pub async fn promote(&self, via: usize, learner: usize, token: Option<&str>) {
         // Reference: semantics.md C-15
         let id = self.members[learner].id;
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        repeat_while_refused("in sync", async || {
             let mut request = tonic::Request::new(MemberPromoteRequest { id });
             if let Some(token) = token {
                 request.metadata_mut().insert("token", token.parse().expect("a token"));
             }
-            match self.members[via].client().cluster.member_promote(request).await {
-                Ok(_) => break,
-                Err(e) if Instant::now() < deadline && e.message().contains("in sync") => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                Err(e) => panic!("a learner cannot be promoted: {e}"),
-            }
-        }
-        while self.members[learner].status().await.is_none_or(|status| status.is_learner) {
-            assert!(Instant::now() < deadline, "timed out waiting for the promoted member");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            self.members[via].client().cluster.member_promote(request).await
+        })
+        .await;
+        eventually_async(async || self.members[learner].status().await.is_some_and(|status| !status.is_learner)).await;
     }
 
     /// Removes a member through the member `via`. If the removed member is running, waits until its process ends by
@@ -416,16 +382,8 @@ impl Cluster {
     pub async fn remove(&mut self, via: usize, removed: usize) -> Member {
         // Reference: semantics.md C-17
         let id = self.members[removed].id;
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match self.members[via].client().cluster.member_remove(MemberRemoveRequest { id }).await {
-                Ok(_) => break,
-                Err(e) if Instant::now() < deadline && e.message().contains("unhealthy") => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                Err(e) => panic!("a member cannot be removed: {e}"),
-            }
-        }
+        let remove = async || self.members[via].client().cluster.member_remove(MemberRemoveRequest { id }).await;
+        repeat_while_refused("unhealthy", remove).await;
         let mut member = self.members.remove(removed);
         if member.is_running() {
             assert_eq!(member.wait_until_ended().await, Some(0), "exit code of the removed member {}", member.name);
@@ -435,9 +393,7 @@ impl Cluster {
 
     /// Waits until all members have the same revision and the same hash.
     pub async fn wait_until_equal(&self) {
-        let deadline = Instant::now() + TIMEOUT;
-        let mut last = Vec::new();
-        loop {
+        eventually_async(async || {
             let mut hashes = Vec::new();
             for member in &self.members {
                 let mut client = member.client().maintenance;
@@ -449,17 +405,16 @@ impl Cluster {
                 }
             }
             if hashes.len() == self.members.len() && hashes.windows(2).all(|pair| pair[0] == pair[1]) {
-                return;
+                return Ok(());
             }
             let same_revision = hashes.windows(2).all(|pair| pair[0].0 == pair[1].0 && pair[0].1 == pair[1].1);
             assert!(
                 hashes.len() != self.members.len() || !same_revision,
                 "the members have different data at the same revision (revision, compact revision, hash): {hashes:?}"
             );
-            assert!(Instant::now() < deadline, "the members have different revisions: {hashes:?}, before {last:?}");
-            last = hashes;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            Err(format!("the members have different revisions: {hashes:?}"))
+        })
+        .await;
     }
 
     /// The highest term that a running member reports.

@@ -11,7 +11,7 @@ use actd_client::pb::etcdserverpb::{
 };
 use actd_replica::peer::client::{Client as PeerClient, Error};
 use actd_store::{cluster::Refusal, request};
-use common::Client;
+use common::{Client, eventually_async, repeat_while_refused};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Status};
 
@@ -149,13 +149,11 @@ fn invalid_downgrades_are_refused() {
         assert!(info.enabled);
         assert_eq!(info.target_version, "3.6.0");
         // The storage version follows the cluster version. The hash of the data does not change.
-        let deadline = Instant::now() + TIMEOUT;
-        while client.status(StatusRequest {}).await.expect("the status request succeeds").into_inner().storage_version
-            != "3.6.0"
-        {
-            assert!(Instant::now() < deadline, "timed out waiting for the lower version");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || {
+            let status = client.status(StatusRequest {}).await.expect("the status request succeeds");
+            status.into_inner().storage_version == "3.6.0"
+        })
+        .await;
         let after = client.hash_kv(HashKvRequest { revision: 0 }).await.expect("the hash is available").into_inner();
         assert_eq!((after.hash, after.hash_revision), (before.hash, before.hash_revision));
         // The downgrade job survives a restart, and can then be cancelled.
@@ -182,14 +180,13 @@ fn unsafe_membership_changes_are_refused() {
         // A leader drops a change from a follower if it has not yet applied the previous change.
         let leader = cluster.wait_for_leader().await;
         let mut members = cluster.members[leader].client().cluster;
-        let (deadline, mut refusal) = (Instant::now() + TIMEOUT, None);
-        let third = loop {
-            match members.member_add(new_add_request(&["http://127.0.0.1:7001"], false)).await {
-                Ok(added) => break added.into_inner().member.expect("the member"),
-                Err(e) => assert!(Instant::now() < deadline, "{}", refusal.insert(e)),
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        };
+        let mut refusal = None;
+        let third = eventually_async(async || {
+            let added = members.member_add(new_add_request(&["http://127.0.0.1:7001"], false)).await;
+            added.inspect_err(|e| refusal = Some(e.clone()))
+        })
+        .await;
+        let third = third.into_inner().member.expect("the member");
         // A connection to another member counts as healthy only after five seconds. On a busy machine, they may have
         // passed before the first request.
         assert!(began.elapsed() > Duration::from_secs(5), "added after {:?}", began.elapsed());
@@ -255,16 +252,14 @@ fn a_new_member_joins_although_some_members_do_not_list_it_yet() {
         let set_appliers = |state| ports.iter().for_each(|port| assert!(set_state(*port, "apply", state)));
         set_appliers("paused");
         let new = cluster.add(leader, true).await;
-        let (member, deadline) = (&mut cluster.members[new], Instant::now() + TIMEOUT);
-        while !member.log().contains("serving peers") {
-            assert!(!member.has_ended() && Instant::now() < deadline, "the member has not joined");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let member = &mut cluster.members[new];
+        eventually_async(async || {
+            assert!(!member.has_ended(), "the member has not joined");
+            member.log().contains("serving peers")
+        })
+        .await;
         set_appliers("running");
-        while member.status().await.is_none() {
-            assert!(Instant::now() < deadline, "the member does not serve clients");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || member.status().await).await;
     });
 }
 
@@ -283,14 +278,12 @@ fn learners_refuse_most_requests_until_they_are_promoted() {
         let new = cluster.add(leader, true).await;
         let Client { mut kv, mut lease, mut watch, cluster: mut members, mut maintenance, .. } =
             cluster.members[new].client();
-        let deadline = Instant::now() + TIMEOUT;
         let range = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
-        while kv.range(range.clone()).await.is_ok_and(|answer| answer.into_inner().kvs.is_empty())
-            || maintenance.status(StatusRequest {}).await.is_err()
-        {
-            assert!(Instant::now() < deadline, "timed out waiting for the learner");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || {
+            let lacks_key = kv.range(range.clone()).await.is_ok_and(|answer| answer.into_inner().kvs.is_empty());
+            !lacks_key && maintenance.status(StatusRequest {}).await.is_ok()
+        })
+        .await;
         assert!(
             maintenance.status(StatusRequest {}).await.expect("the status request succeeds").into_inner().is_learner
         );
@@ -393,11 +386,8 @@ fn members_without_a_quorum_return_errors() {
             cluster.members[i].kill();
         }
         let Client { mut kv, cluster: mut members, mut watch, .. } = cluster.members[leader].client();
-        let deadline = Instant::now() + TIMEOUT;
-        while cluster.members[leader].status().await.is_none_or(|status| status.leader != 0) {
-            assert!(Instant::now() < deadline, "the leader does not step down without a quorum");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        eventually_async(async || cluster.members[leader].status().await.is_some_and(|status| status.leader == 0))
+            .await;
         let mut requires_leader = Request::new(RangeRequest { key: "k".into(), ..Default::default() });
         requires_leader.metadata_mut().insert("hasleader", "true".parse().expect("a value"));
         assert_refused(kv.range(requires_leader).await, Code::Unavailable, "etcdserver: no leader");
@@ -432,9 +422,7 @@ fn members_without_a_quorum_return_errors() {
         let other = (leader + 1) % 3;
         cluster.restart(other);
         let range = RangeRequest { key: "k".into(), ..Default::default() };
-        while kv.range(range.clone()).await.is_err() {
-            assert!(Instant::now() < deadline, "no quorum with two of three members");
-        }
+        eventually_async(async || kv.range(range.clone()).await).await;
     });
 }
 
@@ -478,19 +466,16 @@ fn streams_that_require_a_leader_fail_without_a_leader() {
 
         let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
         others.iter().for_each(|i| cluster.members[*i].kill());
-        let killed = Instant::now();
-        for end in [leader_required.message().await.map(|_| ()), renewals.message().await.map(|_| ())] {
+        let ends = async { [leader_required.message().await.map(|_| ()), renewals.message().await.map(|_| ())] };
+        for end in tokio::time::timeout(TIMEOUT, ends).await.expect("the streams end") {
             assert_refused(end, Code::Unavailable, "etcdserver: no leader");
         }
-        assert!(killed.elapsed() < TIMEOUT, "the streams ended after {:?}", killed.elapsed());
         assert_refused(watch.watch(endless_requests(create(), true)).await, Code::Unavailable, "etcdserver: no leader");
         // The stream that does not require a leader continues when there is a leader again.
         cluster.restart(others[0]);
         let put = PutRequest { key: "k".into(), ..Default::default() };
         let mut kv = cluster.members[leader].client().kv;
-        while kv.put(put.clone()).await.is_err() {
-            assert!(killed.elapsed() < TIMEOUT, "no quorum with two of three members");
-        }
+        eventually_async(async || kv.put(put.clone()).await).await;
         let event = tokio::time::timeout(TIMEOUT, leader_optional.message())
             .await
             .expect("timed out")
@@ -508,11 +493,9 @@ fn a_removed_leader_exits_and_cannot_be_restarted() {
         let leader = cluster.wait_for_leader().await;
         let id = cluster.members[leader].id;
         let follower = (leader + 1) % 3;
-        let deadline = Instant::now() + TIMEOUT;
-        while let Err(e) = cluster.members[follower].client().cluster.member_remove(MemberRemoveRequest { id }).await {
-            assert!(e.message().contains("unhealthy") && Instant::now() < deadline, "{e}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let remove =
+            async || cluster.members[follower].client().cluster.member_remove(MemberRemoveRequest { id }).await;
+        repeat_while_refused("unhealthy", remove).await;
         cluster.members[leader].wait_until_ended().await;
         cluster.restart(leader);
         // The removed member does not start with its old data.
@@ -586,12 +569,7 @@ fn members_warn_if_they_apply_entries_with_different_settings() {
         cluster.members[1].terminate().await;
         cluster.members[1].add_flag("--max-learners=2");
         cluster.restart(1);
-        let deadline = Instant::now() + TIMEOUT;
-        for member in &cluster.members {
-            while !member.log().contains("a peer has other settings") {
-                assert!(Instant::now() < deadline, "{} does not warn", member.name);
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
+        let warns = || cluster.members.iter().all(|member| member.log().contains("a peer has other settings"));
+        eventually_async(async || warns()).await;
     });
 }

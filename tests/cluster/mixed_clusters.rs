@@ -6,22 +6,14 @@ use std::time::{Duration, Instant};
 use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
+use common::eventually_async;
 
-use crate::cluster::{
-    SHORT_LOG_FLAGS, WRITERS, WRITES_PER_STEP,
-    load::Load,
-    members::{Cluster, TIMEOUT},
-    run,
-};
+use crate::cluster::{SHORT_LOG_FLAGS, WRITERS, WRITES_PER_STEP, load::Load, members::Cluster, run};
 
 async fn put_with_retries(cluster: &Cluster, member: usize, key: &str, value: &str) {
     let mut kv = cluster.members[member].client().kv;
     let request = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(e) = kv.put(request.clone()).await {
-        assert!(Instant::now() < deadline, "cannot put {key} at member {member}: {e}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually_async(async || kv.put(request.clone()).await).await;
 }
 
 /// Puts a key and renews a lease through each member, and checks that all members return the same data.
@@ -123,17 +115,13 @@ fn actd_and_etcd_start_a_cluster_together() {
             let mut programs = [etcd.clone(), etcd.clone(), etcd.clone()];
             programs[actd_member].clone_from(&actd);
             let mut cluster = Cluster::start_programs(&programs, &[]).await;
-            let deadline = Instant::now() + TIMEOUT;
-            loop {
+            eventually_async(async || {
                 let reported =
                     common::http_get(cluster.members[actd_member].client_port, "/version").unwrap_or_default();
                 // A cluster version below 3.6 has no storage version.
-                if reported.contains(r#""etcdcluster":"3.4.0","storage":"unknown""#) {
-                    break;
-                }
-                assert!(Instant::now() < deadline, "timed out waiting for the cluster version: {reported}");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+                reported.contains(r#""etcdcluster":"3.4.0","storage":"unknown""#).then_some(()).ok_or(reported)
+            })
+            .await;
             check_calls_at_all_members(&cluster, "founded").await;
             transfer_leadership(&cluster, actd_member).await;
             check_calls_at_all_members(&cluster, "led").await;

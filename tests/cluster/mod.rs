@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 use actd_client::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest, RangeRequest,
 };
+use common::eventually_async;
 use load::Load;
 use members::Cluster;
 use relay::Link;
@@ -416,10 +417,7 @@ fn a_new_member_gets_a_snapshot() {
             assert!(writes_meanwhile > 0, "no write succeeded while the snapshot was sent");
             load.connect_to_members(&cluster);
             load.wait_for_writes(WRITES_PER_STEP).await;
-            while cluster.members[new].status().await.is_none() {
-                assert!(began.elapsed() < members::TIMEOUT);
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+            eventually_async(async || cluster.members[new].status().await).await;
             println!("the new member responds after {:?}", began.elapsed());
             println!("{writes_meanwhile} writes while the snapshot was sent; longest pause of writes: {write_pause:?}");
             let metrics = common::http_get(cluster.members[new].client_port, "/metrics").expect("read /metrics");

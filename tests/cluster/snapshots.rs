@@ -13,6 +13,7 @@ use std::{
 use actd_client::pb::etcdserverpb::{
     HashKvRequest, MoveLeaderRequest, PutRequest, RequestOp, TxnRequest, request_op::Request as OpRequest,
 };
+use common::eventually_async;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::task::JoinSet;
 
@@ -86,11 +87,9 @@ impl Writers {
     /// Waits until the leader has truncated its log, so that a stopped member needs a snapshot. `log_kept_for` is the
     /// time for which the leader keeps its log because of an earlier snapshot.
     async fn write_until_truncated(&self, log_kept_for: Duration) {
-        let (began, puts_before) = (Instant::now(), self.written_count.load(Relaxed));
-        while began.elapsed() < log_kept_for + TRUNCATION_TIME || self.written_count.load(Relaxed) < puts_before + 200 {
-            assert!(began.elapsed() < TIMEOUT, "the writers make no progress");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let puts_before = self.written_count.load(Relaxed);
+        tokio::time::sleep(log_kept_for + TRUNCATION_TIME).await;
+        eventually_async(async || self.written_count.load(Relaxed) >= puts_before + 200).await;
     }
 
     /// Average rate of puts since an earlier call of `progress_mark`, which has returned `since`.
@@ -199,12 +198,11 @@ fn count_snapshot_logs(member: &Member, log_start: usize, verb: &str) -> usize {
 }
 
 async fn wait_until_ready(member: &mut Member) {
-    let deadline = Instant::now() + TIMEOUT;
-    while member.status().await.is_none() {
+    eventually_async(async || {
         assert!(!member.has_ended(), "{} ended by itself", member.name);
-        assert!(Instant::now() < deadline, "timed out waiting for {}", member.name);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        member.status().await
+    })
+    .await;
 }
 
 /// Waits until all members have the same data at one revision, and no old stores are left.
@@ -213,21 +211,18 @@ async fn wait_until_consistent(cluster: &Cluster) {
     let ask = HashKvRequest { revision: 0 };
     let wanted =
         cluster.members[leader].client().maintenance.hash_kv(ask).await.expect("the hash is available").into_inner();
-    let deadline = Instant::now() + TIMEOUT;
     for member in &cluster.members {
-        loop {
+        eventually_async(async || {
             let ask = HashKvRequest { revision: wanted.hash_revision };
             let found = member.client().maintenance.hash_kv(ask).await.map(tonic::Response::into_inner);
             if let Ok(found) = &found {
                 assert_eq!((found.hash, found.compact_revision), (wanted.hash, wanted.compact_revision));
             }
             let stores = Stores::of(member);
-            if found.is_ok() && stores.complete.is_empty() && stores.incomplete.is_empty() {
-                break;
-            }
-            assert!(Instant::now() < deadline, "{}: {found:?}, {stores:?}", member.name);
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            let is_done = found.is_ok() && stores.complete.is_empty() && stores.incomplete.is_empty();
+            is_done.then_some(()).ok_or_else(|| format!("{}: {found:?}, {stores:?}", member.name))
+        })
+        .await;
     }
 }
 
@@ -309,12 +304,8 @@ fn two_followers_can_receive_snapshots_at_the_same_time() {
             cluster.restart(i);
         }
         // A member answers requests for its status before it has caught up, so only its log shows the snapshot.
-        let deadline = Instant::now() + TIMEOUT;
         for (i, log_start) in stopped_followers.into_iter().zip(log_start) {
-            while count_snapshot_logs(&cluster.members[i], log_start, "received") == 0 {
-                assert!(Instant::now() < deadline, "{} has received no snapshot", cluster.members[i].name);
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            eventually_async(async || count_snapshot_logs(&cluster.members[i], log_start, "received") > 0).await;
         }
         let (during, took) = (writers.puts_per_second(progress_mark), progress_mark.0.elapsed());
         println!("puts per second: {before:.0} before, {during:.0} while two snapshots were sent ({took:?})");
@@ -433,15 +424,8 @@ fn measure_puts_during_a_snapshot() {
         let (leader_log_start, follower_log_start) =
             (cluster.members[leader].log().len(), cluster.members[follower].log().len());
         cluster.restart(follower);
-        let deadline = Instant::now() + TIMEOUT;
         let wait_for_log = async |member: &Member, log_start: usize, verb: &str| {
-            while count_snapshot_logs(member, log_start, verb) == 0 {
-                assert!(
-                    Instant::now() < deadline,
-                    "timed out waiting for the log message `{verb} a database snapshot`"
-                );
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            eventually_async(async || count_snapshot_logs(member, log_start, verb) > 0).await;
         };
         wait_for_log(&cluster.members[leader], leader_log_start, "sending").await;
         let measurement = Measurement::begin(&cluster, &writers);

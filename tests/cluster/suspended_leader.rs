@@ -1,16 +1,13 @@
 //! Requests that wait in the sockets of a leader whose process is suspended with SIGSTOP. When the process continues,
 //! it may handle these requests before it learns that another member has become the leader.
 
-use std::{
-    net::Ipv4Addr,
-    time::{Duration, Instant},
-};
+use std::net::Ipv4Addr;
 
 use actd_client::pb::{
     etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest},
     record::KeyValue,
 };
-use common::Client;
+use common::{Client, eventually_async};
 use tokio::task::JoinSet;
 use tonic::{Code, transport::Endpoint};
 
@@ -38,40 +35,29 @@ async fn connect_from_source_address(member: &Member) -> Client {
 /// Waits until there are `count` connections from `SOURCE_ADDRESS`, and `wanted` is true for the number of unread bytes
 /// in each of them. After a timeout, panics with the text `problem`.
 async fn wait_for_unread_bytes(member: &Member, count: usize, problem: &str, wanted: impl Fn(u64) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually_async(async || {
         let unread_bytes = sockets::unread_bytes(member.client_port, SOURCE_ADDRESS);
-        if unread_bytes.len() == count && unread_bytes.iter().all(|bytes| wanted(*bytes)) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{problem}: {unread_bytes:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        let is_expected = unread_bytes.len() == count && unread_bytes.iter().all(|bytes| wanted(*bytes));
+        is_expected.then_some(()).ok_or((problem, unread_bytes))
+    })
+    .await;
 }
 
 /// Puts `value` through `member`, and retries until this member knows the leader. Returns the revision of the put.
 async fn put_with_retries(member: &Member, value: String) -> i64 {
     let mut kv = member.client().kv;
     let request = PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match kv.put(request.clone()).await {
-            Ok(answer) => return answer.into_inner().header.expect("the response has a header").revision,
-            Err(e) => assert!(Instant::now() < deadline, "{e}"),
-        }
-    }
+    let answer = eventually_async(async || kv.put(request.clone()).await).await;
+    answer.into_inner().header.expect("the response has a header").revision
 }
 
 async fn revoke(member: &Member, id: i64) {
     let mut lease = member.client().lease;
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match lease.lease_revoke(LeaseRevokeRequest { id }).await {
-            Ok(_) => return,
-            Err(e) if e.code() == Code::NotFound => return,
-            Err(e) => assert!(Instant::now() < deadline, "{e}"),
-        }
-    }
+    eventually_async(async || match lease.lease_revoke(LeaseRevokeRequest { id }).await {
+        Err(e) if e.code() != Code::NotFound => Err(e),
+        _ => Ok(()),
+    })
+    .await;
 }
 
 /// The result of a request. There is no variant for a wrong response, because it makes the test fail at once.

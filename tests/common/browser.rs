@@ -4,7 +4,7 @@ use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::TcpStream,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::{Value, json};
@@ -30,12 +30,9 @@ impl Browser {
             .spawn()
             .expect("chromedriver starts");
         let mut browser = Self { driver, port, session: String::new(), _profile: profile };
-        let deadline = Instant::now() + TIMEOUT;
         // chromedriver accepts connections a moment before it can start a browser.
-        while !browser.try_send("GET", "/status", &json!({})).is_ok_and(|status| status["ready"] == true) {
-            assert!(Instant::now() < deadline, "chromedriver is not ready");
-            crate::pause();
-        }
+        let is_ready = || browser.try_send("GET", "/status", &json!({})).is_ok_and(|status| status["ready"] == true);
+        crate::eventually("chromedriver is ready", is_ready);
         let mut args = vec![
             "--headless".to_owned(),
             "--disable-gpu".into(),
@@ -108,12 +105,10 @@ impl Browser {
 
     /// Waits until this JavaScript expression is true on the page.
     pub fn wait_for(&self, expression: &str) {
-        let deadline = Instant::now() + TIMEOUT;
-        while self.run(&format!("return !!({expression})")) != json!(true) {
-            let page = self.run("return document.body.innerText");
-            assert!(Instant::now() < deadline, "not true in time: {expression}\n{}", page.as_str().unwrap_or_default());
-            crate::pause();
-        }
+        crate::eventually(expression, || {
+            let is_true = self.run(&format!("return !!({expression})")) == json!(true);
+            is_true.then_some(()).ok_or_else(|| self.run("return document.body.innerText"))
+        });
     }
 
     /// Waits until the element with this selector is visible and contains `text`.

@@ -1,7 +1,7 @@
 //! Waits for conditions that depend on other processes.
 
 use std::{
-    fmt::Debug,
+    fmt::{Debug, Display},
     panic::Location,
     time::{Duration, Instant},
 };
@@ -55,9 +55,9 @@ pub fn eventually<O: Outcome>(what: &str, mut attempt: impl FnMut() -> O) -> O::
     }
 }
 
-/// Like [`eventually`], but lets other tasks run. The error of `attempt` says what is missing.
+/// Like [`eventually`], but lets other tasks run. A timeout names the caller's line, and the last error of `attempt`.
 #[track_caller]
-pub fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> impl Future<Output = T> {
+pub fn eventually_async<O: Outcome>(mut attempt: impl AsyncFnMut() -> O) -> impl Future<Output = O::Value> {
     let caller = Location::caller().to_string();
     async move {
         let began = Instant::now();
@@ -69,6 +69,15 @@ pub fn eventually_async<T, E: Debug>(mut attempt: impl AsyncFnMut() -> Result<T,
             tokio::time::sleep(pause).await;
         }
     }
+}
+
+/// Repeats `call` while it fails with an error that contains `reason`. Any other error fails the test.
+#[track_caller]
+pub fn repeat_while_refused<T, E: Debug + Display>(
+    reason: &str,
+    mut call: impl AsyncFnMut() -> Result<T, E>,
+) -> impl Future<Output = T> {
+    eventually_async(async move || call().await.inspect_err(|e| assert!(e.to_string().contains(reason), "{e}")))
 }
 
 #[track_caller]

@@ -1,12 +1,13 @@
 //! Tests the JSON gateway of a running server, over HTTP/1.1 and WebSockets. If etcd is installed, the responses are
 //! compared with those of etcd.
 
-use std::{collections::BTreeSet, convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible};
 
 use bytes::Bytes;
 use common::{
     Server,
     calls::{TIMEOUT, block_on},
+    eventually_async,
 };
 use futures_util::{SinkExt, StreamExt};
 use http::{Request, Response, StatusCode};
@@ -313,11 +314,8 @@ fn watch_sends_events_until_its_client_disconnects() {
         assert_eq!(lines.next().await.expect("an event")["result"]["events"][0]["type"], "DELETE");
         assert_eq!(server.metric(WATCHERS), Some(1.0));
         drop(lines);
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while server.metric(WATCHERS) != Some(0.0) {
-            assert!(tokio::time::Instant::now() < deadline, "the watcher remains after its client has disconnected");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        // The watcher ends when its client has disconnected.
+        eventually_async(async || server.metric(WATCHERS) == Some(0.0)).await;
     });
 }
 

@@ -9,7 +9,6 @@ use std::{
     pin::Pin,
     process::{Child, Command, Stdio},
     task::{Context, Poll},
-    time::Instant,
 };
 
 use actd_client::pb::etcdserverpb::WatchCreateRequest;
@@ -33,12 +32,7 @@ impl Member {
     fn start(client_urls: &str, flags: &[String]) -> Self {
         let dir = tempfile::tempdir().expect("create a directory");
         let mut member = Self { child: Self::spawn(dir.path(), client_urls, flags), dir };
-        let deadline = Instant::now() + TIMEOUT;
-        while !member.log().contains("ready to serve client requests") {
-            let ended = member.child.try_wait().expect("the child process exists");
-            assert!(ended.is_none() && Instant::now() < deadline, "{ended:?}\n{}", member.log());
-            common::pause();
-        }
+        member.wait_until_ready();
         member
     }
 
@@ -70,11 +64,15 @@ impl Member {
         self.child.wait().expect("the child process exists");
         std::fs::remove_file(self.dir.path().join("log")).expect("delete the old log");
         self.child = Self::spawn(self.dir.path(), client_urls, &[]);
-        let deadline = Instant::now() + TIMEOUT;
-        while !self.log().contains("ready to serve client requests") {
-            assert!(Instant::now() < deadline, "{}", self.log());
-            common::pause();
-        }
+        self.wait_until_ready();
+    }
+
+    fn wait_until_ready(&mut self) {
+        eventually("the member is ready", || {
+            let (ended, log) = (self.child.try_wait().expect("the child process exists"), self.log());
+            assert!(ended.is_none(), "{ended:?}\n{log}");
+            log.contains("ready to serve client requests").then_some(()).ok_or(log)
+        });
     }
 }
 

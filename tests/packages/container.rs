@@ -10,17 +10,14 @@ use std::{
         LazyLock,
         atomic::{AtomicU32, Ordering},
     },
-    time::{Duration, Instant},
 };
 
-use common::tls::Authority;
+use common::{eventually, tls::Authority};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::packages::release::{self, ARCH, VERSION};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a project starts etcd's image. Commands and settings are separated by white space.
 #[derive(Default, Clone)]
@@ -239,8 +236,7 @@ impl Container {
 
     /// Waits until this probe succeeds.
     fn wait_for(&mut self, probe: &str) {
-        let mut output = None;
-        let succeeded = wait_until(|| {
+        eventually(probe, || {
             let result = if probe.starts_with("http") {
                 self.network.command("curl -fsS").arg(probe).output().expect("curl starts")
             } else {
@@ -248,12 +244,10 @@ impl Container {
             };
             let process = self.process.as_mut().expect("the container was started");
             let ended = process.try_wait().expect("wait for the process");
-            let succeeded = result.status.success();
-            output = Some((ended, result));
-            succeeded || ended.is_some()
+            let report = || format!("{}: {result:?}\n{}", self.installation.name, self.log());
+            assert!(ended.is_none(), "{ended:?} during {probe}: {}", report());
+            result.status.success().then_some(()).ok_or_else(report)
         });
-        let ended = output.as_ref().is_some_and(|(ended, _)| ended.is_some());
-        assert!(succeeded && !ended, "{}: {probe}: {output:?}\n{}", self.installation.name, self.log());
     }
 
     /// Runs a command in the container, with `sh` if the image has it.
@@ -362,18 +356,6 @@ impl Drop for Network {
     fn drop(&mut self) {
         run(&format!("ip netns delete {}", self.name));
     }
-}
-
-/// Returns false if the condition does not become true in time.
-pub fn wait_until(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        common::pause();
-    }
-    true
 }
 
 fn run(command: &str) -> Output {

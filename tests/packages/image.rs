@@ -11,9 +11,10 @@ use std::{
     thread,
 };
 
+use common::eventually;
 use rustix::process::Signal;
 
-use crate::packages::container::{Container, IMAGES, Images, Installation, Network, expect_success, wait_until};
+use crate::packages::container::{Container, IMAGES, Images, Installation, Network, expect_success};
 
 fn installations() -> Vec<Installation> {
     vec![
@@ -261,16 +262,16 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
     // repeats the script until it succeeds: the members must have been connected for five seconds.
     pods[2].stop(Signal::KILL);
     let upgrade = format!("{} /opt/bitnami/scripts/etcd/preupgrade.sh", members(2));
-    assert!(wait_until(|| pods[0].run(&upgrade).status.success()));
+    eventually("the script succeeds", || pods[0].run(&upgrade).status.success());
     assert_eq!(pods[0].etcdctl("member list").lines().count(), 2);
     pods[2].start();
     pods[2].wait_until_ready();
 
     // Older charts remove each pod that stops. Again, the members must have been connected for five seconds.
-    assert!(wait_until(|| {
+    eventually("the pod is removed", || {
         pods[1].run("/opt/bitnami/scripts/etcd/prestop.sh");
         pods[0].etcdctl("member list").lines().count() == 2
-    }));
+    });
     pods[1].stop(Signal::TERM);
     pods[1].start();
     pods[1].wait_until_ready();
@@ -345,7 +346,9 @@ etcd: {local: {imageRepository: localhost, imageTag: 3.7.1-actd0.1.0}}
         command.arg(&kubectl).arg("--kubeconfig").arg(kubernetes.join("super-admin.conf")).args(args.split(' '));
         command
     };
-    assert!(wait_until(|| kubectl("get --raw /readyz").output().expect("kubectl starts").status.success()));
+    eventually("Kubernetes is ready", || {
+        kubectl("get --raw /readyz").output().expect("kubectl starts").status.success()
+    });
     let run = |args: &str| {
         let output = kubectl(args).output().expect("kubectl starts");
         expect_success(&output);

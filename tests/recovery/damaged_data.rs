@@ -8,7 +8,7 @@ use std::{
     os::unix::{fs::FileExt, process::ExitStatusExt},
     path::{Path, PathBuf},
     process::{Command, Output},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest, WatchCreateRequest};
@@ -16,7 +16,7 @@ use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, delete, get_all, put, unconditional_txn},
     disk::SmallFileSystem,
-    eventually,
+    eventually, eventually_async,
 };
 use rustix::process::Signal;
 
@@ -69,12 +69,13 @@ fn filled_data_dir(flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
     let mut server = Server::start(&common::server_under_test(), flags);
     runtime().block_on(put_keys(&server, 0, 300));
     // Checkpoints follow the syncs of the store, which happen twice a second.
-    let deadline = Instant::now() + TIMEOUT;
-    while server.metric("actd_store_sync_duration_seconds_count").is_none_or(|n| n < 2.0) {
-        assert!(Instant::now() < deadline, "the store was not synced");
-        runtime().block_on(put_keys(&server, 0, 20));
-        common::pause();
-    }
+    eventually("the store is synced twice", || {
+        let is_synced = server.metric("actd_store_sync_duration_seconds_count").is_some_and(|n| n >= 2.0);
+        if !is_synced {
+            runtime().block_on(put_keys(&server, 0, 20));
+        }
+        is_synced
+    });
     assert_eq!(server.terminate().signal(), Some(Signal::TERM.as_raw()));
     let dir = tempfile::tempdir().expect("create a directory");
     let data = dir.path().join("data");
@@ -375,12 +376,9 @@ fn a_stop_under_load_is_always_clean() {
                 i
             }));
         }
-        let deadline = Instant::now() + TIMEOUT;
-        let before = server.metric("etcd_mvcc_put_total").unwrap_or(0.0);
-        while server.metric("etcd_mvcc_put_total").is_none_or(|n| n < before + 100.0) {
-            assert!(Instant::now() < deadline, "the writers make no progress");
-            common::pause();
-        }
+        let puts = || server.metric("etcd_mvcc_put_total").unwrap_or(0.0);
+        let before = puts();
+        eventually("the writers make progress", || puts() >= before + 100.0);
         assert_eq!(server.terminate().signal(), Some(Signal::TERM.as_raw()), "round {round}: {}", server.stderr_tail());
         for writer in writers {
             runtime.block_on(writer).expect("the task does not panic");
@@ -445,17 +443,11 @@ fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
         }
         let mut client = Client::connect(&server).await;
         assert!(client.range(get_all()).await.is_ok(), "reads work");
-        let deadline = Instant::now() + TIMEOUT;
-        while server.metric("actd_problem{problem=\"disk_full\",severity=\"critical\"}") != Some(1.0) {
-            assert!(Instant::now() < deadline, "the member does not report the full disk");
-            common::pause();
-        }
+        let problem = "actd_problem{problem=\"disk_full\",severity=\"critical\"}";
+        eventually("the member reports the full disk", || server.metric(problem) == Some(1.0));
         // An operator deletes the other files.
         ballast.set_len(0).expect("truncate the file");
-        while client.put(PutRequest { key: "k".into(), ..Default::default() }).await.is_err() {
-            assert!(Instant::now() < deadline, "the member does not continue");
-            common::pause();
-        }
+        eventually_async(async || client.put(PutRequest { key: "k".into(), ..Default::default() }).await).await;
     });
 }
 

@@ -22,7 +22,7 @@ use actd_client::pb::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op::Request,
     watch_request::RequestUnion,
 };
-use common::{Client, EventRecord, Server};
+use common::{Client, EventRecord, Server, eventually_async};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 const WRITERS: usize = 8;
@@ -265,10 +265,7 @@ async fn run_rounds() {
         }
         tokio::time::sleep(load.saturating_sub(began.elapsed())).await;
         // On a busy machine, the writers need more time for enough changes.
-        while server.metric("etcd_mvcc_put_total").is_none_or(|puts| puts < PUTS_PER_ROUND_MIN) {
-            assert!(began.elapsed() < TIMEOUT, "the writers make no progress");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually_async(async || server.metric("etcd_mvcc_put_total") >= Some(PUTS_PER_ROUND_MIN)).await;
         server.kill();
         stop.store(true, Ordering::Relaxed);
         for writer in running {

@@ -5,10 +5,9 @@ use std::{
     fs,
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
-    time::Instant,
 };
 
-use common::{Client, Server, calls::get_all};
+use common::{Client, Server, calls::get_all, eventually};
 
 use crate::recovery::damaged_data::{copy_dir, expect_start_failure, put_keys, runtime};
 
@@ -117,11 +116,8 @@ fn a_store_that_is_older_than_its_last_sync_is_refused() {
     copy_dir(&server.data_dir().join("member/store/0"), &old_rows);
     server.restart();
     runtime().block_on(put_keys(&server, 350, 50));
-    let deadline = Instant::now() + server.start_timeout;
-    while !fs::read_to_string(&applied_file).unwrap_or_default().contains(" 00000000000000000401 ") {
-        assert!(Instant::now() < deadline, "the progress was not recorded");
-        common::pause();
-    }
+    let progress = || fs::read_to_string(&applied_file).unwrap_or_default();
+    eventually("the progress is recorded", || progress().contains(" 00000000000000000401 "));
     server.kill();
     let rows = server.data_dir().join("member/store/0");
     fs::remove_dir_all(&rows).expect("delete the store");

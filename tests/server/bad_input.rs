@@ -85,13 +85,15 @@ fn slow_clients_need_little_memory_and_do_not_delay_others() {
     let bytes_before = resident_bytes(server.pid());
     let put = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000\r\n\r\n{\"key\": \"YQ==\",";
     let beginnings = ["", "PRI * HTTP/2.0\r\n", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "GET /health HTTP/1.1\r\nA: ", put];
-    let sockets: Vec<TcpStream> =
+    let mut sockets: Vec<TcpStream> =
         (0..CONNECTIONS).map(|n| send(server.client_port, beginnings[n % beginnings.len()])).collect();
     for _ in 0..20 {
-        let began = Instant::now();
         assert!(http_get(server.client_port, "/health").is_some_and(|body| body.contains("true")));
-        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     }
+    // The server has answered these later requests while it was still waiting for the first incomplete header.
+    let mut overtaken = sockets.remove(3);
+    overtaken.write_all(b"b\r\nHost: x\r\nConnection: close\r\n\r\n").expect("the connection is open");
+    assert!(read_response(overtaken).is_some_and(|text| text.starts_with("HTTP/1.1 200")));
     let added_bytes = resident_bytes(server.pid()).saturating_sub(bytes_before);
     println!("{} KiB for each connection", (added_bytes >> 10) as usize / CONNECTIONS);
     assert!(added_bytes < (100 << 10) * CONNECTIONS as u64, "{added_bytes} bytes for {CONNECTIONS} connections");

@@ -8,7 +8,7 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{
@@ -26,7 +26,7 @@ use actd_store::{
     },
     request,
 };
-use common::{Client, Server, tls::Authority};
+use common::{Client, Server, eventually, tls::Authority};
 use tonic::transport::{Channel, Endpoint};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,14 +81,9 @@ impl StartingMember {
 
     /// Waits until the start fails. The log must then contain all `texts`.
     fn expect_failure(mut self, texts: &[&str]) {
-        let deadline = Instant::now() + TIMEOUT;
-        let status = loop {
-            if let Some(status) = self.child.try_wait().expect("the child process exists") {
-                break status;
-            }
-            assert!(Instant::now() < deadline, "still running:\n{}", self.log());
-            common::pause();
-        };
+        let status = eventually("the process ends", || {
+            self.child.try_wait().expect("the child process exists").ok_or_else(|| self.log())
+        });
         let log = self.log().replace("\\\"", "\"");
         assert_eq!(status.code(), Some(1), "{log}");
         for text in texts {
@@ -107,16 +102,11 @@ impl StartingMember {
     }
 
     fn wait_for(&mut self, what: &str, condition: impl Fn() -> bool) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !condition() {
-            assert!(
-                self.child.try_wait().expect("the child process exists").is_none(),
-                "the process has ended:\n{}",
-                self.log()
-            );
-            assert!(Instant::now() < deadline, "timed out waiting for {what}:\n{}", self.log());
-            common::pause();
-        }
+        eventually(what, || {
+            let ended = self.child.try_wait().expect("the child process exists");
+            assert!(ended.is_none(), "the process has ended:\n{}", self.log());
+            condition().then_some(()).ok_or_else(|| self.log())
+        });
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Server, tls::Authority};
+use common::{Server, eventually, tls::Authority};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Replaces everything that differs between runs: IDs, times, ports, and the column widths that depend on them.
@@ -237,13 +237,13 @@ fn repeated_json_output_contains_no_escape_codes() {
     assert!(line.starts_with('{'), "{line:?}");
 }
 
-/// Runs `actdctl get k` with a timeout of a minute, and returns its error text.
+/// Runs `actdctl get k`, and returns its error text. The tool must end before its timeout, which is longer than the test waits.
 fn error_of_get(flags: &[&str]) -> String {
     let mut tool = Command::new(common::actdctl());
-    tool.args(["get", "k", "--command-timeout=60s"]).args(flags);
-    let began = Instant::now();
-    let output = tool.stdin(Stdio::null()).output().expect("run the tool");
-    assert!(began.elapsed() < Duration::from_secs(30), "the tool must not wait for its timeout");
+    tool.args(["get", "k", "--command-timeout=5m"]).args(flags);
+    let mut tool = tool.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("run the tool");
+    eventually("the tool gives up", || tool.try_wait().expect("the process exists"));
+    let output = tool.wait_with_output().expect("the output");
     assert!(!output.status.success());
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -302,11 +302,8 @@ fn an_interrupted_benchmark_prints_its_report() {
     };
     let bench = tool(&["bench", "put", "--total=1000000000", "--rate=100"]);
     // When the first key is written, the benchmark waits for Ctrl-C.
-    let deadline = Instant::now() + Duration::from_secs(30);
     let keys = || tool(&["get", "--prefix", "", "--keys-only"]).wait_with_output().expect("the keys").stdout;
-    while keys() != b"bench000\n\n" {
-        assert!(Instant::now() < deadline, "the benchmark has written no key, or one with another name");
-    }
+    eventually("the benchmark has written its key, and no other", || keys() == b"bench000\n\n");
     let pid = Pid::from_raw(bench.id() as i32).expect("a process id");
     kill_process(pid, Signal::INT).expect("the benchmark runs");
     let output = bench.wait_with_output().expect("the benchmark ends");
@@ -320,11 +317,9 @@ fn commands_report_a_missing_leader() {
     members[1].kill();
     members[2].kill();
     let endpoint = format!("--endpoints={}", members[0].endpoint());
-    let deadline = Instant::now() + Duration::from_secs(60);
     // The first member may lead for a moment after the others have ended.
-    while !error_of_get(&[&endpoint]).contains("context deadline exceeded: etcdserver: no leader") {
-        assert!(Instant::now() < deadline, "the missing leader is not reported");
-    }
+    let error = "context deadline exceeded: etcdserver: no leader";
+    eventually(error, || error_of_get(&[&endpoint]).contains(error));
 }
 
 /// Scripts run `etcdctl` while a member restarts, so it must not give up early.

@@ -3,7 +3,6 @@
 use std::{
     path::Path,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use actd_client::pb::{
@@ -11,7 +10,7 @@ use actd_client::pb::{
     raftpb,
 };
 use actd_replica::wal::{Error, Options, Wal};
-use common::free_ports;
+use common::{eventually, free_ports};
 use prost::Message;
 
 const PUT_COUNT: usize = 5;
@@ -51,10 +50,7 @@ fn start_etcd(data_dir: &Path) -> (Etcd, String) {
         .spawn()
         .unwrap();
     let etcd = Etcd(child);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while etcdctl(&client_url, &["put", "up", "1"]).is_none() {
-        assert!(Instant::now() < deadline, "timed out waiting for etcd");
-    }
+    eventually("etcd accepts a put", || etcdctl(&client_url, &["put", "up", "1"]));
     (etcd, client_url)
 }
 

@@ -9,7 +9,7 @@ use std::{
     io::{BufRead, BufReader},
     path::Path,
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::{
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use common::{
     Client, Server,
     calls::{TIMEOUT, block_on, etcd_error, get_range, keys, put, refusal, text},
+    eventually_async,
 };
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -106,16 +107,12 @@ impl Clients {
     /// Waits until `count` clients hold or want the lock `name`, or take part in the election `name`. Each of them has
     /// a key.
     async fn wait_for_competitors(&self, name: &str, count: usize) {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        eventually_async(async || {
             let range = get_range(format!("{name}/"), format!("{name}0"));
             let found = self.client.clone().range(range).await.expect("a read");
-            if found.kvs.len() == count {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{:?} and not {count} keys", keys(&found));
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+            (found.kvs.len() == count).then_some(()).ok_or_else(|| format!("{:?} and not {count} keys", keys(&found)))
+        })
+        .await;
     }
 }
 

@@ -21,7 +21,7 @@ use actd_client::{
         LeaseGrantRequest, LeaseTimeToLiveRequest, MemberAddRequest, WatchCreateRequest,
     },
 };
-use common::{Server, eventually, start_cluster};
+use common::{Server, eventually, eventually_async, repeat_while_refused, start_cluster};
 use tokio::{
     task::JoinHandle,
     time::{MissedTickBehavior, timeout},
@@ -36,8 +36,7 @@ fn client_for(endpoints: impl IntoIterator<Item = String>) -> Client {
 
 /// Waits until all members have the same data, and returns the revision.
 async fn wait_until_equal(servers: &[Server]) -> i64 {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually_async(async || {
         let mut hashes = Vec::new();
         for server in servers {
             let client = client_for([server.endpoint()]).with_timeout(Some(Duration::from_secs(2)));
@@ -47,11 +46,11 @@ async fn wait_until_equal(servers: &[Server]) -> i64 {
         if let Some(Some((_, revision))) = hashes.first().copied()
             && hashes.iter().all(|hash| *hash == hashes[0])
         {
-            return revision;
+            return Ok(revision);
         }
-        assert!(Instant::now() < deadline, "the members differ: {hashes:?}");
-        common::pause();
-    }
+        Err(format!("the members differ: {hashes:?}"))
+    })
+    .await
 }
 
 /// Clients that create load: they write about 500 times per second, watch all writes, and hold a lease.
@@ -117,10 +116,7 @@ impl Load {
         }
         assert!(acknowledged.len() > 100, "the writers did too little");
         // The first attempts may fail, because the client may connect to a member that was removed.
-        let deadline = Instant::now() + TIMEOUT;
-        while let Err(status) = self.client.put(format!("w/{LAST_VALUE}"), LAST_VALUE).await {
-            assert!(Instant::now() < deadline, "no write succeeds: {status}");
-        }
+        eventually_async(async || self.client.put(format!("w/{LAST_VALUE}"), LAST_VALUE).await).await;
         let events = self.watch.await.expect("the watch does not panic");
         let seen: BTreeSet<&String> = events.iter().collect();
         assert_eq!(seen.len(), events.len(), "the watch has seen writes twice");
@@ -189,12 +185,8 @@ async fn passwords_set_through_actd_are_known_to_members_of_etcd() {
             let client = Client::new(options).expect("the address is valid").with_timeout(Some(TIMEOUT));
             client.log_in().await.map(|()| client.token().is_some())
         };
-        let deadline = Instant::now() + TIMEOUT;
         // Some members might not have enabled authentication yet.
-        while !log_in("secret").await.expect("the password is right") {
-            assert!(Instant::now() < deadline, "{} needs no password", server.endpoint());
-            common::pause();
-        }
+        eventually_async(async || log_in("secret").await.expect("the password is right")).await;
         assert!(log_in("").await.is_err(), "anybody can log in at {}", server.endpoint());
     }
 }
@@ -267,12 +259,9 @@ fn a_new_member_is_started_when_all_members_list_it() {
     // Add the new member here: the tool might send this request to the slow member, which could not respond.
     let new = MemberAddRequest { peer_urls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };
     common::calls::block_on(async {
-        let (client, deadline) = (client_for([servers[0].endpoint()]), Instant::now() + TIMEOUT);
+        let client = client_for([servers[0].endpoint()]);
         // The members must be connected for some seconds first.
-        while let Err(status) = client.member_add(new.clone()).await {
-            assert!(status.message().contains("unhealthy") && Instant::now() < deadline, "{status}");
-            common::pause();
-        }
+        repeat_while_refused("unhealthy", async || client.member_add(new.clone()).await).await;
     });
     // The new member replaces the slow one.
     let members = [("n0", servers[0].peer_port), ("n1", servers[1].peer_port), ("new", port)];
@@ -288,9 +277,9 @@ fn a_new_member_is_started_when_all_members_list_it() {
         });
         let list_requests = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"MemberList\",\
                              grpc_service=\"etcdserverpb.Cluster\",grpc_type=\"unary\"}";
-        while slow_member.metric(list_requests).is_none() && !is_listed_at_start.is_finished() {
-            common::pause();
-        }
+        eventually("the slow member is asked", || {
+            slow_member.metric(list_requests).is_some() || is_listed_at_start.is_finished()
+        });
         set_applier("running");
         is_listed_at_start.join().expect("the tool prints settings")
     });

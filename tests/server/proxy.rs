@@ -2,7 +2,7 @@
 
 use std::{
     process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::{
@@ -15,7 +15,7 @@ use actd_client::{
         v3lockpb::LockRequest,
     },
 };
-use common::{Server, free_ports, http_get, start_cluster};
+use common::{Server, eventually, eventually_async, free_ports, http_get, start_cluster};
 use tonic::transport::Endpoint;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,12 +34,10 @@ impl Proxy {
         command.args([kind, "start", &format!("--listen-addr=127.0.0.1:{port}")]);
         command.arg(format!("--endpoints={}", endpoints.join(","))).args(flags).stderr(Stdio::null());
         let mut child = command.spawn().expect("start the proxy");
-        let deadline = Instant::now() + TIMEOUT;
-        while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
+        eventually("the proxy listens", || {
             assert!(child.try_wait().expect("the process exists").is_none(), "the proxy has ended");
-            assert!(Instant::now() < deadline, "the proxy does not listen");
-            common::pause();
-        }
+            std::net::TcpStream::connect(("127.0.0.1", port))
+        });
         Self { child, port }
     }
 
@@ -155,18 +153,12 @@ async fn check_shared_watches(server: &[Server; 1]) {
         }
     }
     // The watcher that started with older events has caught up, and now shares the watch of the others.
-    let deadline = Instant::now() + TIMEOUT;
-    while server[0].metric("etcd_debugging_mvcc_watcher_total") != Some(1.0) {
-        assert!(Instant::now() < deadline, "the cluster has more than one watcher");
-        common::pause();
-    }
+    let watchers = || server[0].metric("etcd_debugging_mvcc_watcher_total");
+    eventually("the cluster has only one watcher", || watchers() == Some(1.0));
     assert_eq!(proxy.metric("watchers_coalescing_total"), 3);
     assert!(proxy.metric("events_coalescing_total") >= 4);
     drop((live_watches, history_watch));
-    while server[0].metric("etcd_debugging_mvcc_watcher_total") != Some(0.0) {
-        assert!(Instant::now() < deadline, "the watch goes on without clients");
-        common::pause();
-    }
+    eventually("the watch ends with its last client", || watchers() == Some(0.0));
 }
 
 #[tokio::test]
@@ -187,14 +179,12 @@ async fn leases_and_locks_work_in_the_namespace_of_a_proxy() {
     let lease = client.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.expect("a lease").id;
     assert_eq!(client.lease_keep_alive_once(lease).await.expect("a renewal").ttl, 60);
     assert!(client.lease_keep_alive_once(12345).await.is_err(), "there is no such lease");
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually_async(async || {
         let members = client.member_list(MemberListRequest::default()).await.expect("a list").members;
-        if members.len() == 1 && members[0].client_urls == ["proxy:1"] && !members[0].name.is_empty() {
-            break;
-        }
-        assert!(Instant::now() < deadline, "the proxy is not registered: {members:?}");
-    }
+        let is_registered = members.len() == 1 && members[0].client_urls == ["proxy:1"] && !members[0].name.is_empty();
+        is_registered.then_some(()).ok_or(members)
+    })
+    .await;
     assert!(!get(&direct, "team/proxies/proxy:1", false).await.is_empty());
 }
 

@@ -11,7 +11,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
-    time::{Duration, Instant},
 };
 
 use actd_client::pb::{
@@ -31,10 +30,9 @@ use actd_store::{
     },
     storage::{FjallStorage, Options, StoreDir},
 };
-use common::{Client, Server, eventually};
+use common::{Client, Server, eventually, eventually_async};
 use prost::Message;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE: i64 = 0x1234_5678_9abc;
 
 fn actd_program() -> std::path::PathBuf {
@@ -325,11 +323,7 @@ async fn a_snapshot_under_load_is_consistent_and_complete() {
         let acknowledged_before = acknowledged_revision.load(Ordering::SeqCst);
         let file = server.dir().join(format!("snapshot{round}"));
         save_snapshot(&mut client, &file).await;
-        let deadline = Instant::now() + TIMEOUT;
-        while acknowledged_revision.load(Ordering::SeqCst) <= acknowledged_before {
-            assert!(Instant::now() < deadline, "the writers make no progress");
-            tokio::task::yield_now().await;
-        }
+        eventually_async(async || acknowledged_revision.load(Ordering::SeqCst) > acknowledged_before).await;
         let (store, storage, _) = import_and_open(&file, &server.dir().join(format!("store{round}")));
         let revision = store.revision();
         assert!(

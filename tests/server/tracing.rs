@@ -7,7 +7,7 @@ use std::{
     convert::Infallible,
     env,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{
@@ -16,7 +16,8 @@ use actd_client::pb::etcdserverpb::{
 };
 use common::{
     Client, Server,
-    calls::{self, Op, TIMEOUT, WatchStream, block_on},
+    calls::{self, Op, WatchStream, block_on},
+    eventually,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use opentelemetry_proto::tonic::{
@@ -114,17 +115,13 @@ impl Collector {
 
     /// Waits until the collector has received a span with this name and attribute, and returns the span.
     fn wait_for_span(&self, name: &str, attribute: (&str, &str)) -> ReceivedSpan {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let is_match = |found: &&ReceivedSpan| {
-                found.span.name == name && found.attributes.get(attribute.0).is_some_and(|value| value == attribute.1)
-            };
-            if let Some(found) = self.received().iter().find(is_match) {
-                return found.clone();
-            }
-            assert!(Instant::now() < deadline, "no {name} with {attribute:?}: {:#?}", self.received());
-            common::pause();
-        }
+        let is_match = |found: &&ReceivedSpan| {
+            found.span.name == name && found.attributes.get(attribute.0).is_some_and(|value| value == attribute.1)
+        };
+        eventually(&format!("a span {name} with {attribute:?} arrives"), || {
+            let received = self.received();
+            received.iter().find(is_match).cloned().ok_or_else(|| format!("{received:?}"))
+        })
     }
 }
 
@@ -312,20 +309,15 @@ fn calls_do_not_depend_on_the_collector() {
             client.range(calls::get("nobody listens")).await.unwrap();
         }
     });
-    let deadline = Instant::now() + TIMEOUT;
-    while !server.log().contains("cannot send spans to the collector") {
-        assert!(Instant::now() < deadline, "the log does not report the missing collector: {}", server.stderr_tail());
+    eventually("the log reports the missing collector", || {
         traced_range("nobody listens");
-        common::pause();
-    }
+        server.log().contains("cannot send spans to the collector")
+    });
     for start in ["first", "second"] {
         let collector = Collector::start(port);
-        let deadline = Instant::now() + TIMEOUT;
-        while !collector.received().iter().any(|found| found.attributes.get("range_begin").is_some_and(|k| k == start))
-        {
-            assert!(Instant::now() < deadline, "the {start} collector receives nothing");
+        eventually(&format!("the {start} collector receives a span"), || {
             traced_range(start);
-            common::pause();
-        }
+            collector.received().iter().any(|found| found.attributes.get("range_begin").is_some_and(|k| k == start))
+        });
     }
 }

@@ -6,10 +6,10 @@ use std::{
     io::{BufRead, BufReader, ErrorKind, Read, Write},
     net::{TcpListener, TcpStream},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use common::Server;
+use common::{Server, eventually};
 use serde_json::Value;
 
 const V2_FLAG: &str = "--enable-v2";
@@ -493,19 +493,18 @@ fn waiting_clients_see_each_change_once_when_leaders_are_killed() {
     std::thread::scope(|scope| members.iter_mut().for_each(|member| _ = scope.spawn(|| member.restart())));
     let ports = [0, 1, 2].map(|at: usize| members[at].client_port);
     let write = |target: &str, form: &str| {
-        let deadline = Instant::now() + TIMEOUT;
-        for turn in 0.. {
-            let url = format!("http://127.0.0.1:{}/v2/keys/w{target}", ports[turn % 3]);
+        let mut ports = ports.iter().cycle();
+        eventually("a member accepts the write", || {
+            let url = format!("http://127.0.0.1:{}/v2/keys/w{target}", ports.next().expect("a port"));
             let output = Command::new("curl").args(["-sS", "--max-time", "10", "-XPUT", "-d", form, &url]).output();
             let response: Result<Value, _> = serde_json::from_slice(&output.expect("run curl").stdout);
             // An earlier attempt without a response may have created the key. In this case, the server returns error
             // 105.
             match response {
-                Ok(response) if response["action"].is_string() || response["errorCode"] == 105 => return,
-                other => assert!(Instant::now() < deadline, "{other:?}"),
+                Ok(response) if response["action"].is_string() || response["errorCode"] == 105 => Ok(()),
+                other => Err(other),
             }
-            common::pause();
-        }
+        });
     };
     write("/begin", "value=1");
     let begin = Http::connect(ports[0]).get("/v2/keys/?quorum=true").newest_index() + 1;
@@ -525,12 +524,8 @@ fn waiting_clients_see_each_change_once_when_leaders_are_killed() {
                 members[leader].restart();
             }
         }
-        // Waits until all keys with a TTL have expired.
-        let deadline = Instant::now() + TIMEOUT;
-        while common::http_get(ports[0], "/v2/keys/w").is_none_or(|list| list.contains("expires")) {
-            assert!(Instant::now() < deadline, "a key did not expire");
-            common::pause();
-        }
+        let list = || common::http_get(ports[0], "/v2/keys/w");
+        eventually("all keys with a TTL have expired", || list().is_some_and(|list| !list.contains("expires")));
         write("/end?prevExist=false", "value=1");
         waiters.into_iter().map(|waiter| waiter.join().expect("a waiter")).collect::<Vec<_>>()
     });
@@ -564,11 +559,7 @@ fn disconnected_watchers_are_removed_and_v2_keys_use_the_quota() {
         .collect();
     assert_eq!(watchers(), Some(20.0));
     drop(waiting);
-    let deadline = Instant::now() + TIMEOUT;
-    while watchers() != Some(0.0) {
-        assert!(Instant::now() < deadline, "{:?} clients still wait", watchers());
-        common::pause();
-    }
+    eventually("no client waits", || watchers() == Some(0.0));
     let mut http = Http::connect(server.client_port);
     let value = format!("value={}", "x".repeat(300_000));
     let refused = (0..20).map(|key| http.put(&format!("/v2/keys/{key}"), &value)).find(|reply| reply.status != 201);

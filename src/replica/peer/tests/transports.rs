@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::support::*;
-use crate::peer::MemberConnections;
+use crate::peer::{MemberConnections, wire::STREAM_IO_TIMEOUT};
 
 #[test]
 fn all_message_types_arrive_unchanged_and_in_order() {
@@ -266,10 +266,10 @@ fn link_heartbeats_are_sent_before_the_read_timeout() {
         let began = Instant::now();
         for _ in 0..2 {
             let mut bytes = [0; 6];
-            append.read_exact(&mut bytes).await.unwrap();
+            tokio::time::timeout(STREAM_IO_TIMEOUT, append.read_exact(&mut bytes)).await.unwrap().unwrap();
             assert_eq!(&bytes, b"1\r\n\x00\r\n");
         }
-        assert!((2_800..4_500).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        assert!(began.elapsed() >= Duration::from_millis(2_800), "{:?}", began.elapsed());
     });
 }
 
