@@ -16,7 +16,9 @@ use common::{
     Client, Server,
     calls::{WatchStream, block_on, get, put},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
+
+use crate::http::actors::patch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -137,8 +139,9 @@ fn every_panel_has_data_and_no_alert_fires() {
         .stderr(Stdio::null())
         .spawn()
         .expect("Prometheus starts");
-    let (of_problems, dashboard_queries): (Vec<_>, Vec<_>) =
-        dashboard_queries().into_iter().partition(|(_, query)| query.contains("actd_problem"));
+    let (of_problems, dashboard_queries): (Vec<_>, Vec<_>) = dashboard_queries()
+        .into_iter()
+        .partition(|(_, query)| query.contains("actd_problem") || query.contains("actd_owner_refusals"));
     let without_data = |(_, query): &&(String, String)| {
         let query = query.replace("$__rate_interval", "20s").replace("$instance", ".*");
         !matches!(query_prometheus(port, &query), Ok(found) if !found.is_empty())
@@ -155,9 +158,16 @@ fn every_panel_has_data_and_no_alert_fires() {
         }
         common::pause();
     };
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        client.set("/large", vec![b'x'; 1_000_000]).await;
+        let budget = json!({ "kind": "owner", "name": "127.0.0.1", "values": { "bytes_per_second": 1000 } });
+        assert_eq!(patch(&server, "/limits", &budget).0, 200);
+        common::eventually_async(async || client.range(get("/large")).await.err().ok_or("not refused")).await;
+    });
     // A paused applier is critical, and a paused verifier is a warning.
     for actor in ["apply", "verifier"] {
-        crate::http::actors::patch(&server, &format!("/actors/{actor}"), &serde_json::json!({ "state": "paused" }));
+        patch(&server, &format!("/actors/{actor}"), &json!({ "state": "paused" }));
     }
     let deadline = Instant::now() + TIMEOUT;
     while of_problems.iter().any(|query| without_data(&query)) && Instant::now() < deadline {

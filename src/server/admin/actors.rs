@@ -111,10 +111,6 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
             let mut overview = report.overview(may_change);
             overview["may_change"] = json!(may_change);
-            let may_see_budgets = may_change || serves_clients && !node.replica.view().load().auth.is_enabled();
-            if may_see_budgets && limits::check_joined(node).is_ok() {
-                overview["budgets"] = budgets_json(node);
-            }
             // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
             // machine may do so, and for them this check completes at once.
             let may_resume = serves_clients

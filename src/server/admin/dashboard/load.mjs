@@ -29,7 +29,9 @@ export function showLoad() {
     bytes(owner.written_bytes_per_second), bytes(owner.bytes_per_second), number(owner.rows_per_second), number(owner.watchers),
     owner.members.join(", "), limit("owner", owner.name)]));
 
-  const prefixes = mergeLoad(members, "prefixes", "prefix");
+  // `/cluster` needs no login, so it hides most prefixes while authentication is enabled. `/actors` shows them to root.
+  const isRoot = own.needs_login && own.may_change;
+  const prefixes = mergeLoad(members.map(one => one.is_self && isRoot ? { ...one, prefixes: own.prefixes } : one), "prefixes", "prefix");
   const title = name => name === OTHER ? el("span", { class: "soft" }, "all others")
     : own.shows_keys && /^[ -~]*$/.test(name) ? link("space", { below: name }, name, { class: "mono" }) : el("span", { class: "mono" }, name);
   setTable($("prefix-table"), [["Prefix"], ["Share of the load", "full"], ["Reads/s", NUMBER], ["Lists/s", NUMBER], ["Writes/s", NUMBER],
@@ -44,5 +46,5 @@ export function showLoad() {
   const partial = missing && `Without the clients of ${missing}.`;
   $("owner-note").textContent = `${owners.length ? "" : "There are no requests at the moment. "}${partial}`;
   $("prefix-note").textContent = `${prefixes.length ? "" : "There are no prefixes to show. "}${own.needs_login
-    ? "With authentication, this table names only the prefixes whose budget has show=true. " : ""}${partial}`;
+    ? `With authentication, ${isRoot ? "the other " : ""}members name only the prefixes whose budget has show=true. ` : ""}${partial}`;
 }
