@@ -101,6 +101,6 @@ function drawIncidents(incidents) {
   setContent($("incident-note"), storyError || (!incidents.length && "Nothing happened in this time."), " ",
     listed.length < incidents.length && el("button", { class: "button", onclick: () => { showsAll = true; draw(); } }, `Show all ${incidents.length}`), " ",
     others > 0 && [link("overview", { last: String(DAY) }, `${plural(others, "other incident")} in the last 24 hours`), ". "],
-    story.members.some(member => member.dropped_until_ms / 1000 > span.from) && "Some old incidents were dropped to make room. ",
+    story.members.some(member => member.dropped_until_ms / 1000 > shownSpan().from) && "Some old incidents were dropped to make room. ",
     silent.length > 0 && `No answer from ${silent.map(member => member.name).join(", ")}, so incidents may be missing.`);
 }
