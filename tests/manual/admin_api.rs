@@ -158,7 +158,10 @@ fn describe_types(source: &str) -> String {
                 Some((_, rust)) if has_note("flatten") => {
                     format!("| the fields of | {} | {comment} |\n", json_type(rust))
                 }
-                Some((name, rust)) => format!("| `{name}` | {} | {comment} |\n", json_type(rust)),
+                Some((name, rust)) => {
+                    let renamed = notes.iter().find_map(|note| note.split_once("rename = \"")?.1.split('"').next());
+                    format!("| `{}` | {} | {comment} |\n", renamed.unwrap_or(name), json_type(rust))
+                }
                 None => format!("| `{}` | {comment} |\n", snake_case(code)),
             };
         }
@@ -198,6 +201,10 @@ fn admin_api_reference_is_current() {
         text += &format!("| `{request}` | {login} | {on_metrics_port} | {response} | {purpose} |\n");
     }
     text += "\n## Types\n";
-    text.extend(files_below(&repository("src/client/admin"), "rs").iter().map(|path| describe_types(&read(path))));
+    for path in files_below(&repository("src/client/admin"), "rs") {
+        // Two modules have a type `Kind`, but each heading needs an anchor of its own.
+        let kind = if path.ends_with("incidents.rs") { " IncidentKind" } else { " LimitKind" };
+        text += &describe_types(&read(&path).replace(" Kind", kind));
+    }
     check_generated("admin-api.md", &text);
 }
