@@ -65,3 +65,11 @@ test("rates are added up over the members, and sizes are not", () => {
   assert.deepEqual(mergeLoad(members, "prefixes", "prefix"),
     [{ prefix: "/spread/", cost: 4, bytes: 7, members: ["a", "b"] }, { prefix: "/one/", cost: 3, bytes: 1, members: ["a"] }]);
 });
+
+test("keys that one member names are not among the other keys", () => {
+  const [, members] = cluster((a, b) => {
+    a.prefixes = [{ prefix: "/a/", keys: 5 }, { prefix: "(other)", keys: 4 }];
+    b.prefixes = [{ prefix: "/b/", keys: 3 }, { prefix: "(other)", keys: 6 }];
+  });
+  assert.equal(mergeLoad(members, "prefixes", "prefix").find(row => row.prefix === "(other)").keys, 1);
+});

@@ -36,7 +36,10 @@ export function showBanner() {
     [severity, summary, first] = ["warning", `Requests are slow because of ${actorTitle(bottleneck.actor)}`, describeWait(bottleneck)];
   } else {
     ({ severity, text: summary } = headline(own, state.members ?? []));
-    first = [el("strong", {}, withCode(summary)), hasDetails && bottleneck && el("span", { class: "soft" }, " ", describeWait(bottleneck))];
+    // The bottleneck is an actor, so it is the wrong answer if more requests wait for admission.
+    const atGates = own.gates.filter(gate => ["proposals", "reads"].includes(gate.name)).map(gate => gate.waiting);
+    const namesActor = hasDetails && bottleneck?.waiting >= Math.max(...atGates);
+    first = [el("strong", {}, withCode(summary)), namesActor && el("span", { class: "soft" }, " ", describeWait(bottleneck))];
   }
   // Notes about the past are in the list of incidents.
   const notes = problems.filter(problem => problem.severity === "note" && problem.id !== "leader_changed");

@@ -7,6 +7,8 @@ import { bytes, clock, number, seconds, shortNumber } from "./format.mjs";
 /** @typedef {Span & { severity: string }} Band A band without a length is a line. */
 
 const HEIGHT = 136, FONT = "11px system-ui, sans-serif";
+/** A note that lasts is no trouble, so it has no band. */
+const BAND_COLORS = { warning: "band", critical: "bad" };
 const powers = (base, from, to) => Array.from({ length: to - from + 1 }, (_, index) => base ** (from + index));
 
 /**
@@ -41,18 +43,22 @@ function drawBands(plot, bands) {
   const { ctx, bbox } = plot, pixel = devicePixelRatio;
   ctx.save();
   ctx.beginPath(); ctx.rect(bbox.left, bbox.top, bbox.width, bbox.height); ctx.clip();
-  for (const [severity, name] of [["note", "soft"], ["warning", "band"], ["critical", "bad"]]) {
-    // Bands in one path do not get darker where they overlap.
-    const areas = new Path2D(), lines = new Path2D();
-    for (const { from, to } of bands.filter(band => band.severity === severity)) {
-      const [left, right] = [from, to].map(time => Math.round(plot.valToPos(time, "x", true)));
-      if (from === to) { lines.moveTo(left + .5, bbox.top); lines.lineTo(left + .5, bbox.top + bbox.height); }
-      else areas.rect(left, bbox.top, Math.max(right - left, 2 * pixel), bbox.height);
+  const x = time => Math.round(plot.valToPos(time, "x", true));
+  // Each band replaces what is below it, so that colors do not mix. The worst bands come last.
+  for (const [severity, name] of Object.entries(BAND_COLORS)) {
+    ctx.fillStyle = color(name, .22);
+    for (const { from, to } of bands.filter(band => band.severity === severity && band.from < band.to)) {
+      const width = Math.max(x(to) - x(from), 2 * pixel);
+      ctx.clearRect(x(from), bbox.top, width, bbox.height); ctx.fillRect(x(from), bbox.top, width, bbox.height);
     }
-    Object.assign(ctx, { fillStyle: color(name, .2), strokeStyle: color(name, .8), lineWidth: pixel });
-    ctx.setLineDash([3 * pixel, 3 * pixel]);
-    ctx.fill(areas); ctx.stroke(lines);
   }
+  Object.assign(ctx, { strokeStyle: color("soft"), lineWidth: pixel });
+  ctx.setLineDash([3 * pixel, 3 * pixel]);
+  ctx.beginPath();
+  for (const { from } of bands.filter(band => band.from === band.to)) {
+    ctx.moveTo(x(from) + .5, bbox.top); ctx.lineTo(x(from) + .5, bbox.top + bbox.height);
+  }
+  ctx.stroke();
   ctx.restore();
 }
 
@@ -91,7 +97,7 @@ export function addChart(parent, { name, title, unit }, on) {
       points: { show: false, size: 4, fill: () => color("accent"), filter: ({ data: [, values] }) =>
         [...values.keys()].filter(index => values[index] != null && values[index - 1] == null && values[index + 1] == null) } }],
     hooks: {
-      drawAxes: [plot => drawBands(plot, current.bands)],
+      drawClear: [plot => drawBands(plot, current.bands)],
       setCursor: [showCursor],
       setSelect: [({ select: { left, width }, posToVal, setSelect }) => {
         if (width > 0) on.select({ from: posToVal(left, "x"), to: posToVal(left + width, "x") });

@@ -74,9 +74,7 @@ function draw() {
   for (const button of findAll($("periods"), "button")) button.setAttribute("aria-pressed", String(button.dataset.last === String(span.last)));
   drawIncidents(incidents);
   if (!data) return;
-  // A note that lasts is no trouble, and would hide the other bands.
-  const bands = incidents.map(incident => ({ ...spanOfIncident(incident, now()), severity: incident.severity }))
-    .filter(band => band.severity !== "note" || band.from === band.to);
+  const bands = incidents.map(incident => ({ ...spanOfIncident(incident, now()), severity: incident.severity }));
   const times = timesOf(data), longest = waits(data, span);
   charts.forEach((fill, index) => fill(times, data.series[SERIES[index].name], span, bands));
   setContent($("selection"), `${dayAndClock(span.from, now())} to ${dayAndClock(span.to, now())}. `,

@@ -5,10 +5,7 @@ import { bytes, number, percent } from "./format.mjs";
 import { changeBudget } from "./limits.mjs";
 import { link } from "./navigation.mjs";
 import { state } from "./state.mjs";
-import { mergeLoad } from "./summary.mjs";
-
-/** The row of all prefixes that have none of their own. */
-const OTHER = "(other)";
+import { OTHER, mergeLoad } from "./summary.mjs";
 
 export function showLoad() {
   const { own, members } = state;

@@ -88,7 +88,7 @@ async function refresh() {
   answers = true;
   state.own.members.sort(byName);
   if (!$("limits").hidden) loadLimits();
-  if (before && problemIds(before) !== problemIds(state.own) && !$("overview").hidden) showHistory();
+  if (problemIds(before) !== problemIds(state.own) && !$("overview").hidden) showHistory();
   await redraw(showState);
 }
 /** This is separate from `refresh`, because the server waits a second for a member that does not answer. */

@@ -99,6 +99,8 @@ export function tiles(own, members) {
   ];
 }
 
+/** The row of all prefixes that have none of their own. */
+export const OTHER = "(other)";
 /** All members have the same keys, so these fields of a prefix are not added up. */
 const REPLICATED = ["keys", "bytes"];
 
@@ -119,6 +121,11 @@ export function mergeLoad(members, list, key) {
       if (item.cost > 0 || item.watchers > 0) row.members.push(nameOf(member));
       rows.set(item[key], row);
     }
+  }
+  // Each member names other prefixes, so the rest of the cluster is smaller than that of any member.
+  for (const field of list === "prefixes" && rows.has(OTHER) ? REPLICATED : []) {
+    const total = Math.max(...members.map(member => sum(member.prefixes ?? [], field)));
+    rows.get(OTHER)[field] = Math.max(0, total - sum([...rows.values()].filter(row => row.prefix !== OTHER), field));
   }
   return [...rows.values()].sort((a, b) => b.cost - a.cost || (b.bytes ?? 0) - (a.bytes ?? 0));
 }
