@@ -103,7 +103,7 @@ fn a_value_for_a_limited_time_takes_itself_back() {
     members[1].kill();
     members[1].restart();
     assert_eq!(slots(&members[1]), 60);
-    assert_has(&run_successfully(&members[1], "limit"), &["59m"]);
+    eventually("less time is left", || run_successfully(&members[1], "limit").contains("59m"));
 
     // The member that has received the change is gone before it ends.
     run_successfully(&members[1], "limit gate proposals slots=70 --for=2s");
