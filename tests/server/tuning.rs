@@ -2,12 +2,9 @@
 //! that the metric of the recipe improves. The metrics are counts for each request, so they do not depend on the speed of the
 //! machine.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use actd_client::{
@@ -176,14 +173,12 @@ fn a_watch_hub_that_drops_changes() {
 fn a_log_writer_with_small_batches_and_then_a_slow_disk() {
     let server = start(&[]);
     run_successfully(&server, "actors set wal batch=1");
+    // Otherwise raft combines the writes that arrive together, and on a busy machine most of them do.
+    run_successfully(&server, "actors set raft batch=1");
     let _slow_disk = SlowSyncs::start(&common::tool("strace"), &server, 20_000);
-    let load = Load::start(&server, |mut client| async move {
-        // Writes that arrive at the same moment share a sync anyway.
-        static SENT: AtomicU64 = AtomicU64::new(0);
-        tokio::time::sleep(Duration::from_millis(SENT.fetch_add(1, Relaxed) * 7 % 40)).await;
-        client.put(put("key", "value")).await.is_ok()
-    });
+    let load = Load::of_puts(&server);
     load.check_recipe("actor wal batch=", "etcd_disk_wal_fsync_duration_seconds_count");
+    run_successfully(&server, "limit actor raft default");
     let advice = load.wait_for_advice("Use a faster disk");
     assert!(advice.command.is_empty() && advice.text.contains("No limit would help"), "{advice:?}");
 }

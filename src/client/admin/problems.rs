@@ -220,7 +220,7 @@ problems! {
     MEMBER_REPLACED, Note, "member_replaced", "",
         "A member was replaced in the last day",
         "Clients notice nothing.",
-        "Repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
+        "Nothing, if it is back. Otherwise repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
     LEADER_WAS_SLOW, Note, "leader_was_slow", "",
         "A slow leader has handed over in the last hour",
         "Requests were slow for some seconds. Those through the former leader stay slow until the cause is gone.",

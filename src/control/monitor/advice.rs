@@ -13,13 +13,16 @@
 //! changes anything by itself, and its commands take themselves back after ten minutes.
 
 use std::{
-    collections::VecDeque,
-    sync::atomic::Ordering::Relaxed,
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use actd_client::admin::load::Advice;
-use actd_kit::actor::{Gate, Stats, tuning::ActorState};
+use actd_client::admin::{limits::Kind, load::Advice};
+use actd_kit::actor::{
+    Gate, Stats,
+    tuning::{ActorState, Setting},
+};
 
 use super::load::{CLIENTS, Load};
 
@@ -38,6 +41,7 @@ const BYTES_STEP_MAX: usize = 64 << 20;
 pub struct Usage {
     pub gates: Vec<GateUsage>,
     pub actors: Vec<ActorUsage>,
+    pub defaults: Arc<BTreeMap<Setting, u64>>,
     /// The CPU time of the process since its start.
     pub cpu_time: Duration,
     pub cores: usize,
@@ -153,10 +157,16 @@ pub(super) struct Advisor {
     samples: VecDeque<(Instant, Usage)>,
 }
 
-/// One finding. `change` is what follows `actdctl limit` in its command.
 struct Finding {
     text: String,
-    change: Option<String>,
+    change: Option<Change>,
+}
+
+struct Change {
+    setting: Setting,
+    old: usize,
+    /// As `actdctl limit` reads it.
+    new: String,
 }
 
 impl Advisor {
@@ -186,8 +196,16 @@ impl Advisor {
         if findings.is_empty() {
             findings.extend(explain_bottleneck(load));
         }
-        let command = |change| format!("actdctl limit {change} --member={member} --for=10m");
-        let advice = |Finding { text, change }| Advice { text, command: change.map(command).unwrap_or_default() };
+        let advice = |Finding { mut text, change }| {
+            let Some(Change { setting, old, new }) = change else { return Advice { text, command: String::new() } };
+            // A batch of 0 has no limit.
+            if let Some(&default) = newest.defaults.get(&setting).filter(|default| !(1..=old as u64).contains(default))
+            {
+                text += &format!(" Somebody has lowered this limit; its default is {}.", setting.format(default));
+            }
+            let Setting { kind, name, key } = setting;
+            Advice { text, command: format!("actdctl limit {kind} {name} {key}={new} --member={member} --for=10m") }
+        };
         findings.into_iter().map(advice).collect()
     }
 
@@ -219,13 +237,17 @@ impl Advisor {
             return None;
         }
         let waiting = samples.iter().map(|sample| sample.waiting).sum::<usize>().div_ceil(samples.len());
-        let (key, value) =
-            if lacks_slots { ("slots", newest.slots.to_string()) } else { ("bytes", size(newest.bytes)) };
+        let (key, old, value) = match lacks_slots {
+            true => ("slots", newest.slots, newest.slots.to_string()),
+            false => ("bytes", newest.bytes, size(newest.bytes)),
+        };
         let symptom = format!("On average, {waiting} {requests} wait at the gate {gate} ({key}={value})");
 
         let actors = rule.actors.iter().map(|actor| (format!("the actor {actor} is"), self.busy_share(actor)));
         let (part, busy) = actors.max_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_else(|| {
-            ("the cores are".to_owned(), (self.time_share(|usage| Some(usage.cpu_time)) / cores.max(1) as f64).min(1.0))
+            // Other programs may use the rest.
+            let share = self.time_share(|usage| Some(usage.cpu_time)) / cores.max(1) as f64;
+            ("this member keeps the cores".to_owned(), share.min(1.0))
         });
         let percent = (busy * 100.0).round();
         let no_help = |reason: String| {
@@ -255,7 +277,7 @@ impl Advisor {
         };
         Some(Finding {
             text: format!("{symptom}, but {part} only {percent} % busy. Raise the limit to {new_value}. {cost}"),
-            change: Some(format!("gate {gate} {key}={new_value}")),
+            change: Some(Change { setting: Setting::new(Kind::Gate, gate, key), old, new: new_value }),
         })
     }
 
@@ -293,7 +315,11 @@ impl Advisor {
             text: format!(
                 "{symptom}, but it keeps up between these bursts. Raise the limit to {new_value}. Waiting messages need more memory."
             ),
-            change: Some(format!("actor {name} capacity={new_value}")),
+            change: Some(Change {
+                setting: Setting::new(Kind::Actor, name, "capacity"),
+                old: capacity,
+                new: new_value.to_string(),
+            }),
         })
     }
 }
@@ -309,7 +335,11 @@ fn check_batch(samples: &[&ActorUsage], cost_of_batch: &str) -> Option<Finding> 
             "Messages wait for the actor {name}, which takes only {batch} at once, and needs {cost_of_batch} for each batch. \
              Raise the limit to {new_value}. Single batches then take longer."
         ),
-        change: Some(format!("actor {name} batch={new_value}")),
+        change: Some(Change {
+            setting: Setting::new(Kind::Actor, name, "batch"),
+            old: batch,
+            new: new_value.to_string(),
+        }),
     })
 }
 
@@ -395,13 +425,24 @@ mod tests {
     }
 
     #[test]
+    fn the_default_is_named_if_the_limit_is_below_it() {
+        let with_default = |default| {
+            let defaults = Arc::new(BTreeMap::from([(Setting::new(Kind::Gate, "reads", "slots"), default)]));
+            let gates = vec![full_gate("reads", 2, 2, 100)];
+            advice(|_| Usage { gates: gates.clone(), defaults: defaults.clone(), ..Default::default() }).remove(0).text
+        };
+        assert!(with_default(512).ends_with("Somebody has lowered this limit; its default is 512."));
+        assert!(!with_default(2).contains("default"));
+    }
+
+    #[test]
     fn threads_are_added_only_while_cores_are_free() {
         let logins = |slots, busy_cores: u32| {
             let gates = vec![full_gate("passwords", slots, slots, 100)];
             advice(|n| Usage { gates: gates.clone(), cpu_time: TICK * n * busy_cores, ..Default::default() })
         };
-        check(&logins(1, 1), "the cores are only 50 % busy", "gate passwords slots=2");
-        check(&logins(1, 2), "would not help: the cores are 100 % busy", "");
+        check(&logins(1, 1), "keeps the cores only 50 % busy", "gate passwords slots=2");
+        check(&logins(1, 2), "would not help: this member keeps the cores 100 % busy", "");
         check(&logins(2, 1), "would not help: there are only 2 cores", "");
     }
 

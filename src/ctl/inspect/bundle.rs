@@ -192,10 +192,10 @@ impl Hider {
     }
 }
 
-/// The member has already hidden its passwords. Tokens and names of users are not for a bug report either.
+/// The member has already hidden its passwords. Tokens, users and prefixes are not for a bug report either.
 fn hide_arguments(arguments: &[Value]) -> Vec<String> {
-    let is_secret =
-        |flag: &str| flag.starts_with('-') && ["token", "password", "user"].iter().any(|end| flag.ends_with(end));
+    const SECRET_FLAGS: [&str; 5] = ["token", "password", "user", "users", "prefixes"];
+    let is_secret = |flag: &str| flag.starts_with('-') && SECRET_FLAGS.iter().any(|end| flag.ends_with(end));
     let mut is_secret_value = false;
     let hide = |argument: &Value| {
         let argument = argument.as_str().unwrap_or_default();
@@ -240,7 +240,8 @@ mod tests {
             "budgets": { "prefixes": { "/secret/": 1 } },
             "problems": [{ "id": "store_full", "text": "The store is full: below /secret/" }],
             "new_field": ["/secret/"],
-            "cmdline": ["actd", "--discovery-token", "secret", "--initial-cluster-token=secret-token", "--name=m1"],
+            "cmdline": ["actd", "--discovery-token", "secret", "--initial-cluster-token=secret-token", "--name=m1",
+                "--audit-log-users=secret", "--audit-log-prefixes", "/secret/"],
         });
         let hidden = Hider::default().json("", page);
         assert!(!hidden.to_string().contains("secret"), "{hidden}");

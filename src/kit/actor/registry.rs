@@ -21,7 +21,7 @@ struct Entries {
     gates: Vec<Gate>,
     threads: Vec<ThreadStats>,
     /// The limits with which the actors and gates were created.
-    defaults: BTreeMap<Setting, u64>,
+    defaults: Arc<BTreeMap<Setting, u64>>,
     /// The limits that differ from these. Also for actors that start later.
     limits: Values,
 }
@@ -43,7 +43,7 @@ impl Registry {
 
     pub fn add_actor(&self, actor: &Arc<Stats>, wake: impl Fn() + Send + Sync + 'static) {
         let mut entries = self.entries();
-        entries.defaults.extend(control::limits_of_actor(actor));
+        Arc::make_mut(&mut entries.defaults).extend(control::limits_of_actor(actor));
         control::limit_actor(actor, |setting| entries.value(setting));
         entries.actors.push((actor.clone(), Arc::new(wake)));
     }
@@ -55,7 +55,7 @@ impl Registry {
 
     pub fn add_gate(&self, gate: &Gate) {
         let mut entries = self.entries();
-        entries.defaults.extend(control::limits_of_gate(gate));
+        Arc::make_mut(&mut entries.defaults).extend(control::limits_of_gate(gate));
         control::limit_gate(gate, |setting| entries.value(setting));
         entries.gates.push(gate.clone());
     }
@@ -73,6 +73,10 @@ impl Registry {
         for gate in &entries.gates {
             control::limit_gate(gate, |setting| entries.value(setting));
         }
+    }
+
+    pub fn defaults(&self) -> Arc<BTreeMap<Setting, u64>> {
+        self.entries().defaults.clone()
     }
 
     /// Returns the default of a setting, or `None` if no such actor has run on this member.

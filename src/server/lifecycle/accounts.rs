@@ -139,12 +139,15 @@ impl ServerEnvironment {
         self.accounts.owners.set_budgets(budgets.current().owners.clone());
     }
 
-    fn report(&self, Difference { setting, old, new, author }: Difference) {
+    fn report(&self, Difference { setting, old, new, author, member }: Difference) {
         let [old, new] = [old, new].map(|value| self.wiring.registry.format(&setting, value));
-        let text = format!("Limit changed: {setting} is {new} (was {old})");
+        let place = member.map(|member| format!(" on {member}")).unwrap_or_default();
+        let text = format!("Limit changed{place}: {setting} is {new} (was {old})");
         let public_text = match setting.kind {
             Kind::Actor | Kind::Gate => text.clone(),
-            Kind::Owner | Kind::Prefix => format!("Limit changed: {} of a budget is {new} (was {old})", setting.key),
+            Kind::Owner | Kind::Prefix => {
+                format!("Limit changed{place}: {} of a budget is {new} (was {old})", setting.key)
+            }
         };
         // An earlier release does not tell who has made a change.
         let text = if author.is_empty() { text } else { format!("{text}, by {author}") };

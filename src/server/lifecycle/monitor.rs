@@ -226,6 +226,7 @@ fn sample_load(node: &Node) -> Sample {
         usage: Usage {
             gates: node.registry.gates().iter().map(GateUsage::of).collect(),
             actors: actors.iter().map(|actor| ActorUsage::of(actor, now)).collect(),
+            defaults: node.registry.defaults(),
             cpu_time: threads::process_cpu_time(),
             // There is one hub for each core.
             cores: hubs.len(),

@@ -60,7 +60,8 @@ impl Replacement {
     pub fn of(member: &Member, members: &Members, reason: String, unix_secs: u64) -> Self {
         Self {
             id: member.id,
-            name: member.name.clone(),
+            // A member gets its name when it starts for the first time.
+            name: if member.name.is_empty() { super::ids::hex(member.id) } else { member.name.clone() },
             peer_urls: member.peer_urls.clone(),
             reason,
             unix_secs,

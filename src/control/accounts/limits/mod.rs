@@ -80,6 +80,8 @@ pub struct Difference {
     pub old: Option<u64>,
     pub new: Option<u64>,
     pub author: String,
+    /// The name of this member, unless the change is one of the whole cluster.
+    pub member: Option<String>,
 }
 
 impl Limits {
@@ -200,18 +202,21 @@ impl Limits {
     pub fn differences(&self, old: &Self) -> Vec<Difference> {
         let [before, after] = [old, self].map(|limits| limits.values().into_iter().collect::<BTreeMap<_, _>>());
         let settings: BTreeSet<&Setting> = before.keys().chain(after.keys()).collect();
-        let author = |setting: &Setting| {
+        let author_and_member = |setting: &Setting| {
             let is_meant = |record: &&Record| record.member.as_ref().is_none_or(|member| *member == self.member);
             let is_cause = |record: &&Record| record.setting.covers(setting) && !old.stored.contains(record);
             match self.stored.records().filter(is_meant).filter(is_cause).max_by_key(|record| record.stamp) {
-                Some(record) if record.remaining_ms == Some(0) => "the end of --for".to_owned(),
-                Some(record) => record.by.clone(),
-                None => "the file with limits".to_owned(),
+                Some(record) if record.remaining_ms == Some(0) => {
+                    ("the end of --for".to_owned(), record.member.clone())
+                }
+                Some(record) => (record.by.clone(), record.member.clone()),
+                None => ("the file with limits".to_owned(), Some(self.member.clone())),
             }
         };
         let difference = |setting: &Setting| {
             let (old, new) = (before.get(setting).copied(), after.get(setting).copied());
-            (old != new).then(|| Difference { setting: setting.clone(), old, new, author: author(setting) })
+            let (author, member) = (old != new).then(|| author_and_member(setting))?;
+            Some(Difference { setting: setting.clone(), old, new, author, member })
         };
         settings.into_iter().filter_map(difference).collect()
     }

@@ -75,11 +75,16 @@ pub struct Document {
 type EarlierBudgets = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// The content of the file.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Saved {
     budgets: Document,
     #[serde(default)]
     saved_at_unix_ms: u64,
+    // Earlier releases copied the budgets of the configuration file into `budgets`, and listed them here.
+    #[serde(default, skip_serializing)]
+    configured_owners: EarlierBudgets,
+    #[serde(default, skip_serializing)]
+    configured_prefixes: EarlierBudgets,
 }
 
 /// Returns the keys that earlier releases know. They refuse a document with other ones.
@@ -251,11 +256,14 @@ impl Stored {
 
 impl Saved {
     pub fn new(stored: &Stored, unix_time: Duration) -> Self {
-        Self { budgets: stored.document(), saved_at_unix_ms: unix_time.as_millis() as u64 }
+        Self { budgets: stored.document(), saved_at_unix_ms: unix_time.as_millis() as u64, ..Self::default() }
     }
 
     /// Returns the stored limits at a start.
-    pub fn into_stored(self, unix_time: Duration) -> Stored {
+    pub fn into_stored(mut self, unix_time: Duration) -> Stored {
+        // As stored values, the copies would override later changes of the configuration file.
+        self.budgets.owners.retain(|name, budget| self.configured_owners.get(name) != Some(budget));
+        self.budgets.prefixes.retain(|name, budget| self.configured_prefixes.get(name) != Some(budget));
         let mut stored = Stored::default();
         stored.merge(self.budgets);
         stored.count_down(unix_time.saturating_sub(Duration::from_millis(self.saved_at_unix_ms)));

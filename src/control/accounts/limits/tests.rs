@@ -58,8 +58,10 @@ fn the_member_overrides_the_cluster_which_overrides_the_file() {
     let cluster = set(&all, "default", json!({ "member": "a" }), NOW);
     let reset = change(&cluster, json!({ "kind": "gate", "name": "proposals", "reset": true }), NOW);
     assert_eq!([&cluster, &reset].map(in_force), [Some(2), Some(1)]);
-    let difference = Difference { setting: slots(), old: Some(2), new: Some(1), author: "root".to_owned() };
+    let author = "root".to_owned();
+    let difference = Difference { setting: slots(), old: Some(2), new: Some(1), author, member: None };
     assert_eq!(reset.differences(&cluster), [difference]);
+    assert_eq!(own.differences(&file)[0].member.as_deref(), Some("a"));
 }
 
 #[test]
@@ -151,15 +153,18 @@ fn through_earlier_release(limits: &Limits) -> Value {
 fn the_file_of_an_earlier_release_is_read() {
     let budgets = json!({
         "version": 5,
-        "owners": { "alice": { "weight": 7 } },
+        "owners": { "alice": { "weight": 7 }, "bob": { "weight": 8 } },
         "prefixes": {},
-        "owners_changed_at": { "alice": 20 },
+        "owners_changed_at": { "alice": 20, "bob": 0 },
         "prefixes_changed_at": { "/removed/": 30 },
     });
-    let file = json!({ "budgets": budgets, "configured_owners": {}, "configured_prefixes": {} });
+    // The budget of bob is a copy from the configuration file. That of alice has been changed since.
+    let configured = json!({ "alice": { "weight": 1 }, "bob": { "weight": 8 } });
+    let file = json!({ "budgets": budgets, "configured_owners": configured, "configured_prefixes": {} });
     let limits = Limits { stored: serde_json::from_value::<Saved>(file).unwrap().into_stored(NOW), ..member("a") };
     let outdated = json!({ "prefixes": { "/removed/": { "keys": 1 } }, "prefixes_changed_at": { "/removed/": 10 } });
-    assert_eq!(merge(&limits, outdated).values(), [(Setting::new(Kind::Owner, "alice", "weight"), 7)]);
+    let limits = merge(&merge(&limits, outdated), budgets);
+    assert_eq!(limits.values(), [(Setting::new(Kind::Owner, "alice", "weight"), 7)]);
 }
 
 #[test]

@@ -200,6 +200,11 @@ fn explain_by_processes(merged: &mut Vec<Merged>) {
                 }
             });
             record.id = cause.map_or(record.id, str::to_owned);
+            // A member notes only every ten seconds that it is alive. The others know better when it has crashed.
+            let is_its_crash = |outage: &&mut Merged| outage.record.id == "crashed" && covers(outage, &record);
+            if let Some(outage) = outages.iter_mut().find(is_its_crash).filter(|_| record.id == "crash") {
+                outage.record.start_ms = record.start_ms.min(end_of(&outage.record));
+            }
         }
         let is_away = record.kind == Kind::Problem && record.id == MEMBER_AWAY.id && record.count == 1;
         match outages.iter_mut().find(|outage| is_away && covers(outage, &record)) {
@@ -220,6 +225,10 @@ fn describe(Merged { record, mut seen_by }: Merged, members: &[Witness]) -> Inci
     let mut text = printable(&text);
     if let Some((_, cause_severity, cause)) = CAUSES.iter().find(|cause| kind == Kind::Leader && cause.0 == id) {
         (severity, text) = (*cause_severity, format!("{text}: {cause}"));
+    }
+    // Each time may have been about another member or client.
+    if count > 1 && text.contains(": ") {
+        text += " (details of the last time)";
     }
     if is_cut_short {
         text += " (it still went on when the last member that saw it stopped)";

@@ -174,6 +174,28 @@ fn a_crash_is_told_by_the_others_and_explained_after_the_restart() {
 }
 
 #[test]
+fn a_short_outage_of_the_leader_begins_with_its_crash() {
+    let mut cluster = Cluster::new([0; 3]);
+    cluster.pass(8);
+    cluster.sees_leader(1, (2, 3, 6), ChangeCause::Crash);
+    cluster.pass(1);
+    cluster.restart(2);
+    assert_eq!(cluster.told(), ["18-18 crash m1", "18-19 crashed m2"]);
+}
+
+#[test]
+fn a_problem_that_returns_does_not_blame_its_last_member_for_all_times() {
+    let mut cluster = Cluster::new([0; 3]);
+    for member in ["m2", "m3"] {
+        cluster.problems = vec![(1, &kinds::MEMBER_BEHIND, member)];
+        cluster.pass(5);
+        cluster.problems.clear();
+        cluster.pass(5);
+    }
+    assert_eq!(cluster.texts(true), [format!("{}: m3 (details of the last time)", kinds::MEMBER_BEHIND.title)]);
+}
+
+#[test]
 fn a_clean_stop_is_no_crash_and_an_unseen_end_is_no_end() {
     let mut cluster = Cluster::new([0; 3]);
     cluster.problems = vec![(1, &kinds::DISK_SLOW, "")];

@@ -529,7 +529,11 @@ fn find_replacement_problems(now: &Observation, found: &mut Findings) {
     let mut recent: Vec<_> = now.replacements.iter().filter(is_recent).collect();
     recent.sort_by_key(|replaced| (replaced.unix_secs, &replaced.name));
     if !recent.is_empty() {
-        let texts: Vec<_> = recent.iter().map(|replaced| format!("{} {}", replaced.name, replaced.reason)).collect();
+        let text = |replaced: &Replacement| {
+            let is_back = now.members.iter().any(|member| member.name == replaced.name && !member.is_away());
+            format!("{} {}{}", replaced.name, replaced.reason, if is_back { " and is back" } else { "" })
+        };
+        let texts: Vec<_> = recent.into_iter().map(text).collect();
         found.push((&kinds::MEMBER_REPLACED, texts.join(", ")));
     }
     let leader = now.members.iter().find(|member| member.id == now.leader && member.is_connected);

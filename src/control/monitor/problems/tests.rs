@@ -322,6 +322,10 @@ fn replacements_are_reported_for_a_day_and_while_they_are_incomplete() {
     };
     let text = check(&["member_replaced"], |now| now.replacements = vec![replaced(now.unix_time.as_secs())]);
     assert_eq!(text, "A member was replaced in the last day: d was gone for 600 s");
+    let text = check(&["member_replaced"], |now| {
+        now.replacements = vec![Replacement { name: now.members[1].name.clone(), ..replaced(now.unix_time.as_secs()) }];
+    });
+    assert!(text.ends_with("was gone for 600 s and is back"), "{text}");
     let incomplete = Observation { missing_voters: 2, replacements: vec![replaced(1)], ..healthy() };
     let mut run = Run::default();
     assert_eq!(run.observe(3, &incomplete), []);
