@@ -65,6 +65,8 @@ pub enum Bug {
     DataWithoutAppliedIndex,
     /// H-5: a watcher receives a progress notification before older events.
     ProgressOvertakesEvents,
+    /// A hint causes a progress notification for a watcher that has not caught up.
+    HintOvertakesEvents,
     /// H-6: after a member has installed a snapshot, its watchers continue at an older revision.
     WatchGoesBack,
     /// H-7: a watcher that reads old events from the store receives the events of one revision twice.
@@ -152,12 +154,13 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that `tests/simulation` must find.
-    pub const ALL: [Bug; 32] = [
+    pub const ALL: [Bug; 33] = [
         Bug::AppliedIndexBeforeData,
         Bug::AckBeforeSync,
         Bug::SnapshotKeepsOldUsers,
         Bug::DataWithoutAppliedIndex,
         Bug::ProgressOvertakesEvents,
+        Bug::HintOvertakesEvents,
         Bug::WatchGoesBack,
         Bug::EventTwice,
         Bug::SlowWatcherLosesEvents,

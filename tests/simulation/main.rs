@@ -305,6 +305,7 @@ fn failure_texts(bug: Bug) -> &'static [&'static str] {
         Bug::AppliedIndexBeforeData | Bug::DataWithoutAppliedIndex => &["differ in state", "starts at revision"],
         Bug::SnapshotKeepsOldUsers => &["has wrong users", "decides wrongly"],
         Bug::ProgressOvertakesEvents => &["reported before event"],
+        Bug::HintOvertakesEvents => &["reported before event", "before the start", "reported after events"],
         Bug::EarlyProgress => &["before the start"],
         Bug::WatchGoesBack
         | Bug::EventTwice

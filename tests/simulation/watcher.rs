@@ -11,7 +11,13 @@ use actd_client::pb::{
     record::KeyValue,
 };
 use actd_kit::sim;
-use actd_store::{auth::User, watch::StreamId};
+use actd_store::{
+    auth::User,
+    watch::{
+        StreamId,
+        hints::{Hint, PrefixId},
+    },
+};
 use bytes::Bytes;
 use prost::Message;
 use rand::{RngExt, rngs::StdRng};
@@ -67,7 +73,10 @@ impl Watcher {
         let watches = (0..rng.random_range(1..=3)).map(|_| {
             let (a, b) = (random_key(rng), random_key(rng));
             let (key, end) = match rng.random_range(0..4) {
-                0 => (a, Bytes::new()),
+                0 => match a.strip_suffix(b"/a") {
+                    Some(name) => ([name, b"/"].concat().into(), [name, b"0"].concat().into()),
+                    None => (a, Bytes::new()),
+                },
                 1 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
                 2 => (a, Bytes::from_static(b"\0")),
                 _ if a < b => (a, b),
@@ -101,6 +110,12 @@ impl Watcher {
             final_request_answered: false,
             events: 0,
         }
+    }
+
+    /// Returns the hints that gets of the watched prefixes would cause.
+    pub fn hints(&self, revision: i64) -> Vec<Hint> {
+        let names = self.watches.iter().filter_map(|watch| watch.key.strip_suffix(b"/"));
+        names.map(|name| Hint { prefix: PrefixId::of_get(name), revision }).collect()
     }
 
     /// Handles the end of the connection: forgets the stream and everything that is in transit.

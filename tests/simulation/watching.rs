@@ -173,6 +173,11 @@ impl World {
         process.history.refresh();
         let view = process.view.load().kv.clone();
         process.hub.on_request(stream, request, denial, &view, &mut out);
+        // A get may have reached any member, so its revision can be ahead of this one.
+        let hints = [view.revision, self.checker.model.revision].map(|revision| self.watchers[w].hints(revision));
+        for hint in hints.concat() {
+            self.process(m).hub.on_hint(hint, &mut out);
+        }
         self.send_watch_responses(m, out);
         self.wake_hub(m);
     }

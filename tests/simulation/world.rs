@@ -988,5 +988,7 @@ pub fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
 }
 
 pub fn random_key(rng: &mut StdRng, keys: usize) -> Bytes {
-    Bytes::from(format!("k{:02}", rng.random_range(0..keys)))
+    let number = rng.random_range(0..keys);
+    // Hints apply only to watches of a prefix that ends with a slash.
+    Bytes::from(format!("k{number:02}{}", ["", "/a"][number % 2]))
 }

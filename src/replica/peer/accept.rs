@@ -264,7 +264,8 @@ impl Transport {
             shared.accepted_streams.fetch_sub(1, Relaxed);
             actor.control(Control::StreamClosed(kind));
         });
-        peer.actor.control(Control::StreamOpened(kind, queue));
+        let is_actd = request.headers().contains_key(wire::PROCESS_ID);
+        peer.actor.control(Control::StreamOpened { kind, queue, is_actd });
         tracing::debug!(peer = hex(sender), stream = kind.path(), "a peer dialled a stream");
         Response::new(Body::Stream(body))
     }

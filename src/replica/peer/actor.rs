@@ -6,7 +6,7 @@
 //! messages. The tasks that dial, probe and send databases end with the actor. The tasks that post messages end later,
 //! when their queue is empty.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_kit::actor::{
@@ -14,10 +14,12 @@ use actd_kit::actor::{
     shell::{Flow, exit_on_panic},
     stats::Refusal,
 };
+use actd_store::watch::hints::{Hint, PrefixId};
 use tokio::task::JoinSet;
 
 use super::{
     codec::StreamKind,
+    hints::HintMessage,
     message_bytes,
     metrics::PeerMetrics,
     post::{self, PipelineSender, PostTarget},
@@ -28,14 +30,24 @@ use super::{
     wire::TransportState,
 };
 
-/// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
-pub(crate) struct OutgoingMessage(pub Message);
+/// Changes of the watched prefixes are collected for this long. An API server that starts creates many watchers in a row.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(50);
 
-impl actd_kit::actor::Message for OutgoingMessage {
-    const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal"];
+// Nearly all messages are the large ones, so a box would only add an allocation.
+#[allow(clippy::large_enum_variant)]
+pub(crate) enum PeerMessage {
+    /// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
+    Send(Message),
+    /// The timer for [`ANNOUNCEMENT_DELAY`].
+    Announce,
+}
+
+impl actd_kit::actor::Message for PeerMessage {
+    const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal", "announce"];
 
     fn kind(&self) -> usize {
-        match self.0.r#type() {
+        let Self::Send(message) = self else { return 3 };
+        match message.r#type() {
             MessageType::MsgApp => 0,
             MessageType::MsgSnap => 1,
             _ => 2,
@@ -43,7 +55,10 @@ impl actd_kit::actor::Message for OutgoingMessage {
     }
 
     fn bytes(&self) -> usize {
-        message_bytes(&self.0)
+        match self {
+            Self::Send(message) => message_bytes(message),
+            Self::Announce => 0,
+        }
     }
 }
 
@@ -51,9 +66,17 @@ pub(crate) enum Control {
     /// Sends a message without entries.
     Send(Box<Message>),
     /// The other member has opened a stream, which this member can now use to send messages.
-    StreamOpened(StreamKind, StreamQueue),
+    StreamOpened {
+        kind: StreamKind,
+        queue: StreamQueue,
+        is_actd: bool,
+    },
     /// The connection of a stream was closed.
     StreamClosed(StreamKind),
+    /// [`PeerMetrics::hints`] has a hint for this prefix.
+    Hint(PrefixId),
+    /// The prefixes that are watched on this member have changed.
+    PrefixesChanged,
     Stop,
 }
 
@@ -77,6 +100,11 @@ pub(crate) struct PeerActor {
     target: PostTarget,
     /// True if a message may have been lost since the member was last reported as unreachable.
     has_lost_messages: bool,
+    /// The prefixes that were last announced on the message stream. `None` unless an actd member has opened this stream.
+    announced: Option<Vec<PrefixId>>,
+    is_announcement_due: bool,
+    /// The hints of this turn. They are sent in one message.
+    hints: Vec<Hint>,
     /// The tasks that read the member's streams, probe the member, and send databases to it. Dropping the set aborts
     /// them.
     tasks: JoinSet<()>,
@@ -110,6 +138,9 @@ impl PeerActor {
             pipeline,
             target,
             has_lost_messages: false,
+            announced: None,
+            is_announcement_due: false,
+            hints: Vec::new(),
             tasks,
         }
     }
@@ -134,6 +165,31 @@ impl PeerActor {
         self.tasks.spawn_on(exit_on_panic("peer snapshot", transfer), &self.shared.background_runtime);
     }
 
+    fn announce_soon(&mut self, turn: &mut Turn<Self>) {
+        if self.announced.is_some() && !std::mem::replace(&mut self.is_announcement_due, true) {
+            turn.after(ANNOUNCEMENT_DELAY, PeerMessage::Announce);
+        }
+    }
+
+    fn announce(&mut self, turn: &mut Turn<Self>) {
+        let (Some(announced), Some(stream)) = (&mut self.announced, &self.message_stream) else { return };
+        let prefixes = self.shared.events.watched_prefixes();
+        if prefixes == *announced {
+            return;
+        }
+        match stream.push_if_idle(HintMessage::Prefixes(prefixes.clone()).encode()) {
+            true => *announced = prefixes,
+            false => self.announce_soon(turn),
+        }
+    }
+
+    fn send_hints(&mut self) {
+        let hints = std::mem::take(&mut self.hints);
+        if let (Some(_), Some(stream)) = (&self.announced, &self.message_stream) {
+            stream.push_if_idle(HintMessage::Hints(hints).encode());
+        }
+    }
+
     fn record_dropped_message(&mut self) {
         self.has_lost_messages = true;
         self.metrics.sent_failures.increment(1);
@@ -149,11 +205,15 @@ impl PeerActor {
 }
 
 impl Actor for PeerActor {
-    type Message = OutgoingMessage;
+    type Message = PeerMessage;
     type Control = Control;
     type Effect = NoEffect;
 
-    fn on_message(&mut self, OutgoingMessage(message): OutgoingMessage, _: &mut Turn<Self>) {
+    fn on_message(&mut self, message: PeerMessage, turn: &mut Turn<Self>) {
+        let PeerMessage::Send(message) = message else {
+            self.is_announcement_due = false;
+            return self.announce(turn);
+        };
         if message.r#type() == MessageType::MsgSnap {
             self.send_snapshot(message);
         } else if !self.try_send(message) {
@@ -161,17 +221,21 @@ impl Actor for PeerActor {
         }
     }
 
-    fn on_control(&mut self, control: Control, _: &mut Turn<Self>) -> Flow {
+    fn on_control(&mut self, control: Control, turn: &mut Turn<Self>) -> Flow {
         match control {
             Control::Send(message) => {
                 if !self.try_send(*message) {
                     self.record_dropped_message();
                 }
             }
-            Control::StreamOpened(kind, queue) => {
+            Control::StreamOpened { kind, queue, is_actd } => {
                 self.metrics.status.mark_connected();
                 // This drops the queue of the previous stream, and thereby closes that stream.
                 self.has_lost_messages |= self.stream_mut(kind).replace(queue).is_some();
+                if kind == StreamKind::Message {
+                    self.announced = is_actd.then(Vec::new);
+                    self.announce(turn);
+                }
             }
             Control::StreamClosed(kind) => {
                 let stream = self.stream_mut(kind);
@@ -182,12 +246,17 @@ impl Actor for PeerActor {
                     self.has_lost_messages = true;
                 }
             }
+            Control::Hint(prefix) => self.hints.extend(self.metrics.hints.take(prefix)),
+            Control::PrefixesChanged => self.announce_soon(turn),
             Control::Stop => return Flow::Stop,
         }
         Flow::Continue
     }
 
     fn on_turn_end(&mut self, _: &mut Turn<Self>) {
+        if !self.hints.is_empty() {
+            self.send_hints();
+        }
         if std::mem::take(&mut self.has_lost_messages) {
             self.shared.events.on_unreachable(self.id);
         }
@@ -197,5 +266,6 @@ impl Actor for PeerActor {
 impl Drop for PeerActor {
     fn drop(&mut self) {
         self.metrics.status.mark_disconnected();
+        self.metrics.hints.set_prefixes([]);
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn is_link_heartbeat(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from() == 0 && message.to() == 0
 }
 
-fn link_heartbeat() -> Message {
+pub(super) fn link_heartbeat() -> Message {
     Message { r#type: Some(MessageType::MsgHeartbeat as i32), ..Message::default() }
 }
 
@@ -253,7 +253,8 @@ impl Decoder {
                     if self.kind == StreamKind::Append {
                         self.position = StreamPosition::after(&message);
                     }
-                    if !is_link_heartbeat(&message) {
+                    // A link heartbeat with a context is a message of `hints`.
+                    if !is_link_heartbeat(&message) || !message.context().is_empty() {
                         return Ok(Some(message));
                     }
                 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use actd_kit::metrics::InProgress;
-use actd_store::cluster::ids::hex;
+use actd_store::{cluster::ids::hex, watch::hints::HintQueue};
 use metrics::{Counter, Gauge, Histogram};
 
 use super::{
@@ -72,6 +72,8 @@ pub struct PeerMetrics {
     pub process_id: Mutex<Option<String>>,
     /// Whether the member reports in its probes that its peer URLs do not lead to it.
     pub wrong_address: WrongAddress,
+    /// The hints for the member. Has the prefixes that the member has announced.
+    pub hints: HintQueue,
     /// Grows while a snapshot for the member is prepared or sent.
     pub snapshot_steps: AtomicU64,
     pub snapshot_failures: AtomicU64,
@@ -111,6 +113,7 @@ impl PeerMetrics {
             report: Mutex::default(),
             process_id: Mutex::default(),
             wrong_address: WrongAddress::default(),
+            hints: HintQueue::default(),
             snapshot_steps: AtomicU64::new(0),
             snapshot_failures: AtomicU64::new(0),
             snapshots_sent: SnapshotMetrics {

@@ -10,6 +10,7 @@
 //! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
 //! * [`unlisted`] finds members that are missing from this member's list.
+//! * [`hints`] tells members when their watchers need a progress notification.
 //! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
 //!   [`errors`] lists the errors that they return.
@@ -41,6 +42,7 @@ pub mod client;
 pub mod codec;
 pub mod dial;
 pub mod errors;
+mod hints;
 pub mod identity;
 pub(crate) mod listener;
 pub mod metrics;
@@ -63,8 +65,10 @@ use actd_client::pb::raftpb;
 use actd_store::{
     apply::RevisionMark,
     cluster::{identity::Identity, version::ACTD_VERSION},
+    watch::hints::{Hint, PrefixId},
 };
 use bytes::Bytes;
+pub use hints::ANNOUNCED_PREFIXES_MAX;
 pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
 pub use metrics::Latency;
 pub use probe::PeerClock;
@@ -96,6 +100,12 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_own_copy(&self, reporter: u64);
     /// A member of another cluster with the same cluster id has called or answered.
     fn on_other_cluster(&self, _contact: identity::Contact) {}
+    /// A client of another member may be waiting for a progress notification from this one.
+    fn on_hint(&self, _hint: Hint) {}
+    /// Returns the prefixes for which this member wants hints: sorted, and at most [`ANNOUNCED_PREFIXES_MAX`].
+    fn watched_prefixes(&self) -> Vec<PrefixId> {
+        Vec::new()
+    }
 }
 
 /// The report that each member sends to the others every few seconds. Members that run etcd do not send it.
@@ -151,7 +161,7 @@ impl MemberReport {
     }
 }
 
-/// Tells the API which other members are connected, and how fast they respond.
+/// Tells the API which other members are connected, and how fast they respond. Also passes hints to them.
 pub trait MemberConnections: Send + Sync + 'static {
     /// Returns the time at which the member `id` connected, or `None` if it is not connected.
     fn connected_since(&self, id: u64) -> Option<Instant>;
@@ -192,6 +202,12 @@ pub trait MemberConnections: Send + Sync + 'static {
     fn latency(&self, _id: u64) -> Latency {
         Latency::default()
     }
+
+    /// Sends the hint to the members that watch its prefix.
+    fn offer_hint(&self, _hint: Hint) {}
+
+    /// Tells the other members soon that the result of [`PeerEvents::watched_prefixes`] has changed.
+    fn announce_prefixes(&self) {}
 }
 
 /// Returns true for messages without entries, such as heartbeats, votes and acknowledgements. They are small and

@@ -15,8 +15,9 @@ use hyper::body;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
-    codec::{Decoder, StreamKind},
+    codec::{Decoder, StreamKind, is_link_heartbeat},
     dial,
+    hints::HintMessage,
     identity::{self, Contact},
     metrics::PeerMetrics,
     status::{PeerUrls, StreamLogFilter},
@@ -72,6 +73,7 @@ impl StreamReader {
                         }
                         let failure = self.read(response.into_body()).await;
                         self.set_process_id(None);
+                        self.on_hint_message(HintMessage::Prefixes(Vec::new()));
                         (quick_redials, stream_url) = (QUICK_REDIALS, Some(url.clone()));
                         failure
                     }
@@ -126,6 +128,14 @@ impl StreamReader {
         }
     }
 
+    fn on_hint_message(&self, message: HintMessage) {
+        match message {
+            _ if self.kind != StreamKind::Message => {}
+            HintMessage::Prefixes(prefixes) => self.metrics.hints.set_prefixes(prefixes),
+            HintMessage::Hints(hints) => hints.into_iter().for_each(|hint| self.shared.events.on_hint(hint)),
+        }
+    }
+
     async fn dial(&self, url: &Url) -> Result<Response<body::Incoming>, StreamFailure> {
         let failure = |e: &dyn std::error::Error| StreamFailure::Other(dial::error_chain(e));
         let mut connection = dial::connect(url, self.shared.stream_options()).await.map_err(|e| match e.kind() {
@@ -175,6 +185,11 @@ impl StreamReader {
             loop {
                 match decoder.next() {
                     Ok(None) => break,
+                    Ok(Some(message)) if is_link_heartbeat(&message) => {
+                        if let Some(message) = HintMessage::decode(message.context()) {
+                            self.on_hint_message(message);
+                        }
+                    }
                     Ok(Some(message)) => {
                         if let Err(e) = self.shared.deliver(self.id, message) {
                             self.metrics.received_failures.increment(1);

@@ -32,6 +32,8 @@ use super::{
 /// Limit on the number of queued messages. Messages with entries and messages without entries have separate queues with
 /// this limit.
 const QUEUE_MAX: usize = 4096;
+/// See [`StreamQueue::push_if_idle`].
+const IDLE_QUEUE_MAX: usize = 256;
 /// Limit on the size of queued messages with entries. An empty queue accepts a message of any size.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A chunk is sent as soon as it has this size, even if more messages are queued.
@@ -72,6 +74,11 @@ impl StreamQueue {
             self.state.queued_bytes.fetch_sub(bytes, Relaxed);
         }
         accepted
+    }
+
+    /// Queues a message without entries, unless the stream is slow and the space may be needed for raft's messages.
+    pub(crate) fn push_if_idle(&self, message: Message) -> bool {
+        QUEUE_MAX - self.control.capacity() < IDLE_QUEUE_MAX && self.try_push(message)
     }
 
     pub(crate) fn is_disconnected(&self) -> bool {

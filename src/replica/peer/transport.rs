@@ -18,12 +18,15 @@ use actd_kit::{
     actor::{Gate, Inbox, Registry, Sender, shell},
     go::Url,
 };
-use actd_store::cluster::{Member, ids::hex};
+use actd_store::{
+    cluster::{Member, ids::hex},
+    watch::hints::Hint,
+};
 use arc_swap::ArcSwap;
 
 use super::{
     MemberConnections, MemberReport, PeerEvents, accept,
-    actor::{Control, OutgoingMessage, PeerActor, PeerParts},
+    actor::{Control, PeerActor, PeerMessage, PeerParts},
     client::Client,
     identity::IdentityCell,
     is_control,
@@ -87,7 +90,7 @@ pub struct Transport {
 #[derive(Clone)]
 pub(super) struct PeerHandle {
     /// Sends to the inbox of the peer actor.
-    pub actor: Sender<OutgoingMessage, Control>,
+    pub actor: Sender<PeerMessage, Control>,
     pub metrics: Arc<PeerMetrics>,
     urls: Arc<PeerUrls>,
     pub is_unlisted: bool,
@@ -136,7 +139,7 @@ impl Transport {
             let is_snapshot = message.r#type() == MessageType::MsgSnap;
             let is_accepted = match is_control(&message) {
                 true => peer.actor.control(Control::Send(Box::new(message))),
-                false => peer.actor.try_send(OutgoingMessage(message)).is_ok(),
+                false => peer.actor.try_send(PeerMessage::Send(message)).is_ok(),
             };
             if !is_accepted {
                 peer.metrics.sent_failures.increment(1);
@@ -301,6 +304,16 @@ impl MemberConnections for Transport {
         let peers = self.peers.load();
         let latency = peers.get(&id).map(|peer| *peer.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner));
         latency.unwrap_or_default()
+    }
+
+    fn offer_hint(&self, hint: Hint) {
+        for peer in self.peers.load().values().filter(|peer| peer.metrics.hints.offer(hint)) {
+            peer.actor.control(Control::Hint(hint.prefix));
+        }
+    }
+
+    fn announce_prefixes(&self) {
+        self.peers.load().values().for_each(|peer| _ = peer.actor.control(Control::PrefixesChanged));
     }
 }
 

@@ -172,6 +172,7 @@ pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStat
         }
     }
     metrics.watch_events.increment(new_stats.events_sent - old_stats.events_sent);
+    metrics.hinted_notifications.increment(new_stats.hinted_notifications - old_stats.hinted_notifications);
 }
 
 /// Updates the metrics of all actors, gates and threads.

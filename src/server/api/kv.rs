@@ -86,6 +86,9 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
             view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
             caller.count_rows(response.kvs.len());
             replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&response));
+            if !request.serializable && request.range_end.is_empty() {
+                handler.node.watches.on_get(&request.key, view.kv.revision);
+            }
             let header = Some(replica.header_of(&view));
             Ok(Response::new(RangeResponse { header, ..response }))
         }),

@@ -225,13 +225,20 @@ fn run(
     local.block_on(&runtime, async move {
         threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
         let (metrics, reported_stats) = (node.replica.metrics().clone(), Cell::new(watch::HubStats::default()));
+        let watches = node.watches.clone();
         let hub = watch::run(
             parts.hub_config,
             index as u64,
             parts.hub,
             node.replica.view().clone(),
             node.replica.storage().clone(),
-            move |stats| metrics::update_watch_metrics(&metrics, &reported_stats.replace(*stats), stats),
+            move |stats| {
+                let old_stats = reported_stats.replace(*stats);
+                metrics::update_watch_metrics(&metrics, &old_stats, stats);
+                if stats.prefix_changes != old_stats.prefix_changes {
+                    watches.on_prefixes_changed();
+                }
+            },
         );
         // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
         tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));

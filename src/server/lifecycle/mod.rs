@@ -178,6 +178,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         store_options,
         tls: security.peer_connector.clone(),
         membership: membership.clone(),
+        hubs: hub_clients.clone(),
     };
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;

@@ -1,15 +1,25 @@
-//! Connects the transport with raft: passes the messages of other members on, and limits how many wait.
+//! Connects the transport with raft: passes the messages of other members on, and limits how many wait. Hints go to the
+//! watch hubs instead.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_control::membership::{self, MembershipSender};
 use actd_kit::actor::{Gate, Registry};
 use actd_replica::{
-    peer::{self, PeerEvents, identity::Contact},
+    peer::{self, ANNOUNCED_PREFIXES_MAX, PeerEvents, identity::Contact},
     raft::{self, Input, RaftSender, message_bytes},
 };
-use actd_store::apply::ViewCell;
+use actd_store::{
+    apply::ViewCell,
+    watch::{
+        HubClient,
+        hints::{Hint, PrefixId},
+    },
+};
 use tokio::sync::SetOnce;
 
 /// Limits on the number and total size of the messages from other members that wait for raft. Further messages are
@@ -28,6 +38,7 @@ pub(crate) struct RaftForwarder {
     pub removed: Arc<SetOnce<()>>,
     /// Receives the contacts with other clusters.
     contacts: MembershipSender,
+    hubs: Vec<HubClient>,
     /// Limits the queued messages that contain log entries.
     message_gate: Gate,
     /// Limits all other queued messages, for example heartbeats and votes.
@@ -41,13 +52,14 @@ impl RaftForwarder {
         view: ViewCell,
         removed: Arc<SetOnce<()>>,
         contacts: MembershipSender,
+        hubs: Vec<HubClient>,
         registry: &Registry,
     ) -> Self {
         let message_gate = Gate::new("peer_messages", QUEUED_MESSAGES_MAX, QUEUED_BYTES_MAX);
         let control_gate = Gate::new("peer_control", QUEUED_MESSAGES_MAX, QUEUED_CONTROL_BYTES_MAX);
         registry.add_gate(&message_gate);
         registry.add_gate(&control_gate);
-        Self { raft, status, view, removed, contacts, message_gate, control_gate }
+        Self { raft, status, view, removed, contacts, hubs, message_gate, control_gate }
     }
 }
 
@@ -107,6 +119,15 @@ impl PeerEvents for RaftForwarder {
         let _ = self.contacts.try_send(membership::Message::Contact(contact));
     }
 
+    fn on_hint(&self, hint: Hint) {
+        self.hubs.iter().for_each(|hub| hub.offer_hint(hint));
+    }
+
+    fn watched_prefixes(&self) -> Vec<PrefixId> {
+        let all: BTreeSet<_> = self.hubs.iter().flat_map(|hub| hub.watched_prefixes(ANNOUNCED_PREFIXES_MAX)).collect();
+        all.into_iter().take(ANNOUNCED_PREFIXES_MAX).collect()
+    }
+
     fn on_own_copy(&self, reporter: u64) {
         let view = self.view.load();
         // As with a removal, only a member in the list can end this process.
@@ -141,6 +162,7 @@ mod tests {
             view.clone(),
             removed.clone(),
             membership::inbox().0,
+            Vec::new(),
             registry,
         );
         RaftForwarder { message_gate: Gate::new("messages", 10, 1 << 20), ..raft_forwarder }

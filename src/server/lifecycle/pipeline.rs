@@ -42,6 +42,8 @@ pub(crate) struct Pipeline {
     pub tls: Option<Connector>,
     /// Receives the contacts with other clusters.
     pub membership: MembershipSender,
+    /// Receive the hints of other members.
+    pub hubs: Vec<watch::HubClient>,
 }
 
 pub(crate) struct StartedPipeline {

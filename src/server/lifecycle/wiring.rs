@@ -207,6 +207,7 @@ pub(crate) fn transport(
         view.clone(),
         removed.clone(),
         pipeline.membership.clone(),
+        pipeline.hubs.clone(),
         registry,
     );
     let imported_bytes = Arc::new(AtomicU64::new(0));

@@ -14,7 +14,9 @@ use prost::Message;
 use slab::Slab;
 
 use super::{
-    PublishedView, responses,
+    PublishedView,
+    hints::{Hint, HintedWatchers, PrefixId},
+    responses,
     stream::{Stream, StreamId},
     watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
     watcher_index::WatcherIndex,
@@ -93,6 +95,10 @@ pub struct HubStats {
     pub queued_bytes: usize,
     /// Number of events that the hub has sent so far.
     pub events_sent: u64,
+    /// Number of progress notifications that hints have caused so far.
+    pub hinted_notifications: u64,
+    /// Grows whenever the set of prefixes that hints apply to changes.
+    pub prefix_changes: u64,
 }
 
 /// The watchers of a hub, for statistics by prefix. If there are many, it has only some of them.
@@ -115,8 +121,8 @@ pub struct Hub {
     raft_term: u64,
     opened_streams: u64,
     streams: BTreeMap<StreamId, Stream>,
-    /// With 100,000 watchers, this slab needs 203 bytes per watcher. A custom slab with pages instead of one vector
-    /// would need 181 bytes, which does not justify the additional code.
+    /// With 100,000 watchers, this slab needs about 210 bytes per watcher. A custom slab with pages instead of one vector
+    /// would save a tenth, which does not justify the additional code.
     watchers: Slab<Watcher>,
     /// Finds the active watchers of a key.
     watcher_index: WatcherIndex,
@@ -130,6 +136,9 @@ pub struct Hub {
     progress_requests: BTreeSet<StreamId>,
     /// The time of the next periodic progress report of each stream, in milliseconds.
     next_progress_reports: BTreeSet<(u64, StreamId)>,
+    hinted: HintedWatchers,
+    hinted_notifications: u64,
+    prefix_changes: u64,
     /// Number of watchers that are behind.
     behind_count: usize,
     /// Encoded size of the queued responses of all streams.
@@ -159,6 +168,9 @@ impl Hub {
             last_catch_up_stream: StreamId(0),
             progress_requests: BTreeSet::new(),
             next_progress_reports: BTreeSet::new(),
+            hinted: HintedWatchers::default(),
+            hinted_notifications: 0,
+            prefix_changes: 0,
             behind_count: 0,
             queued_bytes: 0,
             events_sent: 0,
@@ -174,6 +186,8 @@ impl Hub {
             behind: self.behind_count,
             queued_bytes: self.queued_bytes,
             events_sent: self.events_sent,
+            hinted_notifications: self.hinted_notifications,
+            prefix_changes: self.prefix_changes,
         }
     }
 
@@ -194,8 +208,7 @@ impl Hub {
     /// Returns the keys whose changes the hub must get at once. Other changes can wait until the next request or tick. Returns
     /// `None` if no change can wait.
     pub fn watched_keys(&self) -> Option<KeySet> {
-        // A progress request waits for a revision, whichever key it changes.
-        if self.has_progress_requests() {
+        if self.waits_for_revision() {
             return None;
         }
         let mut bytes_left = WATCHED_KEYS_BYTES_MAX;
@@ -226,9 +239,15 @@ impl Hub {
         WatcherSample { keys, weight, changes: self.watcher_changes }
     }
 
-    /// Whether a progress request is not answered yet.
-    pub(crate) fn has_progress_requests(&self) -> bool {
-        !self.progress_requests.is_empty()
+    /// Whether a progress request or a hint waits for a revision, whichever key it changes.
+    pub(crate) fn waits_for_revision(&self) -> bool {
+        !self.progress_requests.is_empty() || self.hinted.has_pending_hints()
+    }
+
+    /// Returns the prefixes that hints have begun (true) or ceased (false) to apply to since the last call.
+    pub fn take_prefix_changes(&mut self) -> Vec<(PrefixId, bool)> {
+        self.prefix_changes += self.hinted.changes.len() as u64;
+        std::mem::take(&mut self.hinted.changes)
     }
 
     pub fn open_stream(&mut self, now_ms: u64) -> StreamId {
@@ -339,6 +358,7 @@ impl Hub {
             // Each progress report must have at least the start revision of the watcher, and at least the revision of
             // the `created` response.
             min_progress_revision: if sim::has(Bug::EarlyProgress) { view.revision } else { start.max(view.revision) },
+            reported_revision: start - 1,
             state: State::Inactive,
             options: Options::from_request(create),
             had_no_events: true,
@@ -355,6 +375,7 @@ impl Hub {
         }
         let range = self.watcher_index.insert(self.watchers[slot].range.clone(), slot);
         self.watchers[slot].range = range;
+        self.hinted.insert(&self.watchers[slot], slot);
         self.update_state(slot);
     }
 
@@ -380,6 +401,7 @@ impl Hub {
         for id in self.progress_requests.iter().copied().collect::<Vec<_>>() {
             self.answer_progress_request(id, out);
         }
+        self.answer_hints(out);
     }
 
     /// Handles the changes of one revision. The shell can pass the revisions of a large message one by one, before the
@@ -442,6 +464,7 @@ impl Hub {
                     self.set_state(slot, State::Behind);
                 }
             } else {
+                self.watchers[slot].reported_revision = revision;
                 self.send_events(slot, revision, events, out);
             }
         }
@@ -511,16 +534,40 @@ impl Hub {
         if !self.accepts_requests(id) {
             return;
         }
-        let header = Some(self.header(self.revision));
         for slot in self.streams[&id].watchers.values().copied().collect::<Vec<_>>() {
             let watcher = &mut self.watchers[slot];
             let is_due = watcher.options.progress_notify && watcher.state == State::Live && watcher.had_no_events;
-            let watch_id = watcher.id;
             watcher.had_no_events = true;
             if is_due {
-                self.send(id, WatchResponse { header, watch_id, ..Default::default() }, out);
+                self.send_progress(slot, out);
             }
         }
+    }
+
+    /// Notifies the watchers of the hint's prefix as soon as the hub has reached the hint's revision.
+    pub fn on_hint(&mut self, hint: Hint, out: &mut Vec<Outgoing>) {
+        self.hinted.add_hint(hint);
+        self.answer_hints(out);
+    }
+
+    /// Leaves out the watchers that have not caught up, or whose client does not read. Their clients ask later.
+    fn answer_hints(&mut self, out: &mut Vec<Outgoing>) {
+        for (slot, awaited_revision) in self.hinted.take_due(self.revision) {
+            let watcher = &self.watchers[slot];
+            let is_current = watcher.state == State::Live || sim::has(Bug::HintOvertakesEvents);
+            let is_news = watcher.reported_revision < awaited_revision.min(self.revision);
+            if is_current && is_news && self.accepts_requests(watcher.stream) {
+                self.hinted_notifications += 1;
+                self.send_progress(slot, out);
+            }
+        }
+    }
+
+    fn send_progress(&mut self, slot: Slot, out: &mut Vec<Outgoing>) {
+        let (header, watcher) = (Some(self.header(self.revision)), &mut self.watchers[slot]);
+        watcher.reported_revision = self.revision;
+        let (stream, watch_id) = (watcher.stream, watcher.id);
+        self.send(stream, WatchResponse { header, watch_id, ..Default::default() }, out);
     }
 
     /// Answers the pending progress request of a stream if three conditions are true: the stream has received all
@@ -623,6 +670,7 @@ impl Hub {
         }
         watcher.min_progress_revision = current_revision;
         if !events.is_empty() {
+            watcher.reported_revision = last_revision;
             self.send_events(slot, current_revision, events, out);
         }
         self.update_state(slot);
@@ -697,6 +745,7 @@ impl Hub {
         if self.watchers[slot].state != State::Inactive {
             self.set_state(slot, State::Inactive);
             self.watcher_index.remove(&self.watchers[slot].range, slot);
+            self.hinted.remove(&self.watchers[slot], slot);
         }
     }
 
@@ -785,7 +834,12 @@ impl Hub {
         let streams = [&self.catch_up_streams, &self.progress_requests].iter().all(|streams| streams.is_empty());
         let watchers = self.waiting.is_empty() && self.watchers.is_empty() && self.watcher_index.is_empty();
         let counts = self.behind_count == 0 && self.queued_bytes == 0;
-        streams && watchers && counts && self.streams.is_empty() && self.next_progress_reports.is_empty()
+        streams
+            && watchers
+            && self.hinted.is_empty()
+            && counts
+            && self.streams.is_empty()
+            && self.next_progress_reports.is_empty()
     }
 }
 

@@ -28,6 +28,7 @@
 //!   responses.
 //! * Call [`Hub::on_dequeued`] when the HTTP/2 connection has taken responses from the queue of a stream.
 //! * Call [`Hub::on_tick`] at the time that [`Hub::next_tick`] returns.
+//! * Call [`Hub::on_hint`] for each hint, see [`hints`].
 //! * Call [`Hub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
 //!   keys.
 //! * Call [`Hub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
@@ -51,6 +52,7 @@
 //! responses: one per request, and one progress report per watcher and tick.
 
 pub(crate) mod catch_up;
+pub mod hints;
 mod hub;
 mod queues;
 mod responses;

@@ -4,7 +4,7 @@
 //!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
 //!   sends no messages to it. If nobody watches the changed keys, the applier queues the message without waking the hub.
 //! * In the control lane, RPC handlers send the requests of clients. They run in the same thread as the hub. This lane
-//!   contains at most one client request per stream.
+//!   contains at most one client request per stream. Any thread may add hints, at most one for each watched prefix.
 //!
 //! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
 //! that was woken without an event gives the applier the set of its watched keys (`watch::queues`). The applier still
@@ -24,7 +24,10 @@ use futures_channel::mpsc;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::{PublishedView, WatcherSample};
+use super::{
+    PublishedView, WatcherSample,
+    hints::{Hint, HintQueue, PrefixId},
+};
 use crate::{
     apply,
     mvcc::{KeyRange, KeySet},
@@ -128,6 +131,8 @@ pub(super) enum HubRequest {
     Close {
         stream: super::StreamId,
     },
+    /// [`HubInbox::hints`] has a hint for this prefix.
+    Hint(PrefixId),
     SampleWatchers,
 }
 
@@ -144,10 +149,23 @@ pub struct HubClient {
     pub(super) sender: HubSender,
     /// Each time the connection of a stream has taken responses of this total size, the stream reports them to the hub.
     pub(super) report_threshold_bytes: usize,
+    hints: Arc<HintQueue>,
     lag: Arc<Lag>,
 }
 
 impl HubClient {
+    /// Passes the hint to the hub if it has a watcher to which the hint applies.
+    pub fn offer_hint(&self, hint: Hint) {
+        if self.hints.offer(hint) {
+            self.sender.control(HubRequest::Hint(hint.prefix));
+        }
+    }
+
+    /// Returns up to `limit` of the prefixes for which the hub accepts hints.
+    pub fn watched_prefixes(&self, limit: usize) -> Vec<PrefixId> {
+        self.hints.prefixes(limit)
+    }
+
     /// Number of revisions that the slowest watcher still has to receive. Computed at most twice per second.
     pub fn lag(&self) -> u64 {
         self.lag.revisions.load(Ordering::Relaxed)
@@ -187,6 +205,7 @@ pub(super) struct Lag {
 pub struct HubInbox {
     pub stats: Arc<Stats>,
     pub(super) lag: Arc<Lag>,
+    pub(super) hints: Arc<HintQueue>,
     pub(super) active: Arc<AtomicBool>,
     /// Only changes of these keys wake the hub. `None` if all changes do.
     pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
@@ -226,7 +245,7 @@ pub fn create_hub_queues(
     let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
     let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
-    let lag = Arc::<Lag>::default();
+    let (lag, hints) = (Arc::<Lag>::default(), Arc::<HintQueue>::default());
     (
         PublishedViewSender {
             active: active.clone(),
@@ -237,7 +256,12 @@ pub fn create_hub_queues(
         // A stream reports to the hub each time its connection has taken a quarter of the limit, because a report for
         // each response would cost too many messages. Until the hub receives the report, it counts these responses as
         // queued.
-        HubClient { sender, report_threshold_bytes: stream_queue_bytes_max / 4, lag: lag.clone() },
-        HubInbox { stats: lanes.stats.clone(), lag, active, watched_keys, dropped_messages, lanes },
+        HubClient {
+            sender,
+            report_threshold_bytes: stream_queue_bytes_max / 4,
+            hints: hints.clone(),
+            lag: lag.clone(),
+        },
+        HubInbox { stats: lanes.stats.clone(), lag, hints, active, watched_keys, dropped_messages, lanes },
     )
 }

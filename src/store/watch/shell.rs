@@ -138,6 +138,7 @@ pub async fn run(
             () = std::future::ready(()), if !is_paused && shell.hub.can_catch_up() => shell.catch_up(),
             () = std::future::ready(()), if !shell.unsent_streams.is_empty() => shell.continue_forwarding(),
         }
+        shell.publish_prefixes();
         report_stats(&shell.hub.stats());
         shell.update_lag();
         shell.yield_if_busy().await;
@@ -161,6 +162,12 @@ fn send(streams: &HashMap<StreamId, Stream>, stream: StreamId, response: QueuedR
 impl Shell {
     fn now_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
+    }
+
+    fn publish_prefixes(&mut self) {
+        for (prefix, is_watched) in self.hub.take_prefix_changes() {
+            self.inbox.hints.set_watched(prefix, is_watched);
+        }
     }
 
     fn update_lag(&mut self) {
@@ -316,9 +323,11 @@ impl Shell {
                 let is_progress_request = matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)));
                 self.hub.on_request(stream, request, permission_error, &view, &mut self.out);
                 // Kubernetes often requests the progress. Usually the hub has answered at once.
-                if !is_progress_request || self.hub.has_progress_requests() {
+                if !is_progress_request || self.hub.waits_for_revision() {
                     self.wake_for_all_changes();
                 }
+                // The client may send a get as soon as it knows that its watcher exists.
+                self.publish_prefixes();
                 self.forward();
                 if self.hub.accepts_requests(stream) {
                     let _ = continue_tx.send(self.hub.watchers_of(stream));
@@ -336,6 +345,14 @@ impl Shell {
                 }
             }
             HubRequest::Close { stream } => self.close_stream(stream),
+            HubRequest::Hint(prefix) => {
+                let Some(hint) = self.inbox.hints.take(prefix) else { return };
+                self.hub.on_hint(hint, &mut self.out);
+                if self.hub.waits_for_revision() {
+                    self.wake_for_all_changes();
+                }
+                self.forward();
+            }
             HubRequest::SampleWatchers => self.inbox.lag.watcher_sample.store(Arc::new(self.hub.sample_watchers())),
         }
     }
@@ -536,6 +553,7 @@ mod tests {
         storage::MemStorage,
         watch::{
             PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
+            hints::{Hint, PrefixId},
             model::{Model, create_watch_request, events, progress_request},
             queues::HubSender,
         },
@@ -618,6 +636,7 @@ mod tests {
         model: Model,
         cell: ViewCell,
         sender: PublishedViewSender,
+        client: HubClient,
         queue: HubSender,
         requests: Requests,
         responses: Responses,
@@ -633,7 +652,7 @@ mod tests {
             tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, |_| {}));
             let test = async {
                 let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
-                let mut hub = Self { model: Model::new(), cell, sender, queue, requests, responses };
+                let mut hub = Self { model: Model::new(), cell, sender, client, queue, requests, responses };
                 hub.watch("a").await;
                 hub.put("other").await;
                 test(&mut hub).await;
@@ -730,6 +749,33 @@ mod tests {
             // The request arrives after a change has become visible, but before the applier sends it.
             let published = hub.apply("b");
             hub.requests.send(progress_request(), None).await.expect("the stream is open");
+            hub.publish(published);
+            hub.expect_progress().await;
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn hints_do_not_wait_for_a_watched_key() {
+        SleepingHub::test(HubConfig::default(), async |hub| {
+            let (key, range_end) = ("/pods/".into(), "/pods0".into());
+            let create = WatchCreateRequest { key, range_end, progress_notify: true, ..Default::default() };
+            hub.requests.send(create_watch_request(create), None).await.expect("the stream is open");
+            assert!(hub.next().await.created);
+            let hint = |hub: &SleepingHub| {
+                hub.client.offer_hint(Hint { prefix: PrefixId::of_get(b"/pods"), revision: hub.model.view.revision });
+            };
+            hub.put("b").await;
+            hub.put("b").await;
+            hint(hub);
+            hub.expect_progress().await;
+
+            // The hint arrives before its revision, as it may from another member.
+            let published = hub.apply("b");
+            hint(hub);
+            for _ in 0..10 {
+                tokio::task::yield_now().await;
+            }
             hub.publish(published);
             hub.expect_progress().await;
         })

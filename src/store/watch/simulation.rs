@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use super::{model::*, *};
+use super::{
+    hints::{Hint, PrefixId},
+    model::*,
+    *,
+};
 use crate::mvcc::{KeyRange, Revision};
 
 /// A watch of a simulated client. Records which events the client has received.
@@ -57,6 +61,7 @@ struct Counts {
     compacted_watches: usize,
     /// Progress reports that the hub has sent without a progress request.
     periodic_progress: usize,
+    hinted_progress: usize,
     requested_progress: usize,
     /// The largest number of watchers that were behind at the same time.
     behind_max: usize,
@@ -92,7 +97,20 @@ impl HubSimulation {
 
     fn random_key(&mut self) -> String {
         let len = self.rng.random_range(1..=2);
-        (0..len).map(|_| self.rng.random_range('a'..='d')).collect()
+        let key: String = (0..len).map(|_| self.rng.random_range('a'..='d')).collect();
+        if self.rng.random_bool(0.2) { format!("{}/{key}", self.random_prefix()) } else { key }
+    }
+
+    fn random_prefix(&mut self) -> &'static str {
+        ["a", "b"].choose(&mut self.rng).unwrap()
+    }
+
+    /// Hints of other members may be old, or ahead of this member.
+    fn send_hint(&mut self) {
+        let revision = self.model.view.revision + self.rng.random_range(-3..3);
+        let (prefix, before) = (PrefixId::of_get(self.random_prefix().as_bytes()), self.hub.stats());
+        self.hub.on_hint(Hint { prefix, revision }, &mut self.out);
+        self.counts.hinted_progress += (self.hub.stats().hinted_notifications - before.hinted_notifications) as usize;
     }
 
     fn random_write(&mut self) {
@@ -145,6 +163,10 @@ impl HubSimulation {
                     2 => "\0".to_owned(),
                     _ => self.random_key(),
                 };
+                let (key, end) = match (self.rng.random_bool(0.3), self.random_prefix()) {
+                    (true, prefix) => (format!("{prefix}/"), format!("{prefix}0")),
+                    (false, _) => (key, end),
+                };
                 let current = self.model.view.revision;
                 let start_revision = match self.rng.random_range(0..6) {
                     0 | 1 => 0,
@@ -192,7 +214,7 @@ impl HubSimulation {
     fn random_step(&mut self) {
         let some_client = (!self.clients.is_empty())
             .then(|| *self.clients.keys().nth(self.rng.random_range(0..self.clients.len())).unwrap());
-        match (self.rng.random_range(0..100), some_client) {
+        match (self.rng.random_range(0..108), some_client) {
             (0..30, _) => self.random_write(),
             (30..32, _) if self.rng.random_bool(0.5) => self.compact(),
             (32..34, _) => self.model.delete_obsolete_rows(),
@@ -213,6 +235,7 @@ impl HubSimulation {
             }
             (80..90, Some(id)) => self.read_responses(id),
             (90..100, _) => self.catch_up(),
+            (100.., _) => self.send_hint(),
             _ => {}
         }
         self.check_responses();
@@ -443,6 +466,7 @@ fn responses_are_correct_on_random_histories() {
         total.fragments += counts.fragments;
         total.compacted_watches += counts.compacted_watches;
         total.periodic_progress += counts.periodic_progress;
+        total.hinted_progress += counts.hinted_progress;
         total.requested_progress += counts.requested_progress;
         total.behind_max = total.behind_max.max(counts.behind_max);
         total.missing_prev_kvs += counts.missing_prev_kvs;
@@ -454,6 +478,7 @@ fn responses_are_correct_on_random_histories() {
             total.fragments,
             total.compacted_watches,
             total.periodic_progress,
+            total.hinted_progress,
             total.requested_progress,
             total.missing_prev_kvs,
         ];

@@ -866,3 +866,77 @@ impl Starting for WatchCreateRequest {
         Self { start_revision, ..self }
     }
 }
+
+impl HubTest {
+    /// Creates a watch like those of an API server's cache.
+    fn watch_prefix(&mut self, prefix: &str, options: WatchCreateRequest) -> i64 {
+        let range_end = format!("{prefix}0").into();
+        self.create(&format!("{prefix}/"), WatchCreateRequest { range_end, progress_notify: true, ..options })
+    }
+
+    fn hint(&mut self, prefix: &str, revision: i64) {
+        self.hub.on_hint(hints::Hint { prefix: hints::PrefixId::of_get(prefix.as_bytes()), revision }, &mut self.out);
+    }
+
+    /// Returns the watch id and the revision of each new progress notification.
+    fn take_notifications(&mut self) -> Vec<(i64, i64)> {
+        let notifications = self.take_responses().into_iter().filter(|response| response.events.is_empty());
+        notifications.map(|response| (response.watch_id, response.header.unwrap().revision)).collect()
+    }
+}
+
+#[test]
+fn a_hint_notifies_only_the_watchers_of_its_prefix_that_want_progress() {
+    let mut test = HubTest::new();
+    let with_end = |end: &'static str, progress_notify| WatchCreateRequest {
+        range_end: end.into(),
+        progress_notify,
+        ..Default::default()
+    };
+    test.create("/pods/", with_end("/pods0", false));
+    test.create("/pods/", with_end("/q", true));
+    test.create("/pods/", with_end("", true));
+    test.watch_prefix("/nodes", WatchCreateRequest::default());
+    let pods = test.watch_prefix("/pods", WatchCreateRequest::default());
+    test.put("other", "");
+    test.hint("/pods", 2);
+    assert_eq!(test.take_notifications(), [(pods, 2)]);
+    test.hint("/pods", 2);
+    assert_eq!(test.take_notifications(), [], "a revision is reported only once");
+    test.put("/pods/a", "");
+    test.put("other", "");
+    test.hint("/pods", 3);
+    assert_eq!(test.take_notifications(), [], "the event has told the client enough");
+}
+
+#[test]
+fn hints_wait_for_their_revision_and_newer_ones_do_not_delay_them() {
+    let mut test = HubTest::new();
+    let pods = test.watch_prefix("/pods", WatchCreateRequest::default());
+    test.hint("/pods", 3);
+    test.hint("/pods", 5);
+    assert!(test.hub.watched_keys().is_none(), "each change must wake the hub");
+    (0..6).for_each(|_| test.put("other", ""));
+    assert_eq!(test.take_notifications(), [(pods, 3), (pods, 5)]);
+    assert!(test.hub.watched_keys().is_some());
+}
+
+#[test]
+fn a_hint_does_not_overtake_events() {
+    let mut test = HubTest::new();
+    test.put("/pods/a", "");
+    test.put("other", "");
+    let pods = test.watch_prefix("/pods", WatchCreateRequest { start_revision: 2, ..Default::default() });
+    test.hint("/pods", 3);
+    assert_eq!(test.take_revisions(pods), [[2]]);
+    test.hint("/pods", 3);
+    assert_eq!(test.take_notifications(), [(pods, 3)]);
+}
+
+#[test]
+fn a_hint_notifies_a_limited_number_of_watchers() {
+    let mut test = HubTest::new();
+    (0..100).for_each(|_| _ = test.watch_prefix("/pods", WatchCreateRequest::default()));
+    test.hint("/pods", 1);
+    assert_eq!(test.take_notifications().len(), hints::NOTIFIED_WATCHERS_MAX);
+}

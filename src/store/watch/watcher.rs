@@ -82,6 +82,8 @@ pub(super) struct Watcher {
     /// report that is older than its start revision, or older than events that it has already read from the store. The
     /// store can be ahead of the hub.
     pub min_progress_revision: i64,
+    /// The client knows that it has received all events up to this revision.
+    pub reported_revision: i64,
     pub state: State,
     pub options: Options,
     /// The watcher has received no events since the last tick of its stream.
@@ -89,7 +91,7 @@ pub(super) struct Watcher {
 }
 
 /// Memory of a watcher without its range.
-const WATCHER_BYTES: usize = 200;
+const WATCHER_BYTES: usize = 208;
 
 impl Watcher {
     /// Memory that the watcher needs.

@@ -1,0 +1,199 @@
+//! Progress notifications that are sent when Kubernetes needs them, before it asks.
+//!
+//! The API server answers a consistent list from its cache. It first sends a linearizable get of the resource's prefix without
+//! the last slash (`/registry/pods`), and then waits until its watch of `/registry/pods/` has reached the revision of the
+//! response. If only other resources change, this needs a progress notification, for which it asks only every 100 ms.
+//!
+//! So such a get creates a [`Hint`]. The hub then notifies the watchers of exactly this prefix that have set `progress_notify`.
+//!
+//! **The way of a hint.** The watch may be in any hub of any member. Each hub and each connected actd member has a [`HintQueue`]
+//! with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps only the newest revision for
+//! each of its prefixes, so many gets cause one message, and other gets cause none. `replica::peer::hints` carries prefixes and
+//! hints between members.
+//!
+//! **Failures.** A hint only chooses the time of a notification. The hub alone decides whether one is correct, as for periodic
+//! notifications. So a lost, late or wrong hint is harmless: the API server asks after 100 ms.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+
+use super::watcher::{Slot, Watcher};
+
+/// A hint notifies at most this many watchers in each hub. Each API server has one. Without a limit, each get could cause
+/// thousands of responses.
+pub(super) const NOTIFIED_WATCHERS_MAX: usize = 64;
+
+/// The hash of a prefix without its last slash. Members exchange it, so the hash function must not change. A collision only
+/// causes an unnecessary notification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PrefixId(pub u64);
+
+impl PrefixId {
+    /// The prefix that a get of `key` refers to.
+    pub fn of_get(key: &[u8]) -> Self {
+        Self(xxhash_rust::xxh3::xxh3_64(key))
+    }
+
+    /// The prefix of a watcher, if hints apply to it.
+    fn of_watcher(watcher: &Watcher) -> Option<Self> {
+        let name = watcher.range.key.strip_suffix(b"/")?;
+        // `0` is the byte after `/`.
+        (watcher.options.progress_notify && watcher.range.end.strip_suffix(b"0")? == name).then(|| Self::of_get(name))
+    }
+}
+
+/// Says that a client may be waiting until its watch of a prefix has reached a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hint {
+    pub prefix: PrefixId,
+    pub revision: i64,
+}
+
+/// The hints for one recipient. Any thread may offer hints, but only one may change the prefixes.
+#[derive(Debug, Default)]
+pub struct HintQueue {
+    /// Spares gets the lookup while nobody watches.
+    has_prefixes: AtomicBool,
+    /// The newest revision that the recipient has not taken yet, or 0.
+    revisions: ArcSwap<imbl::OrdMap<PrefixId, Arc<AtomicI64>>>,
+}
+
+impl HintQueue {
+    /// Keeps the hint if its prefix is watched. Returns true if the caller must now tell the recipient to [`Self::take`] it.
+    pub fn offer(&self, hint: Hint) -> bool {
+        let is_first = |queued: &Arc<AtomicI64>| queued.fetch_max(hint.revision, Ordering::AcqRel) == 0;
+        self.has_prefixes.load(Ordering::Relaxed)
+            && hint.revision > 0
+            && self.revisions.load().get(&hint.prefix).is_some_and(is_first)
+    }
+
+    pub fn take(&self, prefix: PrefixId) -> Option<Hint> {
+        let revision = self.revisions.load().get(&prefix)?.swap(0, Ordering::AcqRel);
+        (revision > 0).then_some(Hint { prefix, revision })
+    }
+
+    /// Returns up to `limit` of the watched prefixes.
+    pub fn prefixes(&self, limit: usize) -> Vec<PrefixId> {
+        self.revisions.load().keys().take(limit).copied().collect()
+    }
+
+    pub fn set_prefixes(&self, prefixes: impl IntoIterator<Item = PrefixId>) {
+        self.update(|revisions| {
+            let kept = |prefix| (prefix, revisions.get(&prefix).cloned().unwrap_or_default());
+            *revisions = prefixes.into_iter().map(kept).collect();
+        });
+    }
+
+    pub(super) fn set_watched(&self, prefix: PrefixId, is_watched: bool) {
+        self.update(|revisions| match is_watched {
+            true => _ = revisions.entry(prefix).or_default(),
+            false => _ = revisions.remove(&prefix),
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut imbl::OrdMap<PrefixId, Arc<AtomicI64>>)) {
+        let mut revisions = imbl::OrdMap::clone(&self.revisions.load());
+        change(&mut revisions);
+        self.has_prefixes.store(!revisions.is_empty(), Ordering::Relaxed);
+        self.revisions.store(Arc::new(revisions));
+    }
+}
+
+/// The watchers of a hub to which hints apply, and the hints whose revision the hub has not reached yet.
+#[derive(Debug, Default)]
+pub(super) struct HintedWatchers {
+    watchers: BTreeSet<(PrefixId, Slot)>,
+    /// The oldest and the newest revision that clients wait for. With only the newest, a hub that is always a little behind
+    /// the hints of other members would never notify.
+    pending: BTreeMap<PrefixId, (i64, i64)>,
+    /// The prefixes that got their first watcher (true) or lost their last one (false). The shell takes them.
+    pub changes: Vec<(PrefixId, bool)>,
+}
+
+impl HintedWatchers {
+    pub(super) fn insert(&mut self, watcher: &Watcher, slot: Slot) {
+        let Some(prefix) = PrefixId::of_watcher(watcher) else { return };
+        if !self.is_watched(prefix) {
+            self.changes.push((prefix, true));
+        }
+        self.watchers.insert((prefix, slot));
+    }
+
+    pub(super) fn remove(&mut self, watcher: &Watcher, slot: Slot) {
+        let Some(prefix) = PrefixId::of_watcher(watcher) else { return };
+        self.watchers.remove(&(prefix, slot));
+        if !self.is_watched(prefix) {
+            self.pending.remove(&prefix);
+            self.changes.push((prefix, false));
+        }
+    }
+
+    pub(super) fn add_hint(&mut self, Hint { prefix, revision }: Hint) {
+        if self.is_watched(prefix) {
+            let (oldest, newest) = self.pending.entry(prefix).or_insert((revision, revision));
+            (*oldest, *newest) = (revision.min(*oldest), revision.max(*newest));
+        }
+    }
+
+    pub(super) fn has_pending_hints(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Removes the hints up to `revision`. Returns their watchers, each with the newest revision that its client waits for.
+    pub(super) fn take_due(&mut self, revision: i64) -> Vec<(Slot, i64)> {
+        let mut due = Vec::new();
+        self.pending.retain(|prefix, (oldest, newest)| {
+            if *oldest <= revision {
+                let slots = watchers_of(&self.watchers, *prefix).take(NOTIFIED_WATCHERS_MAX);
+                due.extend(slots.map(|slot| (slot, *newest)));
+                *oldest = *newest;
+            }
+            *newest > revision
+        });
+        due
+    }
+
+    fn is_watched(&self, prefix: PrefixId) -> bool {
+        watchers_of(&self.watchers, prefix).next().is_some()
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.watchers.is_empty() && self.pending.is_empty()
+    }
+}
+
+fn watchers_of(watchers: &BTreeSet<(PrefixId, Slot)>, prefix: PrefixId) -> impl Iterator<Item = Slot> {
+    watchers.range((prefix, 0)..=(prefix, Slot::MAX)).map(|(_, slot)| *slot)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_combines_hints_and_keeps_only_those_of_watched_prefixes() {
+        let (queue, pods, nodes) = (HintQueue::default(), PrefixId(1), PrefixId(2));
+        let offer = |prefix, revision| queue.offer(Hint { prefix, revision });
+        assert!(!offer(pods, 5));
+        queue.set_prefixes([pods]);
+        assert_eq!([offer(pods, 5), offer(pods, 7), offer(pods, 6), offer(nodes, 8)], [true, false, false, false]);
+        queue.set_prefixes([pods, nodes]);
+        assert_eq!([queue.take(pods), queue.take(pods)], [Some(Hint { prefix: pods, revision: 7 }), None]);
+        assert!(offer(pods, 7), "the recipient needs a new message");
+        queue.set_watched(pods, false);
+        assert_eq!((queue.take(pods), queue.prefixes(10)), (None, vec![nodes]));
+    }
+
+    #[test]
+    fn the_hash_of_a_prefix_is_the_same_in_all_releases() {
+        assert_eq!(PrefixId::of_get(b""), PrefixId(0x2d06_8005_38d3_94c2));
+    }
+}
