@@ -1,7 +1,15 @@
 //! Command line, statistics and process measurements of the benchmarks that run servers.
 #![allow(dead_code)]
 
-use std::{collections::HashMap, fs, path::PathBuf, str::FromStr, thread, time::Duration};
+use std::{
+    collections::HashMap,
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    str::FromStr,
+    thread,
+    time::Duration,
+};
 
 /// The options that all benchmarks with servers have in common, and functions to read further options.
 pub struct Args {
@@ -142,4 +150,13 @@ impl ContextSwitches {
 fn status_value(status: &str, field: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("the field exists");
     line.trim().trim_end_matches(" kB").parse().expect("the field is a number")
+}
+
+/// Returns the allocated size of a file, or of all files below a directory. Ignores files that are deleted during the
+/// count.
+pub fn disk_bytes(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
+    }
 }

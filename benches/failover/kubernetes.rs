@@ -20,7 +20,7 @@ const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 pub fn crashes(run: &Run) -> Result<(), String> {
     let api_server = find("kube-apiserver")?;
     let mut cluster = Cluster::start(run, Setup::Three, &[])?;
-    let mut plane = ControlPlane::start_api_server(&api_server, &cluster.members, &run.args.data);
+    let mut plane = ControlPlane::start_api_server(&api_server, &cluster.members, &run.args.data, &[]);
     for name in CONTROLLERS {
         // By default, they renew their locks every 2 seconds, and exit if this fails for 10 seconds.
         plane.start_controller(&find(name)?, &["--secure-port=0", "--leader-elect"]);

@@ -1,7 +1,7 @@
 //! A blocking HTTPS client for the API server.
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, TcpStream},
     path::Path,
     sync::Arc,
@@ -53,27 +53,61 @@ impl Api {
 
     /// Sends a request and returns the body of the response. Panics if the request fails.
     pub fn send(&self, method: &str, path: &str, body: &str) -> String {
-        self.try_send(method, path, body).unwrap_or_else(|error| panic!("{method} {path} failed: {error}"))
+        self.connect().send(method, path, body)
     }
 
     pub fn try_send(&self, method: &str, path: &str, body: &str) -> io::Result<String> {
+        self.try_connect()?.try_send(method, path, body)
+    }
+
+    pub fn connect(&self) -> Connection {
+        self.try_connect().expect("the API server accepts connections")
+    }
+
+    fn try_connect(&self) -> io::Result<Connection> {
         let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port))?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         let tls = ClientConnection::new(self.tls.clone(), Ipv4Addr::LOCALHOST.into()).map_err(io::Error::other)?;
-        let mut stream = StreamOwned::new(tls, socket);
-        // With HTTP/1.0, the response has no chunks and ends with the connection.
+        Ok(Connection(BufReader::new(StreamOwned::new(tls, socket))))
+    }
+}
+
+/// A connection for many requests.
+pub struct Connection(BufReader<StreamOwned<ClientConnection, TcpStream>>);
+
+impl Connection {
+    /// Sends a request and returns the body of the response. Panics if the request fails.
+    pub fn send(&mut self, method: &str, path: &str, body: &str) -> String {
+        self.try_send(method, path, body).unwrap_or_else(|error| panic!("{method} {path} failed: {error}"))
+    }
+
+    fn try_send(&mut self, method: &str, path: &str, body: &str) -> io::Result<String> {
         let request = format!(
-            "{method} {path} HTTP/1.0\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\
+            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        stream.write_all(request.as_bytes())?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        match response.split_once("\r\n\r\n") {
-            Some((head, body)) if head.starts_with("HTTP/1.0 2") => Ok(body.to_owned()),
-            _ => Err(io::Error::other(response)),
+        self.0.get_mut().write_all(request.as_bytes())?;
+        let is_header = |line: &io::Result<String>| !line.as_ref().is_ok_and(String::is_empty);
+        let head: Vec<String> = self.0.by_ref().lines().take_while(is_header).collect::<io::Result<_>>()?;
+        let mut body = Vec::new();
+        match head.iter().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok()) {
+            Some(length) => _ = self.0.by_ref().take(length).read_to_end(&mut body)?,
+            None => while self.read_chunk(&mut body)? > 0 {},
         }
+        let body = String::from_utf8_lossy(&body).into_owned();
+        match head.first().is_some_and(|status| status.starts_with("HTTP/1.1 2")) {
+            true => Ok(body),
+            false => Err(io::Error::other(format!("{head:?} {body}"))),
+        }
+    }
+
+    fn read_chunk(&mut self, body: &mut Vec<u8>) -> io::Result<usize> {
+        let mut line = String::new();
+        self.0.read_line(&mut line)?;
+        let length = u64::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
+        let read = self.0.by_ref().take(length).read_to_end(body)?;
+        self.0.read_line(&mut line).map(|_| read)
     }
 }

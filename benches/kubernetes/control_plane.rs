@@ -49,16 +49,16 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts all programs, with their files in a new directory below `parent`.
     pub fn start(programs: &Programs, store: &Server, parent: &Path) -> Self {
-        let mut plane = Self::start_api_server(&programs.api_server, std::slice::from_ref(store), parent);
+        let mut plane = Self::start_api_server(&programs.api_server, std::slice::from_ref(store), parent, &[]);
         plane.start_controllers(programs);
         plane
     }
 
     /// Starts only the API server, which uses all members of the store.
-    pub fn start_api_server(program: &Path, store: &[Server], parent: &Path) -> Self {
+    pub fn start_api_server(program: &Path, store: &[Server], parent: &Path, more_flags: &[String]) -> Self {
         let dir = tempfile::Builder::new().prefix("kubernetes-").tempdir_in(parent).expect("create a directory");
         let (authority, [port]) = (Authority::generate(), free_ports());
-        let flags = api_server_flags(store, port, &authority, dir.path());
+        let flags = [&api_server_flags(store, port, &authority, dir.path()), more_flags].concat();
         let mut plane = Self {
             api: Api::new(port, &authority.file("ca", "crt")),
             api_server: Process::start(program, &flags, dir.path()),

@@ -9,12 +9,16 @@ mod metrics;
 mod phases;
 mod programs;
 mod report;
+mod requests;
 
-use std::{process::ExitCode, time::Duration};
+use std::{path::Path, process::ExitCode, time::Duration};
 
 use comparison::Args;
 use phases::Workload;
 use programs::Programs;
+
+/// Gets the API server, the store and its number of members.
+type Row = fn(&Args, &Path, &Path, usize) -> String;
 
 fn main() -> ExitCode {
     let args = Args::without_etcd();
@@ -30,6 +34,19 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let selects = |row: &str| args.text("--rows").unwrap_or_default().split(',').any(|part| row.contains(part));
+    let rows: [(_, Row); 2] =
+        [("consistent lists", requests::consistent_lists), ("flood of events", requests::flood_of_events)];
+    for (name, measure) in rows.into_iter().filter(|(name, _)| selects(name)) {
+        for members in [1, 3] {
+            for (store, program) in [("actd", &args.actd), ("etcd", &programs.etcd)] {
+                println!("{name}, {members} × {store}: {}", measure(&args, &programs.api_server, program, members));
+            }
+        }
+    }
+    if !selects("phases") {
+        return ExitCode::SUCCESS;
+    }
     let workload = Workload {
         nodes: args.number("--nodes", 2, 20),
         pods: args.number("--pods", 10, 1_500),

@@ -125,7 +125,9 @@ impl Bench {
             }
             let leader = find_leader(&members).await;
             let endpoints = |members: &[Server]| members.iter().map(Server::endpoint).collect::<Vec<_>>();
-            let quiet = quiet::Clients::connect(&endpoints(&members), sizes.quiet_clients).await;
+            // As with Kubernetes, only the prefixes of their keys then tell quiet and greedy clients apart.
+            let address = if args.has("--one-owner") { GREEDY_ADDRESS } else { QUIET_ADDRESS };
+            let quiet = quiet::Clients::connect(&endpoints(&members), sizes.quiet_clients, address).await;
             // Connections, caches and the allocator need a moment.
             quiet.measure(args.round_time / 3).await;
             let before = quiet.measure(args.round_time).await;

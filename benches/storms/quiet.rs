@@ -2,6 +2,7 @@
 
 use std::{
     future::Future,
+    net::Ipv4Addr,
     time::{Duration, Instant},
 };
 
@@ -12,7 +13,7 @@ use common::{
 };
 use tokio::task::JoinSet;
 
-use crate::{QUIET_ADDRESS, connect};
+use crate::connect;
 
 /// Pause of a client between two requests.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -87,7 +88,7 @@ impl QuietClient {
 
     async fn write_and_read(mut self, number: usize, end: Instant) -> Report {
         let mut report = Report::default();
-        let key = format!("/quiet/{number}");
+        let key = format!("/registry/leases/{number}");
         while Instant::now() < end {
             let write = |mut client: Client| {
                 let put = put(key.clone(), vec![b'v'; 100]);
@@ -126,12 +127,12 @@ impl QuietClient {
 
 impl Clients {
     /// Connects the clients. Each begins with another member.
-    pub async fn connect(endpoints: &[String], clients: usize) -> Self {
+    pub async fn connect(endpoints: &[String], clients: usize, address: Ipv4Addr) -> Self {
         let mut connected = Vec::new();
         for current in 0..clients {
             let mut members = Vec::new();
             for endpoint in endpoints {
-                members.push(Client::from_channel(connect(endpoint, QUIET_ADDRESS).await));
+                members.push(Client::from_channel(connect(endpoint, address).await));
             }
             let lease = members[0].grant(TTL).await;
             connected.push(QuietClient { members, current, lease });

@@ -164,7 +164,7 @@ pub async fn start(storm: Storm, endpoints: Vec<String>, sizes: Sizes, disk: Opt
 /// Writes the keys for [`Storm::Lists`].
 pub async fn load_keys(server: &Server, keys: usize) {
     let mut client = Client::connect(server).await;
-    let puts: Vec<_> = (0..keys).map(|i| put(format!("/listed/{i:08}"), vec![b'v'; 200]).op()).collect();
+    let puts: Vec<_> = (0..keys).map(|i| put(format!("/registry/pods/{i:08}"), vec![b'v'; 200]).op()).collect();
     for puts in puts.chunks(PUTS_PER_TXN) {
         client.txn(unconditional_txn(puts)).await.expect("the puts succeed");
     }
@@ -180,7 +180,7 @@ pub async fn connect(endpoint: &str, address: Ipv4Addr) -> Channel {
 /// Lists all keys. The response is not decoded, so the client needs little CPU time. Returns 1.
 fn list(channel: Channel) -> impl FnMut() -> BoxFuture<'static, u64> + Send {
     let client = Grpc::new(channel).max_decoding_message_size(usize::MAX);
-    let request: RangeRequest = get_range("/listed/", "/listed0");
+    let request: RangeRequest = get_range("/registry/pods/", "/registry/pods0");
     let message = bytes::Bytes::from(prost::Message::encode_to_vec(&request));
     move || {
         let (mut client, message) = (client.clone(), message.clone());
@@ -204,7 +204,7 @@ fn puts(
         let (client, value, refused) = (client.clone(), value.clone(), refused.clone());
         let send = move |i| {
             let (mut client, value) = (client.clone(), value.clone());
-            async move { client.put(put(format!("/greedy/{i}"), value)).await }
+            async move { client.put(put(format!("/registry/events/{i}"), value)).await }
         };
         Box::pin(async move {
             let results = join_all((0..count).map(send)).await;

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::Path,
     time::{Duration, Instant},
 };
@@ -12,7 +11,7 @@ use common::{Client, Server, calls::block_on, pause, prepare_cluster_in, start_a
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    comparison::{ContextSwitches, cpu_time, memory_bytes},
+    comparison::{ContextSwitches, cpu_time, disk_bytes, memory_bytes},
     options::Options,
 };
 
@@ -108,13 +107,4 @@ pub fn read_status(server: &Server) -> Option<StatusResponse> {
         pause();
     }
     None
-}
-
-/// Returns the allocated size of a file, or of all files below a directory. Ignores files that are deleted during the
-/// count.
-fn disk_bytes(path: &Path) -> u64 {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),
-        Err(_) => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
-    }
 }

@@ -2,6 +2,7 @@
 
 use std::{fs, mem::MaybeUninit, path::PathBuf};
 
+use actd_replica::backup::format_second;
 use common::{Server, eventually};
 use rand::RngExt;
 use rustix::fs::{CWD, RenameFlags, inotify, renameat_with};
@@ -286,9 +287,11 @@ fn limits_and_budgets_are_restored() {
     let budgets = run_on(&server, "limit");
     // A restored cluster does not continue this.
     run_on(&server, "limit gate proposals slots=5 --for=1h");
-    (0..2).for_each(|_| _ = next_second());
+    let [_, second] = [(); 2].map(|()| next_second());
+    place.wait_for_second(second);
     server.terminate();
     assert_eq!(run_on(&place.restore(""), "limit"), budgets);
+    assert_eq!(run_on(&place.restore(&format!("--at={}", format_second(second))), "limit"), budgets);
     let earlier = run_on(&place.restore(&format!("--revision={revision}")), "limit");
     assert!(earlier.contains("/events/") && !earlier.contains("alice"), "{earlier}");
 }

@@ -12,6 +12,7 @@ mod failover;
 mod first_start;
 mod five_members;
 mod history;
+mod kubernetes;
 mod leases;
 mod load;
 mod locks;

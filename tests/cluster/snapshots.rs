@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
+    relay::Link,
     rounds, run,
 };
 
@@ -280,6 +281,33 @@ fn a_receiver_recovers_after_a_crash_at_any_stage() {
             states.contains_key("an incomplete new store"),
             "no kill interrupted the creation of a store: {states:?}"
         );
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_snapshot_continues_after_its_connection_was_reset() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &SNAPSHOT_FLAGS).await;
+        let leader = cluster.wait_for_leader().await;
+        let (follower, mut rng) = ((leader + 1) % 3, StdRng::seed_from_u64(1));
+        for n in 0..8 {
+            let mut value = vec![0; 1 << 20];
+            rng.fill(&mut value[..]);
+            cluster.members[leader].client().set(format!("large/{n}"), value).await;
+        }
+        cluster.members[follower].kill();
+        let writers = Writers::start(&cluster);
+        writers.write_until_truncated(Duration::ZERO).await;
+        writers.finish().await;
+        // The relay forwards at most 64 KiB at a time, so no connection carries all 8 MiB.
+        let link = Link { is_cut: false, delay: Duration::ZERO, reset_probability: 0.1 };
+        cluster.ids().into_iter().for_each(|id| cluster.network.set_link(id, cluster.members[follower].id, link));
+        cluster.restart(follower);
+        eventually_async(async || count_snapshot_logs(&cluster.members[follower], 0, "received") > 0).await;
+        cluster.network.heal();
+        wait_until_consistent(&cluster).await;
+        assert!(cluster.members.iter().any(|member| count_snapshot_logs(member, 0, "continuing") > 0));
     });
 }
 

@@ -190,6 +190,14 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
     server.restart();
     run_successfully(&server, "limit gate proposals slots=5");
     assert_eq!(fs::read_to_string(path.with_extension("damaged")).expect("the copy"), "{\"budg");
+
+    // One digit changes, and the file is still valid JSON.
+    server.kill();
+    let damaged = fs::read_to_string(&path).expect("read the file").replace("\"value\": 5", "\"value\": 7");
+    fs::write(&path, &damaged).expect("write the file");
+    server.restart();
+    assert_eq!(slots(&server), DEFAULT_SLOTS);
+    assert_eq!(fs::read_to_string(path.with_extension("damaged")).expect("the copy"), damaged);
 }
 
 #[test]

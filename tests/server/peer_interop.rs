@@ -83,7 +83,11 @@ impl PeerEvents for Learner {
 struct NoDatabases;
 
 impl DatabaseSnapshots for NoDatabases {
-    fn open(&self, _: Message) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
+    fn open(
+        &self,
+        _: Message,
+        _: actd_replica::snapshot::Format,
+    ) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
         Box::pin(async { Err(std::io::Error::other("none")) })
     }
 

@@ -31,7 +31,7 @@ const HEAVY_APPLY_SHARE: f64 = 0.2;
 pub(super) const REQUEST_COST: f64 = 25e-6;
 pub(super) const WRITTEN_BYTE_COST: f64 = 10e-9;
 pub(super) const SENT_BYTE_COST: f64 = 1e-9;
-const ROW_COST: f64 = 200e-9;
+pub(super) const ROW_COST: f64 = 200e-9;
 /// Number of owners that are shown for each kind of load.
 const OWNERS_PER_RANK: usize = 10;
 

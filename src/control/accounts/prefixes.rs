@@ -30,7 +30,7 @@ use actd_store::mvcc::{index::Index, prefix_sizes::prefix_summary};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::owners::{REQUEST_COST, SENT_BYTE_COST, WRITTEN_BYTE_COST};
+use super::owners::{REQUEST_COST, ROW_COST, SENT_BYTE_COST, WRITTEN_BYTE_COST};
 
 /// Enough for the resources of Kubernetes with many extensions.
 const GROUPS_MAX: usize = 128;
@@ -62,10 +62,12 @@ pub enum Count {
     Events,
     WrittenBytes,
     SentBytes,
+    /// Rows that are visited for sorted or filtered lists. They can be many more than the response has.
+    ScannedRows,
 }
 
 /// A value for each [`Count`].
-type Totals = [u64; 8];
+type Totals = [u64; 9];
 
 pub struct Prefixes {
     groups: ArcSwap<Groups>,
@@ -89,10 +91,10 @@ pub struct Prefix {
     last_refused: ArcSwapOption<String>,
 }
 
-/// Has a cache line of its own.
+/// Has cache lines of its own.
 #[derive(Default)]
 #[repr(align(64))]
-struct Shard([AtomicU64; 8]);
+struct Shard([AtomicU64; 9]);
 
 struct Samples {
     older: (Instant, Totals),
@@ -176,6 +178,19 @@ impl Prefixes {
             prefix.add(thread, [(Count::SentBytes, bytes)]);
             prefix.limits.take_sent(bytes);
         });
+    }
+
+    /// Returns the id by which requests for `key` take turns with other requests of their owner. Each listed prefix has one, and
+    /// each resource of Kubernetes. All other keys have 0: short queues cost throughput, so they are not the default.
+    pub fn queue_id(&self, key: &[u8]) -> u64 {
+        if self.has_listed.load(Relaxed)
+            && let Some(prefix) = listed_of(&self.listed.load(), key).next()
+            && !KUBERNETES_ROOTS.iter().any(|root| root.starts_with(prefix.name.as_bytes()) && key.starts_with(root))
+        {
+            return xxh3_64(prefix.name.as_bytes());
+        }
+        let is_resource = KUBERNETES_ROOTS.iter().any(|root| key.starts_with(root));
+        is_resource.then(|| group_of(key)).flatten().map_or(0, xxh3_64)
     }
 
     pub fn has_rate_limits(&self) -> bool {
@@ -396,7 +411,8 @@ impl Prefix {
         load.cost = (load.requests_per_second() + load.refused_per_second) * REQUEST_COST
             + load.written_bytes_per_second * WRITTEN_BYTE_COST
             + load.sent_bytes_per_second * SENT_BYTE_COST
-            + load.events_per_second * EVENT_COST;
+            + load.events_per_second * EVENT_COST
+            + rate(Count::ScannedRows) * ROW_COST;
         Report { load, totals }
     }
 }
@@ -404,6 +420,17 @@ impl Prefix {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn resources_and_listed_prefixes_have_queues_of_their_own() {
+        let prefixes = Prefixes::default();
+        let id = |key: &str| prefixes.queue_id(key.as_bytes());
+        assert_eq!([id("/jobs/1"), id("/locks/1"), id("/registry/health")], [0; 3]);
+        prefixes.set_budgets(&["/jobs/", "/registry/"].map(|name| (name.to_owned(), PrefixBudget::default())).into());
+        let ids = ["/jobs/1", "/locks/1", "/registry/pods/a/1", "/registry/events/a/1"].map(id);
+        assert_eq!(std::collections::BTreeSet::from(ids).len(), 4);
+        assert_eq!([id("/jobs/2"), id("/registry/pods/b/2")], [ids[0], ids[2]]);
+    }
 
     struct Table {
         prefixes: Prefixes,

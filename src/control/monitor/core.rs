@@ -167,7 +167,7 @@ fn unix_ms(turn: &Turn<Monitor>) -> u64 {
 }
 
 fn store_of(view: &View) -> Store {
-    Store { bytes: view.store_bytes(), compact_revision: view.kv.compact_revision }
+    Store { bytes: view.store_bytes(), v2_bytes: view.v2.bytes(), compact_revision: view.kv.compact_revision }
 }
 
 fn await_period_end(turn: &mut Turn<Monitor>) {
@@ -349,7 +349,8 @@ impl Monitor {
     /// Returns the prefix that has most of the data, and the one that causes most of the growth. Returns neither while
     /// authentication is enabled, because the names of keys are then not for everyone.
     fn public_prefixes(&self, view: &View) -> [Option<String>; 2] {
-        if view.auth.is_enabled() {
+        // Keys of the v2 API are not in the index.
+        if view.auth.is_enabled() || view.v2.bytes() > view.kv.sizes.total {
             return [None, None];
         }
         let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();

@@ -22,6 +22,8 @@ const CHANGE_PARTS: u64 = 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Store {
     pub bytes: u64,
+    /// The part of `bytes` that belongs to the v2 API. Its writers are unknown.
+    pub v2_bytes: u64,
     pub compact_revision: i64,
 }
 
@@ -65,7 +67,8 @@ impl MainWriter {
     /// Returns the main writer, if it still is that even if all changes since the search were against it.
     pub(super) fn name(&self, store: Store) -> Option<&str> {
         let (searched, writer) = (self.found.0, self.found.1.as_ref()?);
-        let bytes = writer.share * searched.bytes as f64 - searched.bytes.saturating_sub(store.bytes) as f64;
+        let bytes = writer.share * (searched.bytes - searched.v2_bytes) as f64
+            - searched.bytes.saturating_sub(store.bytes) as f64;
         let is_certain = store.compact_revision == searched.compact_revision && bytes >= SHARE_MIN * store.bytes as f64;
         writer.name.as_deref().filter(|_| is_certain)
     }
@@ -76,7 +79,15 @@ mod tests {
     use super::*;
 
     fn store(bytes: u64, compact_revision: i64) -> Store {
-        Store { bytes, compact_revision }
+        Store { bytes, v2_bytes: 0, compact_revision }
+    }
+
+    #[test]
+    fn nobody_is_named_for_keys_of_the_v2_api() {
+        let (mut main, store) = (MainWriter::default(), Store { v2_bytes: 790, ..store(800, 5) });
+        assert!(main.begin_search(store, Some(1_000), Instant::now()));
+        main.end_search(vec![Writer { name: Some("small".to_owned()), share: 1.0 }]);
+        assert_eq!(main.name(store), None);
     }
 
     fn after_search(shares: &[(Option<&str>, f64)]) -> MainWriter {

@@ -59,8 +59,10 @@ async fn bundle(call: Call) -> Result<(), Exit> {
         1 => call.given.arg(0),
         _ => return Err(Exit::bad_args("expected: bundle [FILE]")),
     };
-    let admin = Admin::connect(&call).await?;
-    let pages = join_all(PAGES.iter().map(|(_, page)| admin.get_bodies_from_all(page))).await;
+    let (admin, limits_admin) = tokio::try_join!(Admin::connect(&call), Admin::connect(&call))?;
+    let limits_admin = limits_admin.without_quorum();
+    let admin_for = |page| if page == "/limits" { &limits_admin } else { &admin };
+    let pages = join_all(PAGES.iter().map(|(_, page)| admin_for(*page).get_bodies_from_all(page))).await;
 
     let (mut files, mut hider, mut stories) = (Vec::new(), Hider::default(), Vec::new());
     // For each member, the files that are missing, and the reason for the first one.

@@ -21,7 +21,7 @@ use actd_client::{
             Severity::{self, Critical, Note, Warning},
         },
     },
-    pb::etcdserverpb::{StatusRequest, StatusResponse},
+    pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
 };
 use actd_replica::peer::client::Versions;
 use clap::Args;
@@ -258,6 +258,16 @@ impl Prober {
         client.with_timeout(Some(TIMEOUT)).status(StatusRequest {}).await.map_err(|status| status.message().to_owned())
     }
 
+    /// Looks for an actd member in the cluster of an etcd member, because only actd can describe the whole cluster.
+    async fn find_actd_member(&self, etcd: &str) -> Option<(String, Answer)> {
+        let client = self.call.lazy_client(self.target_for(etcd)).ok()?.with_timeout(Some(TIMEOUT));
+        let members = client.member_list(MemberListRequest { linearizable: false }).await.ok()?.members;
+        let urls: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
+        let answers = join_all(urls.iter().map(|url| self.ask(url))).await;
+        let mut answers = urls.into_iter().zip(answers).filter_map(|(url, answer)| Some((url, answer.ok()?)));
+        answers.find(|(_, answer)| matches!(answer, Answer::Cluster(_)))
+    }
+
     /// Checks the client port of a member: whether it answers, its clock, and its version.
     async fn check_port(&self, endpoint: &str) -> Result<(Option<f64>, Versions), String> {
         let page = (Method::GET, "/version");
@@ -290,6 +300,9 @@ const HTTP_DATE: &[time::format_description::BorrowedFormatItem<'_>] = time::mac
     "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
 );
 
+const CUT_OFF_ADVICE: &str = "The other members have a quorum, so do not run `actdctl recover`. Check the network and the \
+                              peer certificate of this member. Its log says why its connections fail.";
+
 /// Adds the problems that the members have found themselves.
 fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     for member in members {
@@ -297,6 +310,13 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
         // Each member is asked itself, so what the others say about it is not needed.
         let problems = member.problems.iter().filter(|problem| problem.id != MEMBER_TROUBLE.id);
         problems.for_each(|problem| found.add(name, problem.clone()));
+    }
+    let has_quorum = |member: &MemberStatus| member.problems.iter().all(|problem| problem.id != NO_QUORUM.id);
+    let working = members.iter().filter(|member| member.answers && member.is_voter() && has_quorum(member));
+    if working.count() > members.iter().filter(|member| member.is_voter()).count() / 2 {
+        for finding in found.0.iter_mut().filter(|finding| finding.problem.id == NO_QUORUM.id) {
+            finding.problem.advice = CUT_OFF_ADVICE.to_owned();
+        }
     }
     // Just after a member has failed, the others may not have noticed it yet.
     let is_reported = found.0.iter().any(|known| [MEMBER_AWAY.id, NO_QUORUM.id].contains(&known.problem.id.as_str()));
@@ -370,8 +390,15 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let (format, is_whole_cluster) = (Format::of(&call)?, flags.cluster);
     let period = incidents::parse_period(&flags.since)?;
     let target = call.target().await?;
-    let (listed, prober) = (target.endpoints.clone(), Prober { call, target });
-    let answers = join_all(listed.iter().map(|endpoint| prober.ask(endpoint))).await;
+    let (mut listed, prober) = (target.endpoints.clone(), Prober { call, target });
+    let mut answers = join_all(listed.iter().map(|endpoint| prober.ask(endpoint))).await;
+    if !answers.iter().any(|answer| matches!(answer, Ok(Answer::Cluster(_))))
+        && let Some(etcd) = answers.iter().position(Result::is_ok)
+        && let Some((endpoint, answer)) = prober.find_actd_member(&listed[etcd]).await
+    {
+        listed.push(endpoint);
+        answers.push(Ok(answer));
+    }
     let (mut found, mut members, mut errors) = (Findings::default(), Vec::<MemberStatus>::new(), Vec::new());
     for (endpoint, answer) in listed.iter().zip(answers) {
         match answer {
@@ -494,6 +521,18 @@ mod tests {
         assert!(text.contains("warning: The store is almost full") && text.contains("seen by: a, b\n"), "{text}");
         assert!(text.contains("A member does not answer the others: c"), "{text}");
         assert_eq!(found.exit_code(), CLIENTS_AFFECTED);
+    }
+
+    #[test]
+    fn a_recovery_is_advised_only_if_no_quorum_works() {
+        let mut members = vec![member("a", true), member("b", true), member("c", true)];
+        let advice = [0, 1].map(|cut_off| {
+            members[cut_off].problems = vec![Problem::new(&NO_QUORUM, String::new(), "")];
+            let mut found = Findings::default();
+            add_member_problems(&members, &mut found);
+            found.0.remove(0).problem.advice
+        });
+        assert_eq!(advice, [CUT_OFF_ADVICE, NO_QUORUM.advice]);
     }
 
     #[test]

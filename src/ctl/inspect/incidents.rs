@@ -96,7 +96,7 @@ pub(crate) fn tell(story: &Story) -> String {
             Some(0) => String::new(),
             Some(millis) => format_duration(millis),
         };
-        let times = if *count > 1 { format!("{count} times; ") } else { String::new() };
+        let times = if *count > 1 { format!("{count} times in this period; ") } else { String::new() };
         let (start, severity, seen_by) = (format_time(*start_ms), severity.name(), seen_by.join(", "));
         let _ = writeln!(text, "  {start}  {duration:>8}  {severity:<8}  {what} ({times}seen by {seen_by})");
     }
@@ -170,7 +170,7 @@ mod tests {
         let expected = "\
 Incidents since 2027-01-15T08:00:00Z:
   2027-01-15T08:00:07Z            note      A limit changed (seen by a, b)
-  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times; seen by a, b)
+  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times in this period; seen by a, b)
   2027-01-15T08:01:20Z       10s  warning   The disk is slow (seen by a, b)
   2027-01-15T08:01:40Z   goes on  critical  The store is full (seen by a, b)
 The records of b begin at 2027-01-15T08:00:05Z.

@@ -2,10 +2,14 @@
 //!
 //! Each request has an owner. Owners get equal shares of the work, or shares in proportion to their weights, however many
 //! requests they send: the owner that has used the smallest share is next. An owner that had no requests for a while
-//! does not save up its share. Connections of the same owner take turns, and requests of a connection keep their order.
+//! does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each prefix. Requests with
+//! the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner.
 //! Requests of the member itself get up to every second place, so that it can, for example, revoke leases.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Bound,
+};
 
 /// The weight of an owner without a configured one.
 pub(crate) const DEFAULT_WEIGHT: u32 = 100;
@@ -17,13 +21,15 @@ pub struct Source {
     pub owner: u64,
     /// Higher weights give a larger share of the work.
     pub weight: u32,
+    /// Id of the prefix of the request's key, or 0 if it has none with a share of its own.
+    pub prefix: u64,
     /// Id of the client's connection.
     pub connection: u64,
 }
 
 impl Source {
     /// The member itself.
-    pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, connection: 0 };
+    pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0 };
 
     /// Returns the source of a request that must not wait behind those of greedy clients, such as the renewal of a lease.
     /// Each owner has a second queue for them, with ten times the usual weight. An owner that abuses this queue gets no
@@ -53,10 +59,47 @@ struct Owner<T> {
     /// The cost of all admitted requests, divided by the owner's weight.
     used_share: u64,
     weight: u32,
-    by_connection: BTreeMap<u64, VecDeque<(u64, T)>>,
-    /// The connection whose request was admitted last. The one with the next greater id follows.
-    last_connection: u64,
+    by_prefix: RoundRobin<Prefix<T>>,
     len: usize,
+}
+
+#[derive(Debug)]
+struct Prefix<T> {
+    /// The requests, each with its cost.
+    by_connection: RoundRobin<VecDeque<(u64, T)>>,
+    len: usize,
+}
+
+/// Queues that take turns. None of them is empty.
+#[derive(Debug)]
+struct RoundRobin<Q> {
+    queues: BTreeMap<u64, Q>,
+    /// The queue whose request was admitted last. The one with the next greater id follows.
+    last: u64,
+}
+
+impl<Q> RoundRobin<Q> {
+    fn new() -> Self {
+        Self { queues: BTreeMap::new(), last: 0 }
+    }
+
+    fn next(&self) -> Option<(u64, &Q)> {
+        let mut later = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded));
+        later.next().or_else(|| self.queues.first_key_value()).map(|(id, queue)| (*id, queue))
+    }
+
+    /// Takes a request from the next queue. `take` also returns whether the queue is empty now.
+    fn pop<R>(&mut self, is_admitted: bool, take: impl FnOnce(&mut Q) -> Option<(R, bool)>) -> Option<R> {
+        let id = self.next()?.0;
+        let (request, is_empty) = take(self.queues.get_mut(&id)?)?;
+        if is_empty {
+            self.queues.remove(&id);
+        }
+        if is_admitted {
+            self.last = id;
+        }
+        Some(request)
+    }
 }
 
 impl<T> Default for FairQueue<T> {
@@ -73,9 +116,12 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> Owner<T> {
-    fn next_connection(&self) -> Option<u64> {
-        let next = self.by_connection.range(self.last_connection + 1..).next();
-        next.or_else(|| self.by_connection.iter().next()).map(|(connection, _)| *connection)
+    /// Returns whether the owner has `share` waiting requests, unless other prefixes are to blame for that.
+    fn has_filled(&self, share: usize, prefix: u64) -> bool {
+        let waiting = self.by_prefix.queues.get(&prefix).map_or(0, |prefix| prefix.len);
+        let prefixes = self.by_prefix.queues.len() + usize::from(waiting == 0);
+        // An owner can invent any number of prefixes, so they can only double its share.
+        self.len >= share && (waiting >= share / prefixes || self.len >= share.saturating_mul(2))
     }
 
     fn use_share(&mut self, cost: u64) {
@@ -90,11 +136,11 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns whether this owner must not add another request to a queue that has room for `max`. A full queue still
-    /// accepts requests of owners that use less than an equal share of it.
+    /// accepts requests of owners and prefixes that use less than an equal share of it.
     pub(crate) fn is_full_for(&self, source: Source, max: usize) -> bool {
-        let waiting = self.owners.get(&source.owner).map_or(0, |owner| owner.len);
-        let owners = self.order.len() + usize::from(waiting == 0);
-        source.owner != 0 && self.len >= max && waiting >= max / owners
+        let owner = self.owners.get(&source.owner).filter(|owner| owner.len > 0);
+        let share = max / (self.order.len() + usize::from(owner.is_none()));
+        source.owner != 0 && self.len >= max && owner.map_or(share == 0, |owner| owner.has_filled(share, source.prefix))
     }
 
     /// Adds a request. `cost` is any measure of its work, the same for all requests.
@@ -107,8 +153,7 @@ impl<T> FairQueue<T> {
         let owner = self.owners.entry(source.owner).or_insert_with(|| Owner {
             used_share: start,
             weight: source.weight,
-            by_connection: BTreeMap::new(),
-            last_connection: 0,
+            by_prefix: RoundRobin::new(),
             len: 0,
         });
         owner.weight = source.weight;
@@ -117,7 +162,10 @@ impl<T> FairQueue<T> {
             self.order.insert((owner.used_share, source.owner));
         }
         owner.len += 1;
-        owner.by_connection.entry(source.connection).or_default().push_back((cost, request));
+        let new_prefix = || Prefix { by_connection: RoundRobin::new(), len: 0 };
+        let prefix = owner.by_prefix.queues.entry(source.prefix).or_insert_with(new_prefix);
+        prefix.len += 1;
+        prefix.by_connection.queues.entry(source.connection).or_default().push_back((cost, request));
     }
 
     fn is_own_turn(&self) -> bool {
@@ -130,7 +178,7 @@ impl<T> FairQueue<T> {
             return self.own.front();
         }
         let owner = self.owners.get(&self.order.first()?.1)?;
-        owner.by_connection.get(&owner.next_connection()?)?.front().map(|(_, request)| request)
+        owner.by_prefix.next()?.1.by_connection.next()?.1.front().map(|(_, request)| request)
     }
 
     /// Removes the request that [`Self::next`] returns. If it is not admitted, for example because its caller has given
@@ -143,19 +191,18 @@ impl<T> FairQueue<T> {
         }
         let (used_share, id) = *self.order.first()?;
         let owner = self.owners.get_mut(&id)?;
-        let connection = owner.next_connection()?;
-        let requests = owner.by_connection.get_mut(&connection)?;
-        let (cost, request) = requests.pop_front()?;
-        if requests.is_empty() {
-            owner.by_connection.remove(&connection);
-        }
+        let (cost, request) = owner.by_prefix.pop(is_admitted, |prefix| {
+            let request =
+                prefix.by_connection.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?;
+            prefix.len -= 1;
+            Some((request, prefix.len == 0))
+        })?;
         owner.len -= 1;
         self.len -= 1;
         self.order.pop_first();
         if is_admitted {
             self.is_own_next = true;
             self.used_share = used_share;
-            owner.last_connection = connection;
             owner.use_share(cost);
         }
         if owner.len > 0 {
@@ -171,11 +218,15 @@ impl<T> FairQueue<T> {
         self.own.retain(|request| !is_cancelled(request));
         self.len = self.own.len();
         for (id, owner) in &mut self.owners {
-            owner.by_connection.retain(|_, requests| {
-                requests.retain(|(_, request)| !is_cancelled(request));
-                !requests.is_empty()
+            owner.by_prefix.queues.retain(|_, prefix| {
+                prefix.by_connection.queues.retain(|_, requests| {
+                    requests.retain(|(_, request)| !is_cancelled(request));
+                    !requests.is_empty()
+                });
+                prefix.len = prefix.by_connection.queues.values().map(VecDeque::len).sum();
+                prefix.len > 0
             });
-            let len = owner.by_connection.values().map(VecDeque::len).sum();
+            let len = owner.by_prefix.queues.values().map(|prefix| prefix.len).sum();
             if owner.len > 0 && len == 0 {
                 self.order.remove(&(owner.used_share, *id));
             }
@@ -200,7 +251,7 @@ mod tests {
     use super::*;
 
     fn source(owner: u64, connection: u64) -> Source {
-        Source { owner, weight: DEFAULT_WEIGHT, connection }
+        Source { owner, weight: DEFAULT_WEIGHT, prefix: 0, connection }
     }
 
     fn admit_all<T>(queue: &mut FairQueue<T>) -> Vec<T> {
@@ -219,6 +270,28 @@ mod tests {
         assert_eq!(queue.len(), 104);
         assert_eq!(admit_all(&mut queue)[..9].iter().collect::<String>(), "abcababaa");
         assert_eq!((queue.len(), queue.next()), (0, None));
+    }
+
+    #[test]
+    fn prefixes_share_the_turns_of_their_owner() {
+        let mut queue = FairQueue::default();
+        (0..100).for_each(|n| queue.push(Source { prefix: 1, ..source(1, n) }, 1, 'e'));
+        (0..2).for_each(|_| queue.push(Source { prefix: u64::MAX, ..source(1, 0) }, 1, 'l'));
+        (0..100).for_each(|_| queue.push(source(2, 0), 1, '-'));
+        assert_eq!(admit_all(&mut queue)[..12].iter().collect::<String>(), "e-l-e-l-e-e-");
+    }
+
+    #[test]
+    fn a_prefix_that_fills_the_queue_leaves_room_for_others_up_to_a_limit() {
+        let mut queue = FairQueue::default();
+        let mut fill = |prefix| {
+            let (source, before) = (Source { prefix, ..source(1, 0) }, queue.len());
+            while !queue.is_full_for(source, 100) {
+                queue.push(source, 1, ());
+            }
+            queue.len() - before
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(&mut fill), [100, 50, 33, 17, 0]);
     }
 
     #[test]

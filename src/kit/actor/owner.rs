@@ -125,7 +125,7 @@ impl Owner {
 
     /// Returns the place in the queue of a gate for a request from `connection`.
     pub fn source(&self, connection: u64) -> Source {
-        Source { owner: self.0.id, weight: self.0.weight.load(Relaxed), connection }
+        Source { owner: self.0.id, weight: self.0.weight.load(Relaxed), prefix: 0, connection }
     }
 
     /// Whether a connection or a request still belongs to this owner.

@@ -60,11 +60,24 @@ pub fn replay(
     on_progress: impl Fn(u64) + 'static,
     sink: KeyRowSink<'_>,
 ) -> Result<Replayed, Error> {
+    // Budgets can change while the store does not. The object that has them is then not among `plan.objects`.
+    let mut budgets = None;
     let limit = match plan.goal {
         Goal::Newest => None,
         Goal::Revision(revision) => Some(Position { index: u64::MAX, revision, epoch: 0 }),
-        Goal::Second(second) => Some(position_at(target, plan, second)?),
+        Goal::Second(second) => Some(position_at(target, plan, second, &mut budgets)?),
     };
+    let replayed = replay_until(limit, target, plan, on_progress, sink)?;
+    Ok(Replayed { budgets: budgets.or(replayed.budgets), ..replayed })
+}
+
+fn replay_until(
+    limit: Option<Position>,
+    target: &Target,
+    plan: &Plan,
+    on_progress: impl Fn(u64) + 'static,
+    sink: KeyRowSink<'_>,
+) -> Result<Replayed, Error> {
     let (mut download, mut state) = (target.download(&plan.objects, on_progress), State { limit, ..State::default() });
     let mut hashes = HashCheck::default();
     for object in &plan.objects {
@@ -131,21 +144,24 @@ impl HashCheck {
 }
 
 /// Returns the state at the beginning of `second`. A member that was behind tells an older one, so the newest counts.
-fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Error> {
+/// Sets `budgets` if the objects of this second have them.
+fn position_at(target: &Target, plan: &Plan, second: u64, budgets: &mut Option<Bytes>) -> Result<Position, Error> {
     let (base, mut newest) = (plan.objects[0], Position::default());
     for object in &plan.with_marks {
         let mut download = target.download(&[*object], drop);
         let mut reader = Reader::new(target, &mut download, object)?;
-        let position = loop {
+        let mut position = None;
+        loop {
             match reader.next_record()? {
                 Some(Record::Mark(mark)) if mark.second >= second && mark.position.index < object.to.index => {
-                    break mark.position;
+                    position.get_or_insert(mark.position);
                 }
                 Some(Record::Mark(_) | Record::RowHash(_)) => {}
-                _ => break object.to,
+                Some(Record::Budgets(json)) => break *budgets = Some(copy(&json)),
+                _ => break,
             }
-        };
-        newest = std::cmp::max_by_key(newest, position, |position| position.index);
+        }
+        newest = std::cmp::max_by_key(newest, position.unwrap_or(object.to), |position| position.index);
     }
     if newest.revision < base.to.revision && !base.has_confirmed_time() {
         return Err(Error::Failed(format!(

@@ -14,7 +14,7 @@ use std::{
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_store::cluster::{ids::hex, version::ETCD_VERSION};
 use bytes::{Bytes, BytesMut};
-use futures_util::future;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, future, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{self, Body as _, Frame};
@@ -24,7 +24,9 @@ use super::{
     actor::Control,
     codec::{self, SnapshotMessageDecoder, StreamKind},
     dial::run_on,
+    metrics::SnapshotTransfer,
     probe,
+    resume::{self, Reception},
     stream::{StreamBody, new_stream},
     transport::Transport,
     wire::{self, RefusalReason, STREAM_IO_TIMEOUT},
@@ -43,6 +45,8 @@ pub(crate) const LARGE_POSTS_BYTES_MAX: usize = 2 * POSTED_BYTES_MAX;
 const SMALL_POST_BYTES_MAX: usize = 64 << 10;
 /// Time limit for receiving a posted message.
 const POST_TIMEOUT: Duration = Duration::from_secs(60);
+
+const UNKNOWN_TRANSFER: &str = "cannot continue the transfer: this member has restarted, or receives another snapshot";
 
 /// Response body on the peer port.
 pub enum Body {
@@ -83,7 +87,8 @@ impl body::Body for Body {
 pub struct CloseConnection(#[from] wire::InvalidVersion);
 
 pub(crate) fn is_raft_path(path: &str) -> bool {
-    matches!(path, "/raft" | "/raft/snapshot" | probe::PATH) || path.starts_with("/raft/stream/")
+    matches!(path, "/raft" | "/raft/snapshot" | resume::POSITION_PATH | probe::PATH)
+        || path.starts_with("/raft/stream/")
 }
 
 type HttpResponse = Response<Body>;
@@ -141,6 +146,7 @@ impl Transport {
             None => match self.check_sender(&request) {
                 Err(refusal) => *refusal,
                 Ok(sender) if path == "/raft" => self.receive_message(sender, request).await,
+                Ok(sender) if path == resume::POSITION_PATH => self.report_position(sender, request.headers()),
                 Ok(sender) => {
                     let (transport, failure) = (self.clone(), "cannot receive the database");
                     let receive = async move { transport.receive_snapshot(sender, request).await };
@@ -307,7 +313,9 @@ impl Transport {
 
     async fn receive_snapshot(&self, sender: u64, request: Request<body::Incoming>) -> HttpResponse {
         let metrics = self.shared.metrics.of_peer(sender);
-        let transfer = metrics.snapshots_received.start();
+        let resumable = resume::parse_header(request.headers());
+        let resumed = resumable.and_then(|(id, _)| self.find_reception(sender, id));
+        let transfer = resumed.is_none().then(|| metrics.snapshots_received.start());
         let mut body = request.into_body();
         let declared_length = body.size_hint().exact();
         let decode_error = |reason: String| {
@@ -337,23 +345,57 @@ impl Transport {
             let text = format!("failed to process raft message ({reason})");
             return error_response(StatusCode::INTERNAL_SERVER_ERROR, &text);
         }
-        tracing::info!(peer = hex(from), "receiving a database snapshot");
         let (chunks_tx, chunks) = mpsc::channel(CHUNKS_MAX);
         let message_bytes = (bytes_read - first_chunk.len()) as u64;
         let database = Database { length: declared_length.map(|length| length - message_bytes), chunks };
-        let forward = forward_chunks(first_chunk, body, chunks_tx);
-        let (database_bytes, result) = future::join(forward, self.shared.databases.receive(message, database)).await;
-        metrics.received_bytes.increment(database_bytes as u64);
-        match result {
-            Ok(()) => {
-                transfer.mark_succeeded();
-                tracing::info!(peer = hex(from), bytes = database_bytes, "received a database snapshot");
-                no_content()
+        let receive = || {
+            tracing::info!(peer = hex(from), "receiving a database snapshot");
+            // An interrupted transfer must not keep this one waiting.
+            *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            self.shared.databases.receive(message, database).inspect(move |result| match result {
+                Ok(()) => {
+                    transfer.into_iter().for_each(SnapshotTransfer::mark_succeeded);
+                    tracing::info!(peer = hex(from), "received a database snapshot");
+                }
+                Err(reason) => tracing::warn!(peer = hex(from), "cannot install a database snapshot: {reason}"),
+            })
+        };
+        let result = match resumable {
+            None => {
+                let (database_bytes, result) =
+                    future::join(forward_chunks(first_chunk, body, chunks_tx), receive()).await;
+                metrics.received_bytes.increment(database_bytes as u64);
+                result
             }
-            Err(reason) => {
-                tracing::warn!(peer = hex(from), "cannot install a database snapshot: {reason}");
-                error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason)
+            Some((_, 1..)) if resumed.is_none() => Err(UNKNOWN_TRANSFER.to_owned()),
+            Some((id, position)) => {
+                let reception = resumed.unwrap_or_else(|| {
+                    let reception =
+                        Reception::start((sender, id), chunks_tx, receive().boxed(), metrics, resume::TIMEOUT);
+                    *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = Some(reception.clone());
+                    reception
+                });
+                let rest = body.into_data_stream().map_err(io::Error::other);
+                reception.receive((position, stream::iter([Ok(first_chunk)]).chain(rest).boxed())).await
             }
+        };
+        result.map_or_else(|reason| error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason), |()| no_content())
+    }
+
+    fn find_reception(&self, sender: u64, id: u64) -> Option<Reception> {
+        let newest = self.reception.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.clone().filter(|reception| (reception.sender, reception.id) == (sender, id))
+    }
+
+    /// Tells the sender of a snapshot where to continue, or that the transfer has ended.
+    fn report_position(&self, sender: u64, headers: &HeaderMap) -> HttpResponse {
+        let Some(reception) = resume::parse_header(headers).and_then(|(id, _)| self.find_reception(sender, id)) else {
+            return error_response(StatusCode::NOT_FOUND, UNKNOWN_TRANSFER);
+        };
+        match reception.result.peek() {
+            None => Response::new(Body::Complete(Full::from(reception.position().to_string()))),
+            Some(Ok(())) => no_content(),
+            Some(Err(reason)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, reason),
         }
     }
 }

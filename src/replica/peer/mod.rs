@@ -10,6 +10,7 @@
 //! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
 //! * [`unlisted`] finds members that are missing from this member's list.
+//! * [`resume`] continues a snapshot whose connection has broken.
 //! * [`hints`] tells members when their watchers need a progress notification.
 //! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
@@ -49,6 +50,7 @@ pub mod metrics;
 mod post;
 mod probe;
 mod reader;
+mod resume;
 mod status;
 mod stream;
 #[cfg(test)]
@@ -135,6 +137,8 @@ pub struct MemberReport {
     pub learners_max: Option<usize>,
     /// Grows while the member receives a snapshot and builds a store from it.
     pub snapshot_bytes: u64,
+    /// Whether the member accepts a snapshot as `snapshot::records`, and can resume its transfer.
+    pub accepts_records: bool,
     /// `None` if the member runs a release that does not report them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,

@@ -5,7 +5,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -23,11 +23,17 @@ use hyper::{
     client::conn::http1::SendRequest,
 };
 use prost::Message as _;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    codec, dial, message_bytes, metrics::PeerMetrics, reader::read_refusal_text, status::PeerUrls, wire::TransportState,
+    codec, dial, identity, message_bytes,
+    metrics::PeerMetrics,
+    reader::read_refusal_text,
+    resume::{self, SentChunks},
+    status::PeerUrls,
+    wire::{STREAM_IO_TIMEOUT, TransportState},
 };
-use crate::snapshot::Database;
+use crate::snapshot::{Database, Format};
 
 /// Limit on messages in the pipeline's queue.
 const QUEUE_MAX: usize = 64;
@@ -201,16 +207,18 @@ impl PostTarget {
         let transfer = self.metrics.snapshots_sent.start();
         let peer = hex(self.id);
         let sent = async {
-            let mut opening = self.shared.databases.open(request);
+            let accepts_records = self.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).accepts_records;
+            let format = if accepts_records { Format::Records } else { Format::File };
+            let mut opening = self.shared.databases.open(request, format);
             let (message, database) = loop {
                 // The other member is not to blame for this time, so it counts as progress.
                 self.metrics.snapshot_steps.fetch_add(1, Relaxed);
-                if let Ok(opened) = tokio::time::timeout(Duration::from_secs(1), &mut opening).await {
+                if let Ok(opened) = timeout(Duration::from_secs(1), &mut opening).await {
                     break opened.map_err(|e| format!("cannot open the database: {e}"))?;
                 }
             };
             tracing::info!(peer, index = snapshot_index(&message), "sending a database snapshot");
-            self.post_snapshot(&message, database).await
+            self.post_snapshot(&message, database, format).await
         };
         let delivered = match sent.await {
             Ok(bytes) => {
@@ -232,33 +240,92 @@ impl PostTarget {
         self.shared.events.on_snapshot_sent(self.id, delivered);
     }
 
-    /// Returns the number of sent bytes.
-    async fn post_snapshot(&self, message: &Message, database: Database) -> Result<usize, String> {
-        let url = self.urls.current().ok_or("no URL")?;
+    /// Returns the size of the database.
+    async fn post_snapshot(&self, message: &Message, database: Database, format: Format) -> Result<u64, String> {
         let mut head = BytesMut::new();
         codec::put_length_prefixed(message, &mut head);
-        let sent_bytes = Arc::new(AtomicUsize::new(0));
-        let body = SnapshotBody {
-            length: database.length.map(|length| length + head.len() as u64),
-            head: Some(head.freeze()),
-            database,
-            sent_bytes: sent_bytes.clone(),
-            metrics: self.metrics.clone(),
-        };
-        let posted = async {
-            let mut connection =
-                dial::connect(&url, self.shared.post_options()).await.map_err(|e| dial::error_chain(&e))?;
-            let request = self
-                .shared
-                .request(Method::POST, &url, "/raft/snapshot")
-                .header(header::CONTENT_TYPE, "application/octet-stream")
-                .body(body)
-                .map_err(|e| e.to_string())?;
-            let response = connection.send_request(request).await.map_err(|e| dial::error_chain(&e))?;
-            self.check_response(response).await
-        };
-        posted.await.inspect_err(|_| self.urls.mark_failed(&url))?;
-        Ok(sent_bytes.load(Relaxed))
+        let transfer_id = (format == Format::Records).then(identity::random);
+        let shared_chunks = Arc::new(Mutex::new(SentChunks::new(database.chunks, transfer_id.is_some())));
+        let chunks = || shared_chunks.lock().unwrap_or_else(PoisonError::into_inner);
+        let (head, mut position, mut deadline) = (head.freeze(), 0, Instant::now() + resume::TIMEOUT);
+        loop {
+            let (url, sent_before) = (self.urls.current().ok_or("no URL")?, chunks().end);
+            let body = SnapshotBody {
+                length: database.length.map(|length| length + head.len() as u64),
+                head: Some(head.clone()),
+                chunks: shared_chunks.clone(),
+                position,
+                metrics: self.metrics.clone(),
+            };
+            let transfer = transfer_id.map(|id| (id, position));
+            let reason = match self.post_transfer(&url, "/raft/snapshot", transfer, body).await {
+                Ok(response) => {
+                    self.check_response(response).await.inspect_err(|_| self.urls.mark_failed(&url))?;
+                    return Ok(chunks().end);
+                }
+                Err(e) => dial::error_chain(&e),
+            };
+            self.urls.mark_failed(&url);
+            let (can_resume, sent) = {
+                let chunks = chunks();
+                (chunks.can_resume, chunks.end)
+            };
+            let Some(id) = transfer_id.filter(|_| can_resume && sent > 0) else { return Err(reason) };
+            if sent > sent_before {
+                deadline = Instant::now() + resume::TIMEOUT;
+            }
+            let Some(received) = self.ask_position(id, deadline).await.map_err(|e| format!("{reason}; {e}"))? else {
+                return Ok(sent);
+            };
+            if !chunks().has(received) {
+                return Err(format!("{reason}; too many bytes were lost to continue"));
+            }
+            position = received;
+            tracing::info!(peer = hex(self.id), position, reason, "continuing a database snapshot on a new connection");
+        }
+    }
+
+    /// Returns how many bytes of an interrupted transfer have arrived, or `None` if it has succeeded.
+    async fn ask_position(&self, id: u64, deadline: Instant) -> Result<Option<u64>, String> {
+        while Instant::now() < deadline {
+            sleep(resume::RETRY_INTERVAL).await;
+            let url = self.urls.current().ok_or("no URL")?;
+            let ask = self.post_transfer(&url, resume::POSITION_PATH, Some((id, 0)), Full::<Bytes>::default());
+            match timeout(STREAM_IO_TIMEOUT, ask).await {
+                Ok(Ok(response)) if response.status() == StatusCode::OK => {
+                    // This fails if the connection breaks again.
+                    if let Ok(position) = read_refusal_text(response.into_body()).await.parse() {
+                        return Ok(Some(position));
+                    }
+                }
+                Ok(Ok(response)) => return self.check_response(response).await.map(|()| None),
+                // The process has ended, and its incomplete store with it.
+                Ok(Err(e)) if e.kind() == io::ErrorKind::ConnectionRefused => return Err(dial::error_chain(&e)),
+                Ok(Err(_)) | Err(_) => self.urls.mark_failed(&url),
+            }
+        }
+        Err(format!("cannot continue within {:?}", resume::TIMEOUT))
+    }
+
+    /// Posts on a new connection. `transfer` is the id and the position for [`resume::HEADER`].
+    async fn post_transfer<B>(
+        &self,
+        url: &Url,
+        path: &str,
+        transfer: Option<(u64, u64)>,
+        body: B,
+    ) -> io::Result<Response<body::Incoming>>
+    where
+        B: Body<Data = Bytes, Error: std::error::Error + Send + Sync> + Send + Unpin + 'static,
+    {
+        let mut connection = dial::connect(url, self.shared.post_options()).await?;
+        let mut request =
+            self.shared.request(Method::POST, url, path).header(header::CONTENT_TYPE, "application/octet-stream");
+        if let Some((id, position)) = transfer {
+            request = request.header(resume::HEADER, format!("{id}/{position}"));
+        }
+        let request = request.body(body).map_err(io::Error::other)?;
+        connection.send_request(request).await.map_err(|e| io::Error::other(dial::error_chain(&e)))
     }
 }
 
@@ -271,8 +338,9 @@ struct SnapshotBody {
     /// Number of bytes in the whole body, which is sent as its `Content-Length`.
     length: Option<u64>,
     head: Option<Bytes>,
-    database: Database,
-    sent_bytes: Arc<AtomicUsize>,
+    chunks: Arc<Mutex<SentChunks>>,
+    /// The next byte of the database.
+    position: u64,
     metrics: Arc<PeerMetrics>,
 }
 
@@ -283,10 +351,15 @@ impl Body for SnapshotBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let next = match self.head.take() {
             Some(head) => Poll::Ready(Some(Ok(head))),
-            None => self.database.chunks.poll_recv(cx),
+            None => {
+                let next = self.chunks.lock().unwrap_or_else(PoisonError::into_inner).poll_at(self.position, cx);
+                if let Poll::Ready(Some(Ok(chunk))) = &next {
+                    self.position += chunk.len() as u64;
+                }
+                next
+            }
         };
         next.map_ok(|bytes| {
-            self.sent_bytes.fetch_add(bytes.len(), Relaxed);
             self.metrics.snapshot_steps.fetch_add(1, Relaxed);
             self.metrics.sent_bytes.increment(bytes.len() as u64);
             Frame::data(bytes)

@@ -31,6 +31,7 @@ use super::{
     identity::IdentityCell,
     is_control,
     metrics::{Latency, PeerMetrics},
+    resume::Reception,
     status::PeerUrls,
     wire::{self, TransportState},
 };
@@ -85,6 +86,8 @@ pub struct Transport {
     pub(super) unanswered_list_fetches: AtomicU32,
     /// Limits the large messages that are being received by POST.
     pub(super) large_posts: Gate,
+    /// The newest transfer of a snapshot to this member, if it can be resumed.
+    pub(super) reception: Mutex<Option<Reception>>,
 }
 
 #[derive(Clone)]
@@ -115,6 +118,7 @@ impl Transport {
             last_list_fetch: Mutex::default(),
             unanswered_list_fetches: AtomicU32::new(0),
             large_posts,
+            reception: Mutex::default(),
         })
     }
 
@@ -211,6 +215,7 @@ impl Transport {
         // Hold the lock until all peers are stopped, so that no other thread adds a peer meanwhile.
         let mut stopped = self.stopped.lock().unwrap_or_else(PoisonError::into_inner);
         *stopped = true;
+        *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = None;
         for peer in self.peers.swap(Arc::default()).values() {
             self.stop_peer(peer);
         }

@@ -179,7 +179,8 @@ impl SnapshotterActor {
             return None;
         }
         let view = self.view.load_full();
-        let is_due = !view.kv.is_cleaning && self.index_schedule.is_due(view.kv.compact_revision, view.kv.sizes.in_use);
+        let kv = &view.kv;
+        let is_due = !kv.is_cleaning && self.index_schedule.is_due(kv.revision, kv.compact_revision, kv.sizes.in_use);
         is_due.then_some(Effect::SaveIndex(store, view))
     }
 }

@@ -105,18 +105,28 @@ impl Export {
                 continue;
             }
             writer.start_bucket(bucket.name().as_bytes())?;
-            if bucket == Bucket::Meta {
-                self.meta.iter().try_for_each(|(key, value)| writer.add_row(key, value))?;
-                continue;
-            }
-            let mut written = Ok(());
-            self.rows.scan(bucket, &[], &[], &mut |key, value| {
-                written = if is_connected() { writer.add_row(key, &value) } else { Err(Error::Disconnected) };
-                written.is_ok()
+            self.for_each_row(bucket, &mut |key, value| {
+                if is_connected() { writer.add_row(key, value) } else { Err(Error::Disconnected) }
             })?;
-            written?;
         }
         writer.finish()
+    }
+
+    /// Stops at the first error of `visit`.
+    pub(super) fn for_each_row(
+        &self,
+        bucket: Bucket,
+        visit: &mut impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if bucket == Bucket::Meta {
+            return self.meta.iter().try_for_each(|(key, value)| visit(key, value));
+        }
+        let mut visited = Ok(());
+        self.rows.scan(bucket, &[], &[], &mut |key, value| {
+            visited = visit(key, &value);
+            visited.is_ok()
+        })?;
+        visited
     }
 
     fn is_empty(&self, bucket: Bucket) -> Result<bool, storage::Error> {

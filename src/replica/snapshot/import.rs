@@ -1,4 +1,5 @@
-//! Installs a database file as the store of this member. The file comes from the leader or from a snapshot.
+//! Installs a database file as the store of this member. The file comes from the leader or from a snapshot. An
+//! actd leader sends [`records`] instead, which take the same steps.
 //!
 //! 1. [`prepare_store`] checks the file and builds a complete, synced store beside the current one.
 //! 2. The caller writes a snapshot record to the write-ahead log and syncs it. From then on the installation is
@@ -11,6 +12,8 @@
 //! Rows are copied unchanged, so that all members compute the same hashes. Only `confState` and `storageVersion` are
 //! skipped, because the store has this information in other rows (see `export.rs`). The import fails if the file is of
 //! a newer version or has rows in unknown buckets.
+
+use std::io::Read;
 
 use actd_client::pb::{etcdserverpb::AlarmMember, leasepb, raftpb::ConfState, record::KeyValue};
 use actd_store::{
@@ -32,6 +35,7 @@ use super::{
     checksum::Checksum,
     download,
     export::{CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM},
+    records,
 };
 
 /// Maximum number of rows and bytes in one batch. Each batch is kept in memory until it is committed.
@@ -44,7 +48,7 @@ pub struct ExpectedSnapshot {
     pub index: u64,
     pub term: u64,
     pub conf_state: ConfState,
-    /// `None` if the sender is etcd, which sends no checksum.
+    /// `None` if the sender is etcd, which sends no checksum. Records have checksums of their own.
     pub checksum: Option<Checksum>,
 }
 
@@ -65,6 +69,20 @@ pub fn prepare_store(
     stores: &StoreDir,
     expected: Option<&ExpectedSnapshot>,
 ) -> Result<PreparedStore, Error> {
+    prepare(Input::File(file), stores, expected)
+}
+
+pub(super) enum Input<'a> {
+    File(Box<dyn Source>),
+    Records(&'a mut dyn Read),
+}
+
+/// Like [`prepare_store`], for both formats.
+pub(super) fn prepare(
+    input: Input<'_>,
+    stores: &StoreDir,
+    expected: Option<&ExpectedSnapshot>,
+) -> Result<PreparedStore, Error> {
     // A store is named after its index. Without a snapshot message the index is unknown until the file has been read,
     // so the store first gets the temporary name `import`.
     let build_name = expected.map_or_else(|| "import".to_owned(), |expected| store_name(expected.index));
@@ -72,7 +90,7 @@ pub fn prepare_store(
         return Err(Error::Refused(format!("the snapshot at index {build_name} is already installed")));
     }
     stores.discard(&build_name)?;
-    let built = build(file, stores, &build_name, expected);
+    let built = build(input, stores, &build_name, expected);
     if built.is_err() {
         stores.discard(&build_name)?;
     }
@@ -81,7 +99,7 @@ pub fn prepare_store(
 
 /// Builds a store with the temporary or final name `name` and syncs it. The final name of a store is its index.
 fn build(
-    file: Box<dyn Source>,
+    input: Input<'_>,
     stores: &StoreDir,
     name: &str,
     expected: Option<&ExpectedSnapshot>,
@@ -89,7 +107,7 @@ fn build(
     let options = Options { value_cache_bytes: 0, ..Options::default() };
     let store = stores.create_incomplete(name, &options)?;
     // The rows of keys go straight into tables, so the disk writes them only once.
-    let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), file, expected))?;
+    let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), input, expected))?;
     // A commit must follow. This one repeats a row.
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&prepared.index.to_be_bytes()));
@@ -145,18 +163,27 @@ pub fn fill_store(
     store: &dyn Storage,
     expected: Option<&ExpectedSnapshot>,
 ) -> Result<PreparedStore, Error> {
-    fill(Importer::new(store, None), file, expected)
+    fill(Importer::new(store, None), Input::File(file), expected)
 }
 
 fn fill(
     mut importer: Importer<'_>,
-    file: Box<dyn Source>,
+    input: Input<'_>,
     expected: Option<&ExpectedSnapshot>,
 ) -> Result<PreparedStore, Error> {
-    download::verify_digest(&*file)?;
-    Reader::open(file)?.read(&mut importer)?;
-    let Importer { store, index, term, conf_state, mut batch, checksum, .. } = importer;
-    if let Some(sent) = expected.and_then(|expected| expected.checksum).filter(|sent| *sent != checksum) {
+    let store = importer.store;
+    match input {
+        Input::File(file) => {
+            download::verify_digest(&*file)?;
+            importer.checksum = expected.and_then(|expected| expected.checksum).map(|_| Checksum::default());
+            Reader::open(file)?.read(&mut importer)?;
+        }
+        Input::Records(stream) => records::read(stream, store, &mut importer)?,
+    }
+    let Importer { index, term, conf_state, mut batch, checksum, .. } = importer;
+    if let Some((sent, checksum)) = expected.and_then(|expected| expected.checksum).zip(checksum)
+        && sent != checksum
+    {
         return Err(Error::Damaged(format!(
             "it was changed during transmission: its checksum is {} instead of {}",
             checksum.to_context(),
@@ -240,7 +267,8 @@ struct Importer<'a> {
     conf_state: StoredConfState,
     batch: WriteBatch,
     batch_bytes: usize,
-    checksum: Checksum,
+    /// `None` if there is no checksum to compare it with.
+    checksum: Option<Checksum>,
 }
 
 impl<'a> Importer<'a> {
@@ -255,7 +283,7 @@ impl<'a> Importer<'a> {
             conf_state: StoredConfState::default(),
             batch: WriteBatch::default(),
             batch_bytes: 0,
-            checksum: Checksum::default(),
+            checksum: None,
         }
     }
 
@@ -320,7 +348,7 @@ impl<'a> Importer<'a> {
 
 impl Visitor for Importer<'_> {
     fn on_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
-        self.checksum.add_bucket(name);
+        self.checksum.iter_mut().for_each(|checksum| checksum.add_bucket(name));
         let known = Bucket::ALL.into_iter().find(|bucket| bucket.name().as_bytes() == name);
         // An unknown bucket is an error only if it has rows.
         self.bucket = known.ok_or_else(|| String::from_utf8_lossy(name).into_owned());
@@ -328,7 +356,7 @@ impl Visitor for Importer<'_> {
     }
 
     fn on_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-        self.checksum.add_row(&key, &value);
+        self.checksum.iter_mut().for_each(|checksum| checksum.add_row(&key, &value));
         let bucket = match &self.bucket {
             Ok(bucket) => *bucket,
             Err(name) => {

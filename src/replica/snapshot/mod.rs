@@ -1,12 +1,13 @@
 //! Checkpoints of the store, and the store as a database file in etcd's format.
 //!
-//! A database file contains the whole state of a member. Clients download it as a snapshot, and it brings other
+//! A database file contains the whole state of a member. Clients download it as a snapshot, and it brings etcd
 //! members up to date.
 //!
 //! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
 //! * [`checkpoints`] syncs the store in the background, so that old log entries can be deleted.
 //! * [`saved_index`] saves the key index, so that the next start is fast.
-//! * [`transfer`] sends, receives and installs a store, if a follower is too far behind.
+//! * [`transfer`] sends, receives and installs a store, if a follower is too far behind. [`records`] is its format between actd
+//!   members.
 //! * [`download`] sends the store to a client.
 //! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one.
 
@@ -20,6 +21,7 @@ mod error;
 pub mod export;
 pub mod import;
 pub mod jobs;
+mod records;
 pub mod rewrite;
 pub mod saved_index;
 #[cfg(test)]
@@ -32,5 +34,5 @@ pub use self::{
     checkpoints::Checkpoints,
     environment::start,
     error::Error,
-    transfer::{Database, DatabaseSnapshots, StoreTransfers},
+    transfer::{Database, DatabaseSnapshots, Format, StoreTransfers},
 };

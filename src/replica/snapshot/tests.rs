@@ -13,7 +13,7 @@ use actd_client::pb::{
 use actd_store::{
     lease::Leases,
     mvcc::{Revision, hash, store::Store},
-    storage::{Bucket, MemStorage, Options, Storage, StoreDir, WriteBatch},
+    storage::{Bucket, FjallStorage, MemStorage, Options, Storage, StoreDir, WriteBatch},
 };
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +25,7 @@ use super::{
     download::{self, Part},
     export::Export,
     import::{self, ExpectedSnapshot},
+    records,
 };
 
 struct PartCollector(Vec<Part>);
@@ -482,4 +483,51 @@ fn installation_is_atomic() {
     assert_eq!(stores.current_name().unwrap().unwrap(), "42");
     import::make_current(&stores, 50).unwrap();
     assert_eq!(stores.current_name().unwrap().unwrap(), "50");
+}
+
+#[test]
+fn records_give_the_same_store_as_a_file_and_any_damage_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stores, options, state) = (StoreDir::open(dir.path()).unwrap(), Options::default(), member_state());
+    drop(stores.open_current(&options).unwrap());
+    let mut stream = Vec::new();
+    let sink = &mut |frame: Bytes| {
+        stream.extend_from_slice(&frame);
+        Ok(())
+    };
+    let mut writer = records::Writer::new(sink);
+    ["saved ", "index"].into_iter().for_each(|part| writer.write_all(part.as_bytes()).unwrap());
+    writer.write_rows(&Export::take(&state).unwrap()).unwrap();
+
+    let read = |mut stream: &[u8]| records::read(&mut stream, &MemStorage::default(), &mut IgnoredRows);
+    read(&stream).unwrap();
+    for i in 0..stream.len() {
+        assert!(read(&stream[..i]).is_err(), "only {i} bytes");
+        stream[i] ^= 1;
+        assert!(read(&stream).is_err(), "byte {i} has changed");
+        stream[i] ^= 1;
+    }
+    assert!(read(&stream[13 + "saved ".len()..]).is_err(), "a whole frame is missing");
+
+    let expected = ExpectedSnapshot { checksum: None, ..expected_snapshot() };
+    let prepare = |mut stream: &[u8]| import::prepare(import::Input::Records(&mut stream), &stores, Some(&expected));
+    prepare(&stream[..stream.len() - 1]).unwrap_err();
+    assert!(!stores.path("42").exists() && !stores.path("42.new").exists());
+    prepare(&stream).unwrap();
+    let (store, from_file) = (FjallStorage::open(&stores.path("42"), &options).unwrap(), MemStorage::default());
+    import::fill_store(temp_file(&download_file(&state)), &from_file, Some(&expected)).unwrap();
+    assert_eq!(rows(&store), rows(&from_file));
+    assert_eq!(std::io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "saved index");
+}
+
+struct IgnoredRows;
+
+impl Visitor for IgnoredRows {
+    fn on_bucket(&mut self, _: &[u8]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn on_row(&mut self, _: Bytes, _: Bytes) -> Result<(), Error> {
+        Ok(())
+    }
 }

@@ -1,18 +1,18 @@
 //! Sends the leader's store to a follower that needs log entries which the leader no longer has.
 //!
 //! 1. The leader's raft asks for a snapshot. [`StoreTransfers::open`] reads the store of the leader, and the connection
-//!    to the follower sends it as a database file.
-//! 2. On the follower, [`StoreTransfers::receive`] builds a new store from this file, beside the current one.
+//!    to the follower sends it: as [`records`] to actd, and as a database file to etcd and to earlier releases.
+//! 2. On the follower, [`StoreTransfers::receive`] builds a new store from it, beside the current one.
 //! 3. The follower's raft checks whether it still needs the snapshot, and writes a snapshot record to its log. From
 //!    then on, the new store replaces the old one. If the process ends before the new store is in use, the next start
 //!    completes the installation.
 //! 4. The applier calls [`install`], which replaces the store.
 //!
-//! If a step fails, the leader's raft is notified and starts again.
+//! If only the connection breaks, the transfer continues (`peer::resume`). If a step fails, the leader's raft is notified and starts again.
 
 use std::{
     fs::File,
-    io::{self, Write},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -28,27 +28,35 @@ use actd_store::{
     storage::{CurrentStore, FjallStorage, Options, Storage, StoreDir},
 };
 use anyhow::{Context, bail, ensure};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Error, Snapshotter,
-    bbolt::Source,
+    bbolt::{Layout, Source},
     checksum::Checksum,
     export::Export,
-    import::{self, ExpectedSnapshot},
+    import::{self, ExpectedSnapshot, Input},
     jobs::Job,
-    v2_member_tree,
+    records, v2_member_tree,
 };
 use crate::{
     metrics::Metrics,
     raft::{self, InstallSnapshot, RaftSender},
 };
 
+/// How a store is sent to another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// etcd's database file.
+    File,
+    Records,
+}
+
 /// A database that is being sent to another member.
 pub struct Database {
-    /// Number of bytes. `None` if the other member has not declared it, which is the case for etcd.
+    /// Number of bytes. `None` if the sender is etcd, and for records.
     pub length: Option<u64>,
     /// The bytes as a bounded stream: the sender waits until the receiver has room.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -59,7 +67,7 @@ pub trait DatabaseSnapshots: Send + Sync + 'static {
     /// Opens a database to send it to another member. `request` is the `MsgSnap` that this member's raft wants to send.
     /// The index of the database must be at least the one in `request`. Returns `request` with the actual index, term
     /// and membership of the database, and the database itself, which is sent after this message.
-    fn open(&self, request: Message) -> BoxFuture<'static, io::Result<(Message, Database)>>;
+    fn open(&self, request: Message, format: Format) -> BoxFuture<'static, io::Result<(Message, Database)>>;
     /// Replaces this member's store by a database from another member. Ignores the database if raft no longer needs it.
     /// An error text is sent to the other member.
     fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>>;
@@ -89,7 +97,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNKS_MAX: usize = 8;
 
 impl DatabaseSnapshots for StoreTransfers {
-    fn open(&self, message: Message) -> BoxFuture<'static, io::Result<(Message, Database)>> {
+    fn open(&self, message: Message, format: Format) -> BoxFuture<'static, io::Result<(Message, Database)>> {
         let (view, snapshotter) = (self.view.clone(), self.snapshotter.clone());
         async move {
             let index = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).and_then(|m| m.index).unwrap_or(0);
@@ -97,10 +105,10 @@ impl DatabaseSnapshots for StoreTransfers {
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let (prepared_sender, prepared) = oneshot::channel();
             let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-            snapshotter.run(Job::Send(Box::new(SendJob { message, prepared_sender, chunks })));
+            snapshotter.run(Job::Send(Box::new(SendJob { message, format, view, prepared_sender, chunks })));
             let no_answer = |_| io::Error::other("the snapshotter could not read the store");
             let (message, length) = prepared.await.map_err(no_answer)??;
-            Ok((message, Database { length: Some(length), chunks: receiver }))
+            Ok((message, Database { length, chunks: receiver }))
         }
         .boxed()
     }
@@ -119,7 +127,9 @@ impl DatabaseSnapshots for StoreTransfers {
 
 pub struct SendJob {
     message: Message,
-    prepared_sender: oneshot::Sender<io::Result<(Message, u64)>>,
+    format: Format,
+    view: ViewCell,
+    prepared_sender: oneshot::Sender<io::Result<(Message, Option<u64>)>>,
     chunks: mpsc::Sender<io::Result<Bytes>>,
 }
 
@@ -139,15 +149,27 @@ impl ReceiveJob {
     }
 }
 
-/// Sends the store to `chunks`, as pieces of a database file. Before the first chunk, adds the index, term and members
+/// What each format needs besides the rows.
+enum Content {
+    File(Layout),
+    Records(Arc<apply::View>),
+}
+
+/// Sends the store to `chunks`, in pieces. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
-pub(super) fn send_database(storage: &dyn Storage, SendJob { mut message, prepared_sender, chunks }: SendJob) {
+pub(super) fn send_database(storage: &dyn Storage, job: SendJob) {
+    let SendJob { mut message, format, view, prepared_sender, chunks } = job;
+    // The view comes first, because its index must not be newer than the rows.
+    let view = (format == Format::Records).then(|| view.load_full());
     let prepare = || -> Result<_, Error> {
         let export = Export::take(storage)?;
-        let layout = export.measure(&mut || !prepared_sender.is_closed())?;
-        Ok((export, layout))
+        let content = match view {
+            Some(view) => Content::Records(view),
+            None => Content::File(export.measure(&mut || !prepared_sender.is_closed())?),
+        };
+        Ok((export, content))
     };
-    let (export, layout) = match prepare() {
+    let (export, content) = match prepare() {
         Ok(prepared) => prepared,
         Err(e) => {
             let _ = prepared_sender.send(Err(io::Error::other(e)));
@@ -159,13 +181,27 @@ pub(super) fn send_database(storage: &dyn Storage, SendJob { mut message, prepar
         index: Some(export.index()),
         term: Some(export.term()),
     };
-    message.context = Some(layout.checksum.to_context().into());
+    let (context, length) = match &content {
+        Content::File(layout) => (layout.checksum.to_context(), Some(layout.file_len())),
+        Content::Records(view) => (records::to_context(view.kv.sizes.in_use), None),
+    };
+    message.context = Some(context.into());
     message.snapshot =
         Some(Snapshot { data: Some(v2_member_tree::encode(export.members()).into()), metadata: Some(metadata) });
-    if prepared_sender.send(Ok((message, layout.file_len()))).is_err() {
+    if prepared_sender.send(Ok((message, length))).is_err() {
         return;
     }
-    let sent = export.send(&layout, &mut |chunk| block_on(chunks.send(Ok(chunk))).map_err(|_| Error::Disconnected));
+    let sink = &mut |chunk| block_on(chunks.send(Ok(chunk))).map_err(|_| Error::Disconnected);
+    let sent = match content {
+        Content::File(layout) => export.send(&layout, sink),
+        Content::Records(view) => {
+            let mut writer = records::Writer::new(sink);
+            let index_sent = writer.write_index(&view);
+            // An old view keeps copies of all nodes of the index that have changed since.
+            drop(view);
+            index_sent.and_then(|()| writer.write_rows(&export))
+        }
+    };
     match sent {
         Ok(()) | Err(Error::Disconnected) => {}
         Err(e) => {
@@ -190,7 +226,11 @@ impl StoreTransfers {
         let index = expected.index;
         let is_newer = index > self.view.load().applied_index;
         let began = Instant::now();
-        let built = if is_newer { self.build_store(database, &expected) } else { skip_database(database) };
+        let built = match records::from_context(message.context()) {
+            _ if !is_newer => skip_database(database),
+            Some(store_bytes) => self.build_from_records(database, store_bytes, &expected),
+            None => self.build_from_file(database, &expected),
+        };
         // etcd has the same text. The reason follows in parentheses.
         built.map_err(|e| anyhow::anyhow!("failed to save KV snapshot ({e:#})"))?;
         self.metrics.snapshot_save_times.record(began.elapsed());
@@ -211,8 +251,23 @@ impl StoreTransfers {
         Ok(())
     }
 
+    /// Builds a store while its records arrive.
+    fn build_from_records(
+        &self,
+        database: Database,
+        store_bytes: u64,
+        expected: &ExpectedSnapshot,
+    ) -> anyhow::Result<()> {
+        let disk = File::open(self.incoming_file.parent().context("the data directory has no path")?)?;
+        check_free_space(&disk, store_bytes)?;
+        let received_bytes = &self.imported_bytes;
+        let mut input = ChunkReader { database, chunk: Bytes::new(), received_bytes, disk, unchecked_bytes: 0 };
+        import::prepare(Input::Records(&mut input), &self.dir, Some(expected))?;
+        Ok(())
+    }
+
     /// Writes a received database to a file, and builds a store from it.
-    fn build_store(
+    fn build_from_file(
         &self,
         Database { length, mut chunks }: Database,
         expected: &ExpectedSnapshot,
@@ -238,6 +293,34 @@ impl StoreTransfers {
         let file = CountedFile { file, read_bytes: self.imported_bytes.clone() };
         import::prepare_store(Box::new(file), &self.dir, Some(expected))?;
         Ok(())
+    }
+}
+
+/// Reads the bytes of a database as they arrive. Fails when the disk is almost full.
+struct ChunkReader<'a> {
+    database: Database,
+    /// The unread part of the last chunk.
+    chunk: Bytes,
+    received_bytes: &'a AtomicU64,
+    disk: File,
+    unchecked_bytes: u64,
+}
+
+impl Read for ChunkReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = block_on(self.database.chunks.recv()) else { return Ok(0) };
+            self.chunk = chunk?;
+            self.received_bytes.fetch_add(self.chunk.len() as u64, Relaxed);
+            self.unchecked_bytes += self.chunk.len() as u64;
+            if self.unchecked_bytes > SPACE_CHECK_BYTES {
+                self.unchecked_bytes = 0;
+                check_free_space(&self.disk, SPACE_CHECK_BYTES).map_err(io::Error::other)?;
+            }
+        }
+        let len = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..len]);
+        Ok(len)
     }
 }
 

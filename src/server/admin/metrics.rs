@@ -254,32 +254,42 @@ fn update_owner_metrics(readings: &Readings, node: &Node) {
     let reports = node.replica.accounts().owners.reports(Instant::now());
     let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
     for owner in highest(|totals| totals.requests) {
-        readings.owner_requests.with(&[("owner", &owner.name)]).absolute(owner.totals.requests as u64);
+        readings.owner_requests.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.requests as u64);
     }
     for owner in highest(|totals| totals.refused) {
-        readings.owner_refusals.with(&[("owner", &owner.name)]).absolute(owner.totals.refused as u64);
+        readings.owner_refusals.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.refused as u64);
     }
     for owner in highest(|totals| totals.apply_seconds) {
         let time = Duration::from_secs_f64(owner.totals.apply_seconds);
-        readings.owner_apply_time.with(&[("owner", &owner.name)]).add(0, time);
+        readings.owner_apply_time.with(&[("owner", &label(&owner.name))]).add(0, time);
     }
     for owner in highest(|totals| totals.rows_read) {
-        readings.owner_rows.with(&[("owner", &owner.name)]).absolute(owner.totals.rows_read as u64);
+        readings.owner_rows.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.rows_read as u64);
     }
     for owner in highest(|totals| totals.sent_bytes) {
-        readings.owner_sent_bytes.with(&[("owner", &owner.name)]).absolute(owner.totals.sent_bytes as u64);
+        readings.owner_sent_bytes.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.sent_bytes as u64);
     }
     for owner in highest(|totals| totals.written_bytes) {
-        readings.owner_written_bytes.with(&[("owner", &owner.name)]).absolute(owner.totals.written_bytes as u64);
+        readings
+            .owner_written_bytes
+            .with(&[("owner", &label(&owner.name))])
+            .absolute(owner.totals.written_bytes as u64);
     }
     for owner in highest(|totals| totals.watchers) {
-        readings.owner_watchers.with(&[("owner", &owner.name)]).set(owner.totals.watchers);
+        readings.owner_watchers.with(&[("owner", &label(&owner.name))]).set(owner.totals.watchers);
     }
+}
+
+/// Returns a client's text as the value of a label. The exporter takes a backslash before a quote or another backslash as an
+/// escape, so two different texts could become the same series.
+fn label(text: &str) -> String {
+    text.replace('\\', r"\\")
 }
 
 fn update_prefix_metrics(readings: &Readings, node: &Node) {
     for report in node.prefix_reports(false) {
-        let prefix = ("prefix", report.load.prefix.as_str());
+        let name = label(&report.load.prefix);
+        let prefix = ("prefix", name.as_str());
         for (kind, count) in
             [("read", Count::Reads), ("list", Count::Lists), ("write", Count::Writes), ("delete", Count::Deletes)]
         {

@@ -93,7 +93,12 @@ pub(crate) fn version(node: &Node) -> Response {
         version_or(members.cluster_version(), "not_decided"),
         version_or(members.storage_version(), "unknown")
     );
-    web::ok("application/json", body)
+    let mut response = web::ok("application/json", body);
+    // `actdctl doctor` compares clocks by this header. The one that the HTTP library adds never goes back with the clock.
+    if let Ok(date) = httpdate::fmt_http_date(std::time::UNIX_EPOCH + actd_kit::actor::timers::unix_time()).try_into() {
+        response.headers_mut().insert(http::header::DATE, date);
+    }
+    response
 }
 
 /// Returns whether the client's `Accept-Encoding` header lists gzip with a weight above 0.

@@ -6,6 +6,7 @@ use actd_client::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv, request_op, response_op,
 };
+use actd_control::accounts::prefixes::Count;
 use actd_store::{
     apply::View,
     auth::Access,
@@ -32,14 +33,14 @@ service!(Kv, keys {
     }
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        range(self, &self.caller(&request), request.into_inner()).await
+        range(self, &self.range_caller(&request), request.into_inner()).await
     }
 
     type RangeStreamStream = long_response::PlaceholderStream<RangeStreamResponse>;
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
         let is_compressed = request.metadata().as_ref().get(headers::ENCODING).is_some_and(|encoding| encoding == "gzip");
-        range_stream(&self.node.replica, &self.caller(&request), request.into_inner(), is_compressed).await
+        range_stream(&self.node.replica, &self.range_caller(&request), request.into_inner(), is_compressed).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -52,6 +53,14 @@ service!(Kv, keys {
         Ok(Response::new(self.node.keys.write_txn(&caller, request).await?))
     }
 );
+
+impl Handler {
+    fn range_caller(&self, request: &Request<RangeRequest>) -> Caller {
+        let mut caller = self.caller(request);
+        caller.prefix = self.node.replica.accounts().prefixes.queue_id(&request.get_ref().key);
+        caller
+    }
+}
 
 async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
     let (replica, client) = (&handler.node.replica, &handler.client);
@@ -149,6 +158,7 @@ async fn send_whole_range<T: Message + Default + 'static>(
     to_message: fn(RangeResponse) -> T,
 ) -> Result<Response<T>, Status> {
     let rows = range::count_visited_keys(&view.kv, &request) as usize;
+    replica.accounts().prefixes.count(caller.runtime_number(), &request.key, [(Count::ScannedRows, rows)]);
     let (request_clone, replica_clone) = (request.clone(), replica.clone());
     let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
     let read = move |view: &View| {

@@ -41,6 +41,7 @@ use actd_store::{
 };
 use anyhow::{Context, anyhow};
 use metrics::Counter;
+use serde_json::Value;
 
 use crate::{
     config::{self, Config},
@@ -237,7 +238,7 @@ fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) ->
 
 /// The file is created at the first change. A damaged one is kept under another name.
 fn read_stored_limits(path: &Path) -> Stored {
-    match fs::read(path).and_then(|content| serde_json::from_slice::<Saved>(&content).map_err(io::Error::other)) {
+    match fs::read(path).and_then(|content| decode_limits(&content)) {
         Ok(saved) => return saved.into_stored(unix_time()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) => {
@@ -252,8 +253,23 @@ fn read_stored_limits(path: &Path) -> Stored {
     Stored::default()
 }
 
+/// A damaged value would spread to all members. Files of earlier releases and of a restore have no checksum.
+fn decode_limits(content: &[u8]) -> io::Result<Saved> {
+    let file: Value = serde_json::from_slice(content)?;
+    if file.get("checksum").is_some_and(|checksum| *checksum != limits_checksum(&file)) {
+        return Err(io::Error::other("the checksum is wrong"));
+    }
+    Ok(serde_json::from_value(file)?)
+}
+
+fn limits_checksum(file: &Value) -> Value {
+    crc32c::crc32c(file["budgets"].to_string().as_bytes()).into()
+}
+
 fn save_limits(path: &Path, saved: &Saved) -> Result<(), String> {
-    let content = serde_json::to_vec_pretty(saved).map_err(|e| e.to_string())?;
+    let mut file = serde_json::to_value(saved).map_err(|e| e.to_string())?;
+    file["checksum"] = limits_checksum(&file);
+    let content = format!("{file:#}").into_bytes();
     replace_file(&RealDisk, path, &content).map_err(|e| format!("cannot save the limits in {}: {e}", path.display()))
 }
 

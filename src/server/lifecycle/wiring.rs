@@ -228,10 +228,9 @@ pub(crate) fn transport(
     let learners_max = Some(config.learners_max());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
-            let health = monitor.health();
+            let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
             let report = MemberReport::new(health.is_disk_full, health.reported_problems(), budgets.current().version);
-            let report =
-                MemberReport { learners_max, snapshot_bytes: imported_bytes.load(Ordering::Relaxed), ..report };
+            let report = MemberReport { learners_max, snapshot_bytes, accepts_records: true, ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
             let (backup, backup_settings) = (backup.status.load().state, Some(backup.settings));

@@ -31,6 +31,8 @@ pub struct Caller {
     is_ahead: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
+    /// The calls of an owner take turns by this id: see `Prefixes::queue_id`.
+    pub prefix: u64,
     /// The client's address. `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// The time at which the client stops waiting.
@@ -52,6 +54,7 @@ impl Caller {
         owner: None,
         is_ahead: false,
         connection: 0,
+        prefix: 0,
         address: None,
         deadline: None,
         token: None,
@@ -149,7 +152,7 @@ impl Caller {
         match &self.owner {
             None => Source::MEMBER,
             Some(owner) if self.is_ahead => owner.source(self.connection).ahead_of_clients(),
-            Some(owner) => owner.source(self.connection),
+            Some(owner) => Source { prefix: self.prefix, ..owner.source(self.connection) },
         }
     }
 

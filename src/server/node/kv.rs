@@ -5,13 +5,15 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
 };
-use actd_control::accounts::budgets::Growth;
+use actd_control::accounts::{budgets::Growth, prefixes::Count};
 use actd_store::{
     auth::Access,
     mvcc::{self, range, txn},
 };
+use bytes::Bytes;
+use prost::Message;
 
 use super::{
     Caller, Error, Replica,
@@ -40,7 +42,7 @@ impl Keys {
             limited.await?;
         }
         self.replica.count_use(caller, put);
-        self.replica.propose(caller, request).await
+        self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
     }
 
     pub async fn delete_range(
@@ -56,7 +58,7 @@ impl Keys {
             limited.await?;
         }
         self.replica.count_use(caller, delete);
-        self.replica.propose(caller, request).await
+        self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
     }
 
     /// Checks a transaction, which may be read-only.
@@ -91,8 +93,21 @@ impl Keys {
         if let Some(limited) = self.replica.take_txn_budgets(caller, &request) {
             limited.await?;
         }
-        KeyUse::of_txn(&request, false, &mut |op| self.replica.count_use(caller, op));
-        self.replica.propose(caller, request).await
+        let mut first_key = None;
+        KeyUse::of_txn(&request, false, &mut |op| {
+            self.replica.count_use(caller, op);
+            first_key.get_or_insert(op.key);
+        });
+        let caller = self.replica.caller_for_key(caller, first_key.unwrap_or_default());
+        let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
+        let is_failure_counted = request.success.is_empty();
+        let response = self.replica.propose(&caller, request).await?;
+        if let Some((key, kind)) = if response.succeeded { success_read } else { failure_read } {
+            let uncounted = (!response.succeeded && !is_failure_counted).then_some(kind);
+            let prefixes = &self.replica.accounts.prefixes;
+            prefixes.count_response(caller.runtime_number(), &key, uncounted, response.encoded_len());
+        }
+        Ok(response)
     }
 
     /// Checks and executes a transaction that writes.
@@ -132,6 +147,14 @@ impl Keys {
         self.replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&answer));
         Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
     }
+}
+
+/// Returns the key and the kind of the first range in a branch of a transaction.
+fn first_read(ops: &[RequestOp]) -> Option<(Bytes, Count)> {
+    ops.iter().find_map(|op| match op.request.as_ref()? {
+        request_op::Request::RequestRange(range) => Some((range.key.clone(), KeyUse::range(range).kind)),
+        _ => None,
+    })
 }
 
 #[cfg(test)]

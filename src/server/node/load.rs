@@ -4,6 +4,7 @@
 //! the budget in its details.
 
 use std::{
+    borrow::Cow,
     pin::Pin,
     sync::Arc,
     time::{Duration, Instant},
@@ -70,6 +71,15 @@ impl<'a> KeyUse<'a> {
 }
 
 impl Replica {
+    /// Returns the caller for a request that waits at gates in the queue of `key`'s prefix.
+    pub(crate) fn caller_for_key<'a>(&self, caller: &'a Caller, key: &[u8]) -> Cow<'a, Caller> {
+        let (mut caller, prefix) = (Cow::Borrowed(caller), self.accounts.prefixes.queue_id(key));
+        if prefix != 0 {
+            caller.to_mut().prefix = prefix;
+        }
+        caller
+    }
+
     /// Counts an operation whose response is small.
     pub(crate) fn count_use(&self, caller: &Caller, KeyUse { key, kind, written_bytes }: KeyUse<'_>) {
         self.accounts.prefixes.count(caller.runtime_number(), key, [(kind, 1), (Count::WrittenBytes, written_bytes)]);

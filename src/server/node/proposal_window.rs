@@ -3,7 +3,8 @@
 //! At the gate `proposals`, owners take turns. Behind it, raft, the log and the applier work in arrival order, so each
 //! admitted proposal delays all later ones. The window is therefore small, and grows only as long as proposals do not
 //! become much slower by that. It grows, for example, if they wait for a slow disk or for members that are far away. While
-//! only one owner sends requests, it starts larger, because large batches need less CPU time.
+//! only one owner sends requests, it starts larger, because large batches need less CPU time. The prefixes that take
+//! turns within an owner, such as the resources of Kubernetes, count as owners here.
 
 use std::{
     sync::{
@@ -56,7 +57,7 @@ impl ProposalWindow {
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
     pub(crate) fn note_request(&self, caller: &Caller) {
-        if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
+        if let Some(owner) = caller.limited_owner().map(|owner| owner.id() ^ caller.prefix)
             && self.last_owner.load(Relaxed) != owner
         {
             self.last_owner.store(owner, Relaxed);

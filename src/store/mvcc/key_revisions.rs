@@ -59,16 +59,17 @@ impl Row {
 pub struct History(StoredRows);
 
 // The index stores one history per key, so the size of a history determines the memory per key.
-const _: () = assert!(size_of::<History>() == 32);
+const _: () = assert!(size_of::<History>() == 24);
 
 #[derive(Clone, Debug)]
 enum StoredRows {
     /// A history with a single put. To save memory, some numbers have smaller types than in [`Row`].
     One {
         main: i64,
-        created: i64,
+        /// `main` minus the create revision, as the low bytes of a little-endian number. 32 bits would last only days.
+        age: [u8; AGE_BYTES],
         version: u32,
-        sub: u32,
+        sub: u16,
         bytes: u32,
     },
     Many(Arc<Chunk>),
@@ -90,13 +91,15 @@ impl Chunk {
     }
 }
 
+const AGE_BYTES: usize = 5;
 const NOT_EMPTY: &str = "a chunk is never empty";
 
 impl History {
     pub fn new(row: Row) -> Self {
-        match (row.tombstone, u32::try_from(row.version), u32::try_from(row.revision.sub)) {
-            (false, Ok(version), Ok(sub)) => {
-                Self(StoredRows::One { main: row.revision.main, created: row.created, version, sub, bytes: row.bytes })
+        let age = row.revision.main.wrapping_sub(row.created).to_le_bytes();
+        match (row.tombstone, u32::try_from(row.version), u16::try_from(row.revision.sub), age) {
+            (false, Ok(version), Ok(sub), [age @ .., 0, 0, 0]) => {
+                Self(StoredRows::One { main: row.revision.main, age, version, sub, bytes: row.bytes })
             }
             _ => Self(StoredRows::Many(Chunk::new(vec![row], None))),
         }
@@ -104,8 +107,9 @@ impl History {
 
     pub fn newest(&self) -> Row {
         match &self.0 {
-            StoredRows::One { main, created, version, sub, bytes } => {
-                Row::put(Revision::new(*main, i64::from(*sub)), *created, i64::from(*version), *bytes)
+            StoredRows::One { main, age: [a, b, c, d, e], version, sub, bytes } => {
+                let created = main.wrapping_sub(i64::from_le_bytes([*a, *b, *c, *d, *e, 0, 0, 0]));
+                Row::put(Revision::new(*main, i64::from(*sub)), created, i64::from(*version), *bytes)
             }
             StoredRows::Many(chunk) => *chunk.rows.last().expect(NOT_EMPTY),
         }
@@ -313,6 +317,16 @@ impl Iterator for Rows<'_> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_single_row_keeps_numbers_of_any_size() {
+        for number in [1, 65_535, 65_536, (1 << 32) + 1, (1 << 40) - 1, 1 << 40, i64::MAX - 1] {
+            let put = |main, sub, created, version| Row::put(Revision::new(main, sub), created, version, 9);
+            for row in [put(number + 1, 0, 1, 2), put(1, 0, number, 2), put(5, number, 5, 1), put(5, 0, 5, number)] {
+                assert_eq!(History::new(row).newest(), row);
+            }
+        }
+    }
+
     fn put(main: i64) -> Row {
         Row::put(Revision::new(main, 0), 1, main, 10)
     }
@@ -387,7 +401,7 @@ mod tests {
         assert!(history.has_obsolete_rows(399));
         assert!(history.compact(400, &mut removed));
         assert!(removed.iter().map(|(revision, ..)| revision.main).eq(1..400));
-        assert!(matches!(history.0, StoredRows::One { version: 400, created: 1, .. }));
+        assert!(matches!(history.0, StoredRows::One { version: 400, .. }));
         assert!(!history.has_obsolete_rows(400));
     }
 }

@@ -83,7 +83,7 @@ pub fn children(index: &Index, prefix: &[u8]) -> Children {
     let end = prefix_end(prefix);
     let all = KeyRange::new(prefix, &end);
     let (Some(first), Some(last)) = (index.first_key(all), index.last_key(all)) else { return Children::default() };
-    let same_name = &first[prefix.len()..common_prefix_len(first, last, prefix.len())];
+    let same_name = &first[prefix.len()..common_prefix_len(&first, &last, prefix.len())];
     let last_slash = same_name.iter().rposition(|byte| *byte == b'/');
     let parent = &first[..prefix.len() + last_slash.map_or(0, |slash| slash + 1)];
 
@@ -129,8 +129,8 @@ fn groups(index: &Index, parent: &[u8]) -> Vec<PrefixSize> {
             // All keys of this part have the next letter in common, and possibly more.
             let part = &first[..=group.len()];
             let part_end = prefix_end(part);
-            let last = index.last_key(KeyRange::new(part, &part_end)).unwrap_or(first);
-            let common_len = common_prefix_len(first, last, parent.len());
+            let last = index.last_key(KeyRange::new(part, &part_end)).unwrap_or_else(|| first.to_vec());
+            let common_len = common_prefix_len(first, &last, parent.len());
             match first[parent.len()..common_len].iter().position(|byte| *byte == b'/') {
                 Some(slash) => Part::Prefix(parent.len() + slash + 1),
                 None if last.len() == common_len => Part::Key,
@@ -155,11 +155,11 @@ fn split(index: &Index, parent: &[u8], parts_max: usize, part_of: impl Fn(&[u8])
         if parts.len() == parts_max {
             return None;
         }
-        let (prefix, is_key) = match part_of(key) {
-            Part::Key => (key.to_vec(), true),
+        let (prefix, is_key) = match part_of(&key) {
+            Part::Key => (key, true),
             Part::Prefix(len) => (key[..len].to_vec(), false),
         };
-        let part_end = if is_key { [key, &[0]].concat() } else { prefix_end(&prefix) };
+        let part_end = if is_key { [&prefix[..], &[0]].concat() } else { prefix_end(&prefix) };
         let sum = index.summary(KeyRange::new(&prefix, &part_end));
         parts.push(PrefixSize { prefix, is_key, keys: sum.live_keys as u64, bytes: sum.stored_bytes() });
         next_start = part_end;

@@ -10,6 +10,9 @@
 //! leases    for each key with a lease: lease, key
 //! ```
 //!
+//! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start removes the
+//! obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old.
+//!
 //! All numbers are varints, and the length of a key is written before the key. Any release may change the format: a
 //! server that cannot read the saved data builds the index from the rows.
 
@@ -41,7 +44,12 @@ pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<It
     storage.save_index(&mut |output| write(view, lease_keys, output))
 }
 
-fn write(view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>, output: &mut dyn Write) -> io::Result<()> {
+/// Writes the saved data. The clean-up must not be running, see [`save`].
+pub fn write(
+    view: &View,
+    lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>,
+    output: &mut dyn Write,
+) -> io::Result<()> {
     let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), result: Ok(()) };
     blocks.add_numbers([view.revision, view.compact_revision + 1]);
     blocks.end_section();
@@ -219,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_index_is_used_until_the_next_compaction() {
+    fn saved_index_is_used_until_a_newer_revision_is_compacted() {
         let mut db = TestStore::new();
         db.put("a", "1");
         db.put("b", "1");
@@ -231,12 +239,39 @@ mod tests {
         assert_eq!(key_count_if_first_row_is_missing(&db), 2, "only the newer rows are read");
         db.save_index();
         db.compact(4);
-        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "there was a compaction");
+        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the clean-up has not finished");
         db.save_index();
         db.finish_clean_up();
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index was not saved during the clean-up");
         db.save_index();
         assert_eq!(key_count_if_first_row_is_missing(&db), 2);
+        let revision = db.put("b", "3");
+        for (compact_revision, key_count) in [(revision, 2), (revision + 2, 1)] {
+            db.save_index();
+            db.put("b", "4");
+            db.compact(compact_revision);
+            db.finish_clean_up();
+            assert_eq!(key_count_if_first_row_is_missing(&db), key_count, "compaction at {compact_revision}");
+        }
+    }
+
+    #[test]
+    fn obsolete_rows_are_removed_from_the_saved_index() {
+        for compact_revision in 2..=9 {
+            let mut db = TestStore::new();
+            ["a", "b", "a", "c"].into_iter().for_each(|key| _ = db.put(key, "1"));
+            db.delete("b", "");
+            db.put("c", "2");
+            db.save_index();
+            db.delete("c", "");
+            db.put("b", "2");
+            db.compact(compact_revision);
+            db.finish_clean_up();
+            let before = db.store.view();
+            let after = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap().view();
+            assert_eq!((after.revision, after.sizes), (before.revision, before.sizes), "at {compact_revision}");
+            assert_eq!(index_content(&after.index), index_content(&before.index), "at {compact_revision}");
+        }
     }
 
     #[test]

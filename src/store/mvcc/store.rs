@@ -633,7 +633,7 @@ fn load_saved_index(
 ) -> Result<Option<LoadedState>, Error> {
     // The saved index is always taken, because it may not match the rows that are written from now on.
     let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
-    let Some(SavedIndex { state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
+    let Some(SavedIndex { mut state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
     // A compaction may have deleted the newest rows.
     let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
     let from = Revision::new(state.newest_revision, 0).to_row_key(false);
@@ -641,8 +641,14 @@ fn load_saved_index(
         has_newest_rows |= Revision::from_row_key(key).is_some_and(|(first, _)| first.main == state.newest_revision);
         false
     })?;
-    let matches = saved_compact_revision == compact_revision && has_newest_rows;
-    Ok(matches.then_some(state))
+    // After a compaction of newer revisions, nothing may tell that a key was deleted.
+    if !has_newest_rows || !(saved_compact_revision..=state.newest_revision).contains(&compact_revision) {
+        return Ok(None);
+    }
+    if compact_revision > saved_compact_revision {
+        state.remove_obsolete_rows(compact_revision);
+    }
+    Ok(Some(state))
 }
 
 pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u32 {

@@ -6,7 +6,7 @@
 //! | deletion | | their revisions overlap |
 //! | change of the leader | term | |
 //! | change of members | id and member | they come from different members |
-//! | change of a setting | public text | they come from different members |
+//! | change of a setting | public text, apart from the old value | they come from different members |
 //!
 //! Only problems depend on clocks. So a member that learns of a change hours later does not make it happen twice.
 
@@ -118,9 +118,15 @@ pub fn tell(accounts: Vec<Account>, since_ms: u64, now_ms: u64, shows_names: boo
 fn group_of(record: &Record) -> (Kind, u64, String) {
     match record.kind {
         Kind::Leader => (record.kind, record.range.0, String::new()),
-        Kind::Setting => (record.kind, 0, record.public_text.as_ref().unwrap_or(&record.text).clone()),
+        Kind::Setting => (record.kind, 0, without_old_value(record.public_text.as_ref().unwrap_or(&record.text))),
         _ => (record.kind, record.member, record.id.clone()),
     }
+}
+
+/// A member that has missed a change of a setting knows another old value than the others.
+fn without_old_value(text: &str) -> String {
+    let parts = text.split_once(" (was ").and_then(|(start, rest)| Some([start, rest.split_once(')')?.1]));
+    parts.map_or_else(|| text.to_owned(), |parts| parts.concat())
 }
 
 fn end_of(record: &Record) -> u64 {
@@ -148,7 +154,10 @@ fn merge_group(mut records: Vec<(Record, usize)>) -> Vec<Merged> {
 
 /// Two settings of different prefixes have the same public text. A member may have sent only that one.
 fn has_same_names(a: &Record, b: &Record) -> bool {
-    a.kind != Kind::Setting || a.text == b.text || a.public_text.is_none() || b.public_text.is_none()
+    a.kind != Kind::Setting
+        || without_old_value(&a.text) == without_old_value(&b.text)
+        || a.public_text.is_none()
+        || b.public_text.is_none()
 }
 
 /// Takes the record with the highest rank, and of these the earliest one.

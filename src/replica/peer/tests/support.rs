@@ -23,7 +23,7 @@ use crate::{
     peer::{
         BoundSockets, CLUSTER_ID_HEADER, ListenerGuard, MemberReport, OtherPathHandler, PeerEvents, Transport, Wiring,
     },
-    snapshot::{Database, DatabaseSnapshots},
+    snapshot::{Database, DatabaseSnapshots, Format},
 };
 
 pub(crate) const TEST_CLUSTER_ID: u64 = 0xc1;
@@ -104,7 +104,7 @@ pub(crate) fn chunk(n: usize, size: usize) -> Bytes {
 pub(crate) struct TestDatabases(pub Arc<RecordedEvents>);
 
 impl DatabaseSnapshots for TestDatabases {
-    fn open(&self, mut request: Message) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
+    fn open(&self, mut request: Message, _: Format) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
         let (count, size) = *self.0.database_to_send.lock().unwrap();
         let events = self.0.clone();
         Box::pin(async move {

@@ -1,6 +1,6 @@
 //! Builds an index from keys in ascending order. This is several times as fast as adding each row to an index.
 
-use std::mem::take;
+use std::{mem::take, ops::Range};
 
 use super::{
     History, Index,
@@ -21,34 +21,34 @@ pub struct IndexBuilder {
     leaves: Vec<(Vec<u8>, SubTree)>,
     /// The lower bound of the leaf that is being filled. It becomes part of `leaves` when this leaf is finished.
     bound: Vec<u8>,
-    /// The keys of the leaf that is being filled.
-    keys: Vec<Vec<u8>>,
-    key_bytes: usize,
+    /// The keys of the leaf that is being filled, as ranges of `key_bytes`.
+    keys: Vec<Range<usize>>,
+    key_bytes: Vec<u8>,
     histories: Vec<History>,
 }
 
 impl IndexBuilder {
     /// Adds a key. It must be greater than all keys that were added before.
     pub(crate) fn add_key(&mut self, key: &[u8], history: History) {
-        if let Some(previous) = self.keys.last() {
-            debug_assert!(previous[..] < *key, "keys must be in ascending order");
-            if self.keys.len() == keys_per_leaf() || self.key_bytes + key.len() > leaf_key_bytes_max() {
+        if let Some(previous) = self.keys.last().map(|range| &self.key_bytes[range.clone()]) {
+            debug_assert!(previous < key, "keys must be in ascending order");
+            if self.keys.len() == keys_per_leaf() || self.key_bytes.len() + key.len() > leaf_key_bytes_max() {
                 let bound = shortest_separator(previous, key).to_vec();
                 self.finish_leaf();
                 self.bound = bound;
             }
         }
-        self.keys.push(key.to_vec());
-        self.key_bytes += key.len();
+        self.keys.push(self.key_bytes.len()..self.key_bytes.len() + key.len());
+        self.key_bytes.extend_from_slice(key);
         self.histories.push(history);
     }
 
     fn finish_leaf(&mut self) {
-        let keys = KeyBuffer::new(self.keys.iter().map(Vec::as_slice));
+        let keys = KeyBuffer::new(self.keys.iter().map(|range| (&[][..], &self.key_bytes[range.clone()])));
         let leaf = Leaf { keys, histories: self.histories.drain(..).collect() };
         self.leaves.push((take(&mut self.bound), SubTree::new(Node::Leaf(leaf))));
         self.keys.clear();
-        self.key_bytes = 0;
+        self.key_bytes.clear();
     }
 
     pub fn finish(mut self) -> Index {
@@ -68,7 +68,7 @@ fn add_parents(nodes: Vec<(Vec<u8>, SubTree)>) -> Vec<(Vec<u8>, SubTree)> {
     loop {
         let (mut bounds, children): (Vec<_>, Vec<_>) = nodes.by_ref().take(inner_children_max()).unzip();
         let Some(first_bound) = bounds.first_mut().map(take) else { return parents };
-        let bounds = KeyBuffer::new(bounds[1..].iter().map(Vec::as_slice));
+        let bounds = KeyBuffer::new(bounds[1..].iter().map(|bound| (&[][..], &bound[..])));
         parents.push((first_bound, SubTree::new(Node::Inner(Inner { bounds, children }))));
     }
 }

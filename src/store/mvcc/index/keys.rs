@@ -1,72 +1,111 @@
 //! Stores the keys of an index node in one buffer, so that a node can be copied quickly.
 //!
-//! All keys of a node share a prefix, which may be empty. The "head" of a key is the four bytes after this prefix. A
-//! binary search compares only the heads, which are stored separately. Usually only one key has the same head as the
-//! searched key, and only this key is compared completely.
+//! All keys of a node share a prefix, which may be empty. The buffer has this prefix once, followed by the suffix of each key.
+//! For the keys of Kubernetes, this saves about two thirds of their bytes.
+//!
+//! The "head" of a key is the first four bytes of its suffix. A binary search compares only the heads, which are stored
+//! separately. Usually only one key has the same head as the searched key, and only this key is compared completely.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, ops::Range};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyBuffer {
     bytes: Vec<u8>,
     slots: Vec<KeySlot>,
-    /// Length of the prefix that all keys share. If there is only one key, this is the length of the key.
-    shared_prefix_len: usize,
+    /// Length of the prefix. If there is only one key, this is the length of the key.
+    prefix_len: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct KeySlot {
     head: u32,
-    /// Position in the buffer after the last byte of the key. The key starts where the previous one ends.
+    /// Position in the buffer after the last byte of the suffix. The suffix starts where the previous one ends.
     end: u32,
 }
 
 /// Memory that each key needs in addition to its bytes.
 pub(super) const SLOT_BYTES: usize = size_of::<KeySlot>();
 
+/// A key in two parts, which may be divided anywhere.
+pub(super) type KeyParts<'a> = (&'a [u8], &'a [u8]);
+
 impl KeyBuffer {
     /// Creates a buffer with `keys`, which must be in ascending order.
-    pub(crate) fn new<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut new = Self::default();
-        for key in keys {
-            new.bytes.extend_from_slice(key);
-            new.slots.push(KeySlot { head: 0, end: to_u32(new.bytes.len()) });
+    pub(crate) fn new<'a>(keys: impl Iterator<Item = KeyParts<'a>> + Clone) -> Self {
+        let Some(first) = keys.clone().next() else { return Self::default() };
+        let (count, total_len, last) =
+            keys.clone().fold((0, 0, first), |(count, len, _), key| (count + 1, len + key.0.len() + key.1.len(), key));
+        let bytes_of = |(start, rest): KeyParts<'a>| start.iter().chain(rest);
+        let prefix_len = bytes_of(first).zip(bytes_of(last)).take_while(|(a, b)| a == b).count();
+        let mut bytes = Vec::with_capacity(total_len - (count - 1) * prefix_len);
+        bytes.extend(bytes_of(first).take(prefix_len));
+        let mut slots = Vec::with_capacity(count);
+        for (start, rest) in keys {
+            let (suffix_start, skipped) = (bytes.len(), prefix_len.min(start.len()));
+            bytes.extend_from_slice(&start[skipped..]);
+            bytes.extend_from_slice(&rest[prefix_len - skipped..]);
+            slots.push(KeySlot { head: head(&bytes[suffix_start..]), end: to_u32(bytes.len()) });
         }
-        new.slots.shrink_to_fit();
-        new.bytes.shrink_to_fit();
-        new.update_heads();
-        new
+        Self { bytes, slots, prefix_len }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Total length of all keys.
-    pub(crate) fn byte_len(&self) -> usize {
+    /// Size of the buffer.
+    pub(crate) fn stored_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    pub(crate) fn get(&self, i: usize) -> &[u8] {
-        &self.bytes[self.key_start(i)..self.slots[i].end as usize]
+    /// Total length of all keys.
+    pub(crate) fn byte_len(&self) -> usize {
+        self.bytes.len() + self.len() * self.prefix_len - self.prefix_len
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.len()).map(|i| self.get(i))
+    pub(crate) fn key_len(&self, i: usize) -> usize {
+        self.prefix_len + self.suffix(i).len()
+    }
+
+    pub(crate) fn get(&self, i: usize) -> Vec<u8> {
+        [self.prefix(), self.suffix(i)].concat()
+    }
+
+    pub(crate) fn parts(&self, i: usize) -> KeyParts<'_> {
+        (self.prefix(), self.suffix(i))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = KeyParts<'_>> + Clone {
+        (0..self.len()).map(|i| self.parts(i))
+    }
+
+    /// Calls `visit` with the position and the key, until it returns false. Each key is put together in `buffer`.
+    pub(crate) fn all(
+        &self,
+        mut positions: Range<usize>,
+        buffer: &mut Vec<u8>,
+        mut visit: impl FnMut(usize, &[u8]) -> bool,
+    ) -> bool {
+        self.prefix().clone_into(buffer);
+        positions.all(|i| {
+            buffer.truncate(self.prefix_len);
+            buffer.extend_from_slice(self.suffix(i));
+            visit(i, buffer)
+        })
     }
 
     /// Returns the position of `key`. If the key does not exist, the error is the position where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let prefix = &self.bytes[..self.shared_prefix_len];
-        match key[..key.len().min(self.shared_prefix_len)].cmp(prefix) {
+        let (prefix, suffix) = key.split_at(key.len().min(self.prefix_len));
+        match prefix.cmp(self.prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.len()),
             Ordering::Equal => {}
         }
-        let head = head(&key[self.shared_prefix_len..]);
+        let head = head(suffix);
         let mut low = self.slots.partition_point(|slot| slot.head < head);
         while low < self.len() && self.slots[low].head == head {
-            match self.get(low).cmp(key) {
+            match self.suffix(low).cmp(suffix) {
                 Ordering::Less => low += 1,
                 Ordering::Greater => break,
                 Ordering::Equal => return Ok(low),
@@ -87,64 +126,45 @@ impl KeyBuffer {
 
     /// Inserts `key` at position `i`. The caller must choose `i` so that the keys stay in ascending order.
     pub(crate) fn insert(&mut self, i: usize, key: &[u8]) {
-        debug_assert!(i == 0 || self.get(i - 1) < key, "keys must be in ascending order");
-        debug_assert!(i == self.len() || key < self.get(i), "keys must be in ascending order");
-        let (key_start, old_len) = (self.key_start(i), self.bytes.len());
-        if self.bytes.capacity() - old_len < key.len() {
-            self.bytes.reserve_exact(key.len() * super::spare_elements());
+        debug_assert_eq!(self.search(key), Err(i), "keys must be in ascending order");
+        let Some(suffix) = key.strip_prefix(self.prefix()).filter(|_| self.len() > 0) else {
+            *self = Self::new(self.iter().take(i).chain([(key, &[][..])]).chain(self.iter().skip(i)));
+            return;
+        };
+        let (start, old_len) = (self.suffix_start(i), self.bytes.len());
+        if self.bytes.capacity() - old_len < suffix.len() {
+            self.bytes.reserve_exact(suffix.len() * super::spare_elements());
         }
-        self.bytes.resize(old_len + key.len(), 0);
-        self.bytes.copy_within(key_start..old_len, key_start + key.len());
-        self.bytes[key_start..key_start + key.len()].copy_from_slice(key);
-        super::insert_with_small_growth(&mut self.slots, i, KeySlot { head: 0, end: to_u32(key_start) });
+        self.bytes.resize(old_len + suffix.len(), 0);
+        self.bytes.copy_within(start..old_len, start + suffix.len());
+        self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
+        super::insert_with_small_growth(&mut self.slots, i, KeySlot { head: head(suffix), end: to_u32(start) });
         for slot in &mut self.slots[i..] {
-            slot.end += to_u32(key.len());
-        }
-        // The shared prefix depends only on the first and the last key. If neither of them is new, the other heads stay
-        // the same.
-        if i == 0 || i == self.len() - 1 {
-            self.update_heads();
-        } else {
-            self.slots[i].head = head(&key[self.shared_prefix_len..]);
+            slot.end += to_u32(suffix.len());
         }
     }
 
     pub(crate) fn remove(&mut self, i: usize) {
-        let (key_start, len) = (self.key_start(i), self.get(i).len());
-        self.bytes.drain(key_start..key_start + len);
-        self.slots.remove(i);
-        for slot in &mut self.slots[i..] {
-            slot.end -= to_u32(len);
-        }
-        self.update_heads();
+        *self = Self::new(self.iter().take(i).chain(self.iter().skip(i + 1)));
     }
 
     /// Removes and returns the keys from position `i` on.
     pub(crate) fn split_off(&mut self, i: usize) -> KeyBuffer {
-        let right = Self::new((i..self.len()).map(|i| self.get(i)));
-        self.bytes.truncate(self.key_start(i));
-        self.slots.truncate(i);
-        self.bytes.shrink_to_fit();
-        self.slots.shrink_to_fit();
-        self.update_heads();
+        let right = Self::new(self.iter().skip(i));
+        *self = Self::new(self.iter().take(i));
         right
     }
 
-    fn update_heads(&mut self) {
-        let Some(last) = self.len().checked_sub(1) else {
-            self.shared_prefix_len = 0;
-            return;
-        };
-        self.shared_prefix_len = common_prefix_len(self.get(0), self.get(last));
-        let mut key_start = 0;
-        for slot in &mut self.slots {
-            slot.head = head(&self.bytes[key_start + self.shared_prefix_len..slot.end as usize]);
-            key_start = slot.end as usize;
-        }
+    fn prefix(&self) -> &[u8] {
+        &self.bytes[..self.prefix_len]
     }
 
-    fn key_start(&self, i: usize) -> usize {
-        if i == 0 { 0 } else { self.slots[i - 1].end as usize }
+    fn suffix(&self, i: usize) -> &[u8] {
+        &self.bytes[self.suffix_start(i)..self.slots[i].end as usize]
+    }
+
+    fn suffix_start(&self, i: usize) -> usize {
+        if i == 0 { self.prefix_len } else { self.slots[i - 1].end as usize }
     }
 }
 
@@ -169,6 +189,10 @@ fn to_u32(position: usize) -> u32 {
 mod tests {
     use super::*;
 
+    fn list_of(keys: &KeyBuffer) -> Vec<Vec<u8>> {
+        (0..keys.len()).map(|i| keys.get(i)).collect()
+    }
+
     #[test]
     fn keys_are_stored_in_ascending_order() {
         let mut keys = KeyBuffer::default();
@@ -176,14 +200,24 @@ mod tests {
             let i = keys.search(key.as_bytes()).unwrap_err();
             keys.insert(i, key.as_bytes());
         }
-        assert!(keys.iter().eq(["", "c", "ca", "m", "zz"].map(str::as_bytes)));
+        assert_eq!(list_of(&keys), ["", "c", "ca", "m", "zz"].map(str::as_bytes));
         assert_eq!((keys.count_below(b"ca"), keys.count_at_or_below(b"ca"), keys.count_below(b"d")), (2, 3, 3));
         let mut tail = keys.split_off(2);
-        assert!(tail.iter().eq(["ca", "m", "zz"].map(str::as_bytes)));
+        assert_eq!(list_of(&tail), ["ca", "m", "zz"].map(str::as_bytes));
         tail.remove(1);
-        let keys = KeyBuffer::new(keys.iter().chain(tail.iter()).chain([&b"zzz"[..]]));
-        assert!(keys.iter().eq(["", "c", "ca", "zz", "zzz"].map(str::as_bytes)));
+        let keys = KeyBuffer::new(keys.iter().chain(tail.iter()).chain([(&b"z"[..], &b"zz"[..])]));
+        assert_eq!(list_of(&keys), ["", "c", "ca", "zz", "zzz"].map(str::as_bytes));
         assert_eq!(keys.byte_len(), 8);
+    }
+
+    #[test]
+    fn the_shared_prefix_is_stored_once() {
+        let mut keys = KeyBuffer::default();
+        for (i, key) in ["/pods/a/1", "/pods/a/2", "/pods/b/1"].into_iter().enumerate() {
+            keys.insert(i, key.as_bytes());
+        }
+        assert_eq!(keys.bytes, b"/pods/a/1a/2b/1");
+        assert_eq!((keys.split_off(2).bytes, keys.bytes), (b"/pods/b/1".to_vec(), b"/pods/a/12".to_vec()));
     }
 
     // Searches for all strings of up to three letters. The letters include the zero byte, so many strings have equal
@@ -213,7 +247,7 @@ mod tests {
                         list.insert(i, key.clone());
                     }
                 }
-                assert!(keys.iter().eq(list.iter().map(|key| &key[..])));
+                assert_eq!((&list_of(&keys), keys.byte_len()), (&list, list.concat().len()));
                 for key in candidates.iter().chain(&strings) {
                     assert_eq!(keys.search(key), list.binary_search(key), "{key:?} in {list:?}");
                 }

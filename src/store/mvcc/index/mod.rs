@@ -52,7 +52,11 @@ impl Index {
         // If each key has only one row, the histories store all rows inline. Otherwise this estimate assumes that all
         // rows are in lists.
         let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
-        sum.key_bytes + sum.keys * (keys::SLOT_BYTES + size_of::<History>()) + listed_rows * size_of::<Row>()
+        const SAMPLES: usize = 64;
+        let samples = (0..SAMPLES).map(|n| self.root.sample_key_bytes(sum.keys * n / SAMPLES));
+        let (stored, full) = samples.fold((0, 0), |sum, sample| (sum.0 + sample.0, sum.1 + sample.1));
+        let key_bytes = (sum.key_bytes as f64 * stored as f64 / full.max(1) as f64) as usize;
+        key_bytes + sum.keys * (keys::SLOT_BYTES + size_of::<History>()) + listed_rows * size_of::<Row>()
     }
 
     /// Returns the state of `key` at main revision `revision`, or `None` if the key did not exist at this revision.
@@ -73,24 +77,24 @@ impl Index {
     pub fn summary(&self, range: KeyRange<'_>) -> Summary {
         if range.is_single() {
             let history = self.root.find(range.key);
-            return history.map_or(Summary::default(), |history| Summary::of_key(range.key, history));
+            return history.map_or(Summary::default(), |history| Summary::of_key(range.key.len(), history));
         }
         span(range).map_or(Summary::default(), |span| self.root.summary(span))
     }
 
     /// Returns the first key in `range`, which must not be a single key. The key may be deleted.
-    pub fn first_key<'a>(&'a self, range: KeyRange<'a>) -> Option<&'a [u8]> {
+    pub fn first_key(&self, range: KeyRange<'_>) -> Option<Vec<u8>> {
         self.root.first_key(span(range)?)
     }
 
     /// Returns the last key in `range`, which must not be a single key. The key may be deleted.
-    pub fn last_key<'a>(&'a self, range: KeyRange<'a>) -> Option<&'a [u8]> {
+    pub fn last_key(&self, range: KeyRange<'_>) -> Option<Vec<u8>> {
         self.root.last_key(span(range)?)
     }
 
     /// Imagines that the rows of all keys are stored one after another, in the order of the keys. Returns the key whose
     /// rows contain the byte at `position`.
-    pub(crate) fn key_at_byte(&self, position: u64) -> Option<&[u8]> {
+    pub(crate) fn key_at_byte(&self, position: u64) -> Option<Vec<u8>> {
         self.root.key_at_byte(position)
     }
 
@@ -104,8 +108,8 @@ impl Index {
     pub(crate) fn revisions_at_bytes(&self, positions: impl Iterator<Item = u64>) -> Vec<i64> {
         let (mut positions, mut found) = (positions.peekable(), Vec::new());
         while let Some(key) = positions.peek().and_then(|position| self.key_at_byte(*position)) {
-            let (mut end, found_before) = (self.first_byte_from(key), found.len());
-            for row in self.root.find(key).into_iter().flat_map(|history| history.rows_up_to(i64::MAX)) {
+            let (mut end, found_before) = (self.first_byte_from(&key), found.len());
+            for row in self.root.find(&key).into_iter().flat_map(|history| history.rows_up_to(i64::MAX)) {
                 end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
                 while positions.next_if(|position| *position < end).is_some() {
                     found.push(row.revision.main);
@@ -127,13 +131,13 @@ impl Index {
                 visit(range.key, meta);
             }
         } else if let Some(span) = span(range) {
-            self.root.visit(span, revision, &mut |key, row| visit(key, meta(row)));
+            self.root.visit(span, revision, &mut Vec::new(), &mut |key, row| visit(key, meta(row)));
         }
     }
 
     /// Calls `visit` for each key and its history, in ascending order of the keys.
     pub fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
-        self.root.for_each(visit);
+        self.root.for_each(&mut Vec::new(), visit);
     }
 
     /// Returns all changes in `range` with a main revision from `first_revision` to `last_revision`, in ascending
@@ -233,7 +237,7 @@ impl Index {
     /// newest row up to `revision` in this lifetime, unless this row is the tombstone.
     pub fn revisions_in_hash(&self, revision: i64) -> Vec<Revision> {
         let mut revisions = Vec::new();
-        self.root.for_each(&mut |_, history| revisions.extend(history.revision_in_hash(revision)));
+        self.for_each(&mut |_, history| revisions.extend(history.revision_in_hash(revision)));
         revisions.sort_unstable();
         revisions
     }

@@ -20,7 +20,7 @@ use crate::mvcc::{
 };
 
 /// Maximum number of keys in a leaf. The number is small, because a put copies the whole leaf if a view shares it. A
-/// leaf has about 3 KiB on average.
+/// leaf has about 1.5 KiB on average.
 pub(super) fn leaf_keys_max() -> usize {
     actd_kit::limit!(32, in_tests: 8)
 }
@@ -54,13 +54,13 @@ pub struct Summary {
 }
 
 impl Summary {
-    pub(super) fn of_key(key: &[u8], history: &History) -> Self {
+    pub(super) fn of_key(key_bytes: usize, history: &History) -> Self {
         Self {
             keys: 1,
             live_keys: usize::from(history.is_alive()),
             rows: history.row_count(),
             row_bytes: history.row_bytes(),
-            key_bytes: key.len(),
+            key_bytes,
             newest_revision: history.newest().revision.main,
         }
     }
@@ -164,6 +164,19 @@ impl SubTree {
         Self { node: Arc::new(node), sum }
     }
 
+    /// Returns the size of the keys in the leaf that has the key at `position`, as it is stored and in full.
+    pub(crate) fn sample_key_bytes(&self, mut position: usize) -> (usize, usize) {
+        match &*self.node {
+            Node::Leaf(leaf) => (leaf.keys.stored_bytes(), leaf.keys.byte_len()),
+            Node::Inner(inner) => {
+                let has_position =
+                    |child: &&SubTree| position.checked_sub(child.sum.keys).map(|rest| position = rest).is_none();
+                let child = inner.children.iter().find(has_position);
+                child.map_or((0, 0), |child| child.sample_key_bytes(position))
+            }
+        }
+    }
+
     pub(crate) fn find(&self, key: &[u8]) -> Option<&History> {
         let mut node = &*self.node;
         loop {
@@ -193,40 +206,37 @@ impl SubTree {
         let mut sum = Summary::default();
         match &*self.node {
             Node::Leaf(leaf) => {
-                leaf.positions(span).for_each(|i| sum.add(&Summary::of_key(leaf.keys.get(i), &leaf.histories[i])));
+                leaf.positions(span).for_each(|i| sum.add(&leaf.summary_at(i)));
             }
             Node::Inner(inner) => inner.children_in(span).for_each(|(child, span)| sum.add(&child.summary(span))),
         }
         sum
     }
 
-    pub(crate) fn first_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+    pub(crate) fn first_key(&self, span: KeySpan<'_>) -> Option<Vec<u8>> {
         match &*self.node {
             Node::Leaf(leaf) => leaf.positions(span).next().map(|i| leaf.keys.get(i)),
             Node::Inner(inner) => inner.children_in(span).find_map(|(child, span)| child.first_key(span)),
         }
     }
 
-    pub(crate) fn last_key<'a>(&'a self, span: KeySpan<'a>) -> Option<&'a [u8]> {
+    pub(crate) fn last_key(&self, span: KeySpan<'_>) -> Option<Vec<u8>> {
         match &*self.node {
             Node::Leaf(leaf) => leaf.positions(span).next_back().map(|i| leaf.keys.get(i)),
             Node::Inner(inner) => inner.children_in(span).rev().find_map(|(child, span)| child.last_key(span)),
         }
     }
 
-    pub(crate) fn key_at_byte(&self, mut position: u64) -> Option<&[u8]> {
+    pub(crate) fn key_at_byte(&self, mut position: u64) -> Option<Vec<u8>> {
         let mut contains_position = |sum: Summary| {
             let is_inside = position < sum.stored_bytes();
             position -= if is_inside { 0 } else { sum.stored_bytes() };
             is_inside
         };
         match &*self.node {
-            Node::Leaf(leaf) => leaf
-                .keys
-                .iter()
-                .zip(&leaf.histories)
-                .find(|(key, history)| contains_position(Summary::of_key(key, history)))
-                .map(|(key, _)| key),
+            Node::Leaf(leaf) => {
+                (0..leaf.keys.len()).find(|i| contains_position(leaf.summary_at(*i))).map(|i| leaf.keys.get(i))
+            }
             Node::Inner(inner) => {
                 let child = inner.children.iter().find(|child| contains_position(child.sum));
                 child.and_then(|child| child.key_at_byte(position))
@@ -235,17 +245,27 @@ impl SubTree {
     }
 
     /// Calls `visit` for each key in `span` that existed at `revision`, until `visit` returns false. Returns false if
-    /// `visit` has stopped the search.
-    pub(crate) fn visit(&self, span: KeySpan<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], Row) -> bool) -> bool {
+    /// `visit` has stopped the search. `buffer` holds the current key.
+    pub(crate) fn visit(
+        &self,
+        span: KeySpan<'_>,
+        revision: i64,
+        buffer: &mut Vec<u8>,
+        visit: &mut dyn FnMut(&[u8], Row) -> bool,
+    ) -> bool {
         if self.sum.live_keys == 0 && self.sum.newest_revision <= revision {
             return true;
         }
         match &*self.node {
-            Node::Leaf(leaf) => leaf.positions(span).all(|i| match leaf.histories[i].row_at(revision) {
-                Some(row) if !row.tombstone => visit(leaf.keys.get(i), row),
-                _ => true,
-            }),
-            Node::Inner(inner) => inner.children_in(span).all(|(child, span)| child.visit(span, revision, visit)),
+            Node::Leaf(leaf) => {
+                leaf.keys.all(leaf.positions(span), buffer, |i, key| match leaf.histories[i].row_at(revision) {
+                    Some(row) if !row.tombstone => visit(key, row),
+                    _ => true,
+                })
+            }
+            Node::Inner(inner) => {
+                inner.children_in(span).all(|(child, span)| child.visit(span, revision, buffer, visit))
+            }
         }
     }
 
@@ -267,7 +287,7 @@ impl SubTree {
                     let mut key = None;
                     let rows = leaf.histories[i].rows_up_to(last_revision);
                     for row in rows.take_while(|row| row.revision.main >= first_revision) {
-                        let key = key.get_or_insert_with(|| Bytes::copy_from_slice(leaf.keys.get(i)));
+                        let key = key.get_or_insert_with(|| Bytes::from(leaf.keys.get(i)));
                         found.push((row.revision, row.tombstone, key.clone()));
                     }
                 }
@@ -280,10 +300,15 @@ impl SubTree {
         }
     }
 
-    pub(crate) fn for_each(&self, visit: &mut dyn FnMut(&[u8], &History)) {
+    pub(crate) fn for_each(&self, buffer: &mut Vec<u8>, visit: &mut dyn FnMut(&[u8], &History)) {
         match &*self.node {
-            Node::Leaf(leaf) => leaf.keys.iter().zip(&leaf.histories).for_each(|(key, history)| visit(key, history)),
-            Node::Inner(inner) => inner.children.iter().for_each(|child| child.for_each(visit)),
+            Node::Leaf(leaf) => {
+                leaf.keys.all(0..leaf.keys.len(), buffer, |i, key| {
+                    visit(key, &leaf.histories[i]);
+                    true
+                });
+            }
+            Node::Inner(inner) => inner.children.iter().for_each(|child| child.for_each(buffer, visit)),
         }
     }
 
@@ -317,7 +342,7 @@ impl SubTree {
 
     /// Adds a new root above the old one, which was split into two nodes.
     pub(crate) fn add_level(&mut self, split: Split) {
-        let bounds = KeyBuffer::new([&split.bound[..]]);
+        let bounds = KeyBuffer::new([(&split.bound[..], &[][..])].into_iter());
         let children = vec![std::mem::take(self), split.right];
         *self = Self::new(Node::Inner(Inner { bounds, children }));
     }
@@ -370,11 +395,11 @@ impl SubTree {
             Node::Leaf(leaf) => {
                 for i in leaf.positions(span) {
                     if *visits_left == 0 {
-                        return ObsoleteKeySearch::LimitReached(leaf.keys.get(i).to_vec());
+                        return ObsoleteKeySearch::LimitReached(leaf.keys.get(i));
                     }
                     *visits_left -= 1;
                     if leaf.histories[i].has_obsolete_rows(compact_revision) {
-                        return ObsoleteKeySearch::Found(leaf.keys.get(i).to_vec());
+                        return ObsoleteKeySearch::Found(leaf.keys.get(i));
                     }
                 }
                 ObsoleteKeySearch::NotFound
@@ -400,7 +425,7 @@ impl SubTree {
             Node::Inner(inner) => {
                 let i = inner.bounds.count_at_or_below(key);
                 let next = inner.children[i].compact_leaf(key, slice);
-                let next = next.or_else(|| (i < inner.bounds.len()).then(|| inner.bounds.get(i).to_vec()));
+                let next = next.or_else(|| (i < inner.bounds.len()).then(|| inner.bounds.get(i)));
                 inner.merge_after_removal(i);
                 next
             }
@@ -414,11 +439,7 @@ impl Node {
     pub(crate) fn summary(&self) -> Summary {
         let mut sum = Summary::default();
         match self {
-            Node::Leaf(leaf) => {
-                for (key, history) in leaf.keys.iter().zip(&leaf.histories) {
-                    sum.add(&Summary::of_key(key, history));
-                }
-            }
+            Node::Leaf(leaf) => (0..leaf.keys.len()).for_each(|i| sum.add(&leaf.summary_at(i))),
             Node::Inner(inner) => inner.children.iter().for_each(|child| sum.add(&child.sum)),
         }
         sum
@@ -426,6 +447,10 @@ impl Node {
 }
 
 impl Leaf {
+    fn summary_at(&self, i: usize) -> Summary {
+        Summary::of_key(self.keys.key_len(i), &self.histories[i])
+    }
+
     /// Positions of the keys in `span`.
     fn positions(&self, span: KeySpan<'_>) -> std::ops::Range<usize> {
         let start = span.start.map_or(0, |key| self.keys.count_below(key));
@@ -458,17 +483,17 @@ impl Leaf {
         if len <= leaf_keys_max() && (self.keys.byte_len() <= leaf_key_bytes_max() || len == 1) {
             return None;
         }
-        let weight = |key: &[u8]| size_of::<History>() + 2 * size_of::<u32>() + key.len();
-        let total: usize = self.keys.iter().map(weight).sum();
+        let weight = |i| size_of::<History>() + 2 * size_of::<u32>() + self.keys.key_len(i);
+        let total: usize = (0..len).map(weight).sum();
         let left_weight_min = if new_key_position == len - 1 { total / 8 * 7 } else { total / 2 };
         let mut left_len = 0;
         let mut left_weight = 0;
         while left_weight < left_weight_min {
-            left_weight += weight(self.keys.get(left_len));
+            left_weight += weight(left_len);
             left_len += 1;
         }
         let left_len = left_len.clamp(1, len - 1);
-        let bound = shortest_separator(self.keys.get(left_len - 1), self.keys.get(left_len)).to_vec();
+        let bound = shortest_separator(&self.keys.get(left_len - 1), &self.keys.get(left_len)).to_vec();
         let histories = self.histories.split_off(left_len);
         self.histories.shrink_to_fit();
         let right = Leaf { keys: self.keys.split_off(left_len), histories };
@@ -484,7 +509,7 @@ impl Leaf {
             if i > first {
                 // The first key was already counted by `SubTree::find_obsolete_key`.
                 if slice.visits_left == 0 {
-                    next = Some(self.keys.get(i).to_vec());
+                    next = Some(self.keys.get(i));
                     break;
                 }
                 slice.visits_left -= 1;
@@ -508,7 +533,7 @@ impl Leaf {
         }
         let rest: Vec<usize> = (0..self.keys.len()).filter(|i| positions.binary_search(i).is_err()).collect();
         self.histories = rest.iter().map(|&i| self.histories[i].clone()).collect();
-        self.keys = KeyBuffer::new(rest.iter().map(|&i| self.keys.get(i)));
+        self.keys = KeyBuffer::new(rest.iter().map(|&i| self.keys.parts(i)));
     }
 }
 
@@ -545,7 +570,7 @@ impl Inner {
         let children = self.children.split_off(left_len);
         self.children.shrink_to_fit();
         let bounds = self.bounds.split_off(left_len);
-        let bound = self.bounds.get(left_len - 1).to_vec();
+        let bound = self.bounds.get(left_len - 1);
         self.bounds.remove(left_len - 1);
         Some(Split { bound, right: SubTree::new(Node::Inner(Inner { bounds, children })) })
     }
@@ -582,7 +607,7 @@ impl Inner {
     /// Merges child `i` with the next child.
     fn merge_with_next(&mut self, i: usize) {
         let right = self.children.remove(i + 1);
-        let bound = self.bounds.get(i).to_vec();
+        let bound = self.bounds.get(i);
         self.bounds.remove(i);
         let left = &mut self.children[i];
         match (Arc::make_mut(&mut left.node), &*right.node) {
@@ -591,7 +616,8 @@ impl Inner {
                 left.histories.extend_from_slice(&right.histories);
             }
             (Node::Inner(left), Node::Inner(right)) => {
-                left.bounds = KeyBuffer::new(left.bounds.iter().chain([&bound[..]]).chain(right.bounds.iter()));
+                left.bounds =
+                    KeyBuffer::new(left.bounds.iter().chain([(&bound[..], &[][..])]).chain(right.bounds.iter()));
                 left.children.extend_from_slice(&right.children);
             }
             _ => unreachable!("all leaves have the same depth"),

@@ -54,10 +54,10 @@ impl Index {
                 Node::Leaf(leaf) => {
                     assert_eq!(leaf.keys.len(), leaf.histories.len());
                     assert!(leaf.keys.len() <= leaf_keys_max() && (root || leaf.keys.len() > 0));
-                    let keys: Vec<&[u8]> = leaf.keys.iter().collect();
+                    let keys: Vec<Key> = (0..leaf.keys.len()).map(|i| leaf.keys.get(i)).collect();
                     assert!(keys.is_sorted_by(|a, b| a < b));
-                    assert!(keys.iter().all(|key| low.is_none_or(|low| low <= *key)));
-                    assert!(keys.iter().all(|key| high.is_none_or(|high| *key < high)));
+                    assert!(keys.iter().all(|key| low.is_none_or(|low| low <= &key[..])));
+                    assert!(keys.iter().all(|key| high.is_none_or(|high| &key[..] < high)));
                     for history in &leaf.histories {
                         let rows: Vec<Row> = history.rows_up_to(i64::MAX).collect();
                         assert!(rows.is_sorted_by(|a, b| a.revision > b.revision));
@@ -72,9 +72,10 @@ impl Index {
                         inner.children.len() <= inner_children_max()
                             && inner.children.len() >= if root { 2 } else { 1 }
                     );
+                    let bounds: Vec<Key> = (0..inner.bounds.len()).map(|i| inner.bounds.get(i)).collect();
                     let mut depths = (0..inner.children.len()).map(|i| {
-                        let low = if i == 0 { low } else { Some(inner.bounds.get(i - 1)) };
-                        let high = if i == inner.bounds.len() { high } else { Some(inner.bounds.get(i)) };
+                        let low = if i == 0 { low } else { Some(&bounds[i - 1][..]) };
+                        let high = bounds.get(i).map(Vec::as_slice).or(high);
                         walk(&inner.children[i], low, high, false)
                     });
                     let depth = depths.next().unwrap();
@@ -397,13 +398,16 @@ fn keys_are_found_by_position() {
     let mut position = 0;
     for i in 0..500 {
         let key = format!("{i:03}");
-        assert_eq!(index.key_at_byte(position), Some(key.as_bytes()), "the first byte of {key}");
+        assert_eq!(index.key_at_byte(position), Some(key.as_bytes().to_vec()), "the first byte of {key}");
         position += index.summary(KeyRange::new(key.as_bytes(), b"")).stored_bytes();
-        assert_eq!(index.key_at_byte(position - 1), Some(key.as_bytes()), "the last byte of {key}");
+        assert_eq!(index.key_at_byte(position - 1), Some(key.as_bytes().to_vec()), "the last byte of {key}");
         let end = format!("{:03}", i + 1);
         let from = KeyRange::new(key.as_bytes(), &[0]);
         let before = KeyRange::new(b"0", end.as_bytes());
-        assert_eq!((index.first_key(from), index.last_key(before)), (Some(key.as_bytes()), Some(key.as_bytes())));
+        assert_eq!(
+            (index.first_key(from), index.last_key(before)),
+            (Some(key.as_bytes().to_vec()), Some(key.as_bytes().to_vec()))
+        );
     }
     assert_eq!(index.key_at_byte(position), None);
     assert_eq!(index.first_key(KeyRange::new(b"5", &[0])), None);

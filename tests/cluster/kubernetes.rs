@@ -1,0 +1,48 @@
+//! What the API server of Kubernetes needs from its store.
+
+use actd_client::pb::etcdserverpb::WatchCreateRequest;
+use common::{
+    calls::{WatchStream, get},
+    eventually_async,
+};
+
+use crate::cluster::{members::Cluster, run};
+
+#[test]
+fn a_get_of_a_prefix_brings_its_watchers_up_to_date_on_all_members() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &[]).await;
+        cluster.wait_for_leader().await;
+        let watch = async |cluster: &Cluster, member: usize, progress_notify| {
+            let (key, range_end) = ("/registry/pods/".into(), "/registry/pods0".into());
+            let create = WatchCreateRequest { key, range_end, progress_notify, watch_id: 7, ..Default::default() };
+            WatchStream::with_watcher(&cluster.members[member].client(), create).await
+        };
+        let mut plain = watch(&cluster, 0, false).await;
+        let mut watches = [watch(&cluster, 0, true).await, watch(&cluster, 1, true).await];
+        // The second time, the reader's member must learn the prefixes on new connections.
+        for reader in [0, 2] {
+            if reader == 2 {
+                cluster.members[reader].kill();
+                cluster.restart(reader);
+                cluster.wait_for_agreement().await;
+            }
+            let mut client = cluster.members[reader].client();
+            let revision = client.set("/registry/leases/node", "").await;
+            for watch in &mut watches {
+                // A hint can be lost, for example before the prefix is announced.
+                let notification = eventually_async(async || {
+                    client.range(get("/registry/pods")).await.expect("the get succeeds");
+                    tokio::time::timeout(std::time::Duration::from_millis(100), watch.next()).await.ok()
+                });
+                let notification = notification.await;
+                assert_eq!((notification.watch_id, notification.events.len()), (7, 0));
+                assert_eq!(notification.header.expect("a header").revision, revision);
+            }
+        }
+        cluster.members[0].client().set("/registry/pods/a", "").await;
+        for watch in watches.iter_mut().chain([&mut plain]) {
+            assert_eq!(watch.next().await.events.len(), 1, "there was no further notification");
+        }
+    });
+}
