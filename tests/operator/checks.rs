@@ -207,7 +207,7 @@ impl World {
     fn restore_from(&self, series: &Series, goal: Goal) -> Result<Option<WriteId>, Error> {
         let (plan, mut head) = (catalog::plan(std::slice::from_ref(series), goal)?, None);
         replay(&target(), &plan, drop, &mut |_, row| {
-            let write = parse_write(&KeyValue::decode(row.clone()).unwrap().value);
+            let write = self.history.id_after(head, parse_write(&KeyValue::decode(row.clone()).unwrap().value));
             // A member that had not finished its start may be the only one that has applied it.
             let Some(known) = self.history.writes.get(&write) else { return Ok(()) };
             assert_eq!(

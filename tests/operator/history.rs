@@ -7,11 +7,14 @@ use actd_client::pb::etcdserverpb::RangeRequest;
 use actd_server::node::Node;
 use actd_store::mvcc::range::range;
 
-use crate::system_calls::now;
+use crate::{system_calls::now, world::identity};
 
 pub const KEY: &str = "head";
 
 pub type WriteId = u64;
+
+/// Marks the second occurrence of a write, see [`History::id_after`].
+const IN_OTHER_CLUSTER: WriteId = 1 << 32;
 
 /// A site, and the random part of an identity.
 pub type ClusterKey = (usize, u64);
@@ -20,6 +23,8 @@ pub type ClusterKey = (usize, u64);
 pub struct Write {
     pub parent: Option<WriteId>,
     pub revision: i64,
+    /// The identity of the cluster that has applied it first.
+    identity: u64,
     /// When the first member has applied it.
     pub applied_at: Duration,
     pub acknowledged_at: Option<Duration>,
@@ -35,6 +40,8 @@ pub struct History {
     clusters: Vec<ClusterKey>,
     /// The number of further clusters that the operator has asked for at the first site.
     pub allowed_clusters: usize,
+    /// The identities that `actdctl recover` has replaced on one member.
+    pub recovered: Vec<u64>,
 }
 
 pub fn parse_write(value: &[u8]) -> WriteId {
@@ -49,12 +56,30 @@ impl History {
             let request = RangeRequest { key: KEY.into(), revision, ..RangeRequest::default() };
             let found = node.replica.read(view.clone(), |view| range(&view.kv, &**node.replica.storage(), &request));
             let id = parse_write(&found.unwrap().1.kvs[0].decode_record().unwrap().value);
-            let seen = Write { parent: head, revision, applied_at: now(), acknowledged_at: None };
+            let seen =
+                Write { parent: head, revision, identity: identity(node), applied_at: now(), acknowledged_at: None };
+            let is_new_cluster =
+                |known: &Write| self.recovered.contains(&known.identity) && known.identity != seen.identity;
+            if self
+                .writes
+                .get(&id)
+                .is_some_and(|known| is_new_cluster(known) && known.parent != head && !self.contains(head, id))
+            {
+                self.writes.entry(id + IN_OTHER_CLUSTER).or_insert(seen);
+            }
+            let id = self.id_after(head, id);
             let known = self.writes.entry(id).or_insert(seen);
             assert!(known.parent == head, "members have different data: write {id} is {known:?}, and also {seen:?}");
             head = Some(id);
         }
         head
+    }
+
+    /// Returns the id that a write has as the successor of `head`. It can be in two branches: a leader that was cut off has it
+    /// in its log, and the others have repeated it. `actdctl recover` on that leader then commits the whole log.
+    pub fn id_after(&self, head: Option<WriteId>, write: WriteId) -> WriteId {
+        let second = write + IN_OTHER_CLUSTER;
+        if self.writes.get(&second).is_some_and(|known| known.parent == head) { second } else { write }
     }
 
     /// Iterates over `head` and its ancestors, from new to old.

@@ -499,6 +499,7 @@ impl World {
         std::fs::write(path, serde_json::to_vec(&request).unwrap()).unwrap();
         self.history.allowed_clusters += 1;
         let earlier = identity(&node);
+        self.history.recovered.push(earlier);
         drop(node);
         let is_recovered = |world: &Self| world.machines[survivor].node().is_some_and(|node| identity(node) != earlier);
         assert!(self.run_until(secs(20), is_recovered), "the survivor does not recover the cluster");
