@@ -1,7 +1,7 @@
 //! Remembers who has made each change of keys through this member. `node::blame` answers questions about it.
 //!
-//! The log of the cluster does not contain this, so that it stays the same as etcd's. The member that has received a write
-//! notes its revision, its time and its client in the file `member/authors`. When this file is full, it replaces
+//! Authors are not in the raft log, because its format must stay that of etcd. The member that receives a write
+//! records its revision, its time and its client in the file `member/authors`. When this file is full, it replaces
 //! `member/authors.old`. Nothing depends on these files: they are not synced, and after a crash up to a second is missing.
 
 use std::{

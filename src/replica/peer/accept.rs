@@ -87,7 +87,7 @@ impl body::Body for Body {
 pub struct CloseConnection(#[from] wire::InvalidVersion);
 
 pub(crate) fn is_raft_path(path: &str) -> bool {
-    matches!(path, "/raft" | "/raft/snapshot" | resume::POSITION_PATH | probe::PATH)
+    matches!(path, "/raft" | "/raft/snapshot" | resume::RECORDS_PATH | resume::POSITION_PATH | probe::PATH)
         || path.starts_with("/raft/stream/")
 }
 
@@ -371,7 +371,7 @@ impl Transport {
             Some((id, position)) => {
                 let reception = resumed.unwrap_or_else(|| {
                     let reception =
-                        Reception::start((sender, id), chunks_tx, receive().boxed(), metrics, resume::TIMEOUT);
+                        Reception::start((sender, id), chunks_tx, receive().boxed(), metrics, resume::IDLE_TIMEOUT);
                     *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = Some(reception.clone());
                     reception
                 });

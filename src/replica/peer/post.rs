@@ -247,9 +247,10 @@ impl PostTarget {
         let transfer_id = (format == Format::Records).then(identity::random);
         let shared_chunks = Arc::new(Mutex::new(SentChunks::new(database.chunks, transfer_id.is_some())));
         let chunks = || shared_chunks.lock().unwrap_or_else(PoisonError::into_inner);
-        let (head, mut position, mut deadline) = (head.freeze(), 0, Instant::now() + resume::TIMEOUT);
+        let path = if transfer_id.is_some() { resume::RECORDS_PATH } else { "/raft/snapshot" };
+        let (head, mut position, mut progress_time) = (head.freeze(), 0, Instant::now());
         loop {
-            let (url, sent_before) = (self.urls.current().ok_or("no URL")?, chunks().end);
+            let url = self.urls.current().ok_or("no URL")?;
             let body = SnapshotBody {
                 length: database.length.map(|length| length + head.len() as u64),
                 head: Some(head.clone()),
@@ -258,7 +259,7 @@ impl PostTarget {
                 metrics: self.metrics.clone(),
             };
             let transfer = transfer_id.map(|id| (id, position));
-            let reason = match self.post_transfer(&url, "/raft/snapshot", transfer, body).await {
+            let reason = match self.post_transfer(&url, path, transfer, body).await {
                 Ok(response) => {
                     self.check_response(response).await.inspect_err(|_| self.urls.mark_failed(&url))?;
                     return Ok(chunks().end);
@@ -271,22 +272,24 @@ impl PostTarget {
                 (chunks.can_resume, chunks.end)
             };
             let Some(id) = transfer_id.filter(|_| can_resume && sent > 0) else { return Err(reason) };
-            if sent > sent_before {
-                deadline = Instant::now() + resume::TIMEOUT;
-            }
-            let Some(received) = self.ask_position(id, deadline).await.map_err(|e| format!("{reason}; {e}"))? else {
+            let Some(received) = self.ask_position(id).await.map_err(|e| format!("{reason}; {e}"))? else {
                 return Ok(sent);
             };
             if !chunks().has(received) {
                 return Err(format!("{reason}; too many bytes were lost to continue"));
             }
-            position = received;
+            if received > position {
+                (position, progress_time) = (received, Instant::now());
+            } else if progress_time.elapsed() > resume::IDLE_TIMEOUT {
+                return Err(format!("{reason}; no more bytes arrive"));
+            }
             tracing::info!(peer = hex(self.id), position, reason, "continuing a database snapshot on a new connection");
         }
     }
 
     /// Returns how many bytes of an interrupted transfer have arrived, or `None` if it has succeeded.
-    async fn ask_position(&self, id: u64, deadline: Instant) -> Result<Option<u64>, String> {
+    async fn ask_position(&self, id: u64) -> Result<Option<u64>, String> {
+        let deadline = Instant::now() + resume::RECONNECT_TIMEOUT;
         while Instant::now() < deadline {
             sleep(resume::RETRY_INTERVAL).await;
             let url = self.urls.current().ok_or("no URL")?;
@@ -304,7 +307,7 @@ impl PostTarget {
                 Ok(Err(_)) | Err(_) => self.urls.mark_failed(&url),
             }
         }
-        Err(format!("cannot continue within {:?}", resume::TIMEOUT))
+        Err(format!("cannot continue within {:?}", resume::RECONNECT_TIMEOUT))
     }
 
     /// Posts on a new connection. `transfer` is the id and the position for [`resume::HEADER`].

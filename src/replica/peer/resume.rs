@@ -3,11 +3,11 @@
 //! Both members keep their place: the sender its snapshot of the store, and the receiver its incomplete store. The sender also
 //! keeps the newest bytes that it has sent, because those in the buffers of the old connection are lost.
 //!
-//! 1. Each `POST /raft/snapshot` has the id of its transfer, and the position of its first byte, in [`HEADER`].
+//! 1. Each request to [`RECORDS_PATH`] has the id of its transfer, and the position of its first byte, in [`HEADER`].
 //! 2. After an error of the connection, the sender asks at [`POSITION_PATH`] how many bytes have arrived.
 //! 3. It posts the raft message again, followed by the rest. The receiver skips the bytes that it has received meanwhile.
 //!
-//! The transfer fails, and raft starts a new one, if one of the two processes has ended, or after [`TIMEOUT`] without progress. A
+//! The transfer fails, and raft starts a new one, if one of the two processes has ended, or after [`IDLE_TIMEOUT`] without progress. A
 //! member receives one snapshot at a time, so a new transfer ends an interrupted one at once. A mistake here cannot lead to wrong
 //! data: the checksums of `snapshot::records` cover the position of each frame.
 
@@ -35,9 +35,14 @@ use super::{metrics::PeerMetrics, wire};
 
 /// Its value is `id/position`.
 pub(super) const HEADER: &str = "x-actd-transfer";
+/// IMPORTANT: records must never go to `/raft/snapshot`. The member may run etcd since its last report, and etcd would replace its
+/// database with them.
+pub(super) const RECORDS_PATH: &str = "/raft/snapshot/records";
 pub(super) const POSITION_PATH: &str = "/raft/snapshot/position";
-/// Both members wait this long for a new connection.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// The sender tries this long to open a new connection.
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// If packets just disappear, the sender notices this only when a write times out. The receiver must wait longer than that.
+pub(super) const IDLE_TIMEOUT: Duration = wire::POST_WRITE_TIMEOUT.saturating_mul(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// More than the buffers of a connection hold. Those of Linux grow to 10 MiB in total.
 const KEPT_BYTES_MIN: u64 = 32 << 20;
@@ -237,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn each_byte_arrives_once() {
         for breaks in [true, false] {
-            let reception = reception(TIMEOUT);
+            let reception = reception(IDLE_TIMEOUT);
             interrupt(&reception, "abcd", breaks).await;
             assert_eq!(reception.clone().receive(rest(1, &["bc", "def", "g"])).await.unwrap_err(), "abcdefg");
         }
@@ -245,7 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_gap_a_timeout_and_another_transfer_end_it() {
-        let [gap, late, replaced] = [TIMEOUT, Duration::from_millis(200), TIMEOUT].map(reception);
+        let [gap, late, replaced] = [IDLE_TIMEOUT, Duration::from_millis(200), IDLE_TIMEOUT].map(reception);
         for reception in [&gap, &replaced] {
             interrupt(reception, "ab", true).await;
         }

@@ -50,7 +50,7 @@ const FIRST_VERSION_WITH_STREAMS: Version = Version::new(2, 1, 0);
 /// Timeout of each read and write on a stream.
 pub(crate) const STREAM_IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of each write of a POST request. Waiting for the response has no timeout.
-const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State shared by all parts of one transport.
 pub(crate) struct TransportState {

@@ -262,8 +262,12 @@ impl StoreTransfers {
         check_free_space(&disk, store_bytes)?;
         let received_bytes = &self.imported_bytes;
         let mut input = ChunkReader { database, chunk: Bytes::new(), received_bytes, disk, unchecked_bytes: 0 };
-        import::prepare(Input::Records(&mut input), &self.dir, Some(expected))?;
-        Ok(())
+        match import::prepare(Input::Records(&mut input), &self.dir, Some(expected)) {
+            Ok(_) => Ok(()),
+            // The text of this error names a database file, but there is none.
+            Err(Error::Io(e)) => Err(e.into()),
+            Err(e) => Err(e.into()),
+        }
     }
 
     /// Writes a received database to a file, and builds a store from it.

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 
 use crate::node::Node;
 
-/// The response is cached for this time. So many clients cause no more requests between members than a single one.
+/// The response is cached for this time, so that more clients do not cause more requests between members.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of the request to another member. The tools promise an answer within two seconds.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);

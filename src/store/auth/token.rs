@@ -155,7 +155,7 @@ impl SimpleTokens {
                         }
                     }
                     TokenChange::Revoked { user } => {
-                        for letters in matching_letters(&logins, |login| *login.user == **user) {
+                        for letters in find_tokens(&logins, |login| *login.user == **user) {
                             logins.remove(&letters);
                         }
                     }
@@ -177,7 +177,7 @@ impl SimpleTokens {
     pub fn remove_expired(&self, now: Instant) {
         let now_ms = self.millis_since_start(now);
         let is_expired = |login: &Login| login.expires_ms.load(Relaxed) <= now_ms;
-        for letters in matching_letters(&self.logins.load(), is_expired).chunks(REMOVALS_PER_STEP) {
+        for letters in find_tokens(&self.logins.load(), is_expired).chunks(REMOVALS_PER_STEP) {
             self.logins.rcu(|logins| {
                 let mut logins = OrdMap::clone(logins);
                 for letters in letters {
@@ -196,8 +196,8 @@ impl SimpleTokens {
     }
 }
 
-/// Returns the letters of all tokens whose login meets a condition.
-fn matching_letters(logins: &OrdMap<Arc<str>, Arc<Login>>, matches: impl Fn(&Login) -> bool) -> Vec<Arc<str>> {
+/// Returns the random part of each token whose login meets a condition.
+fn find_tokens(logins: &OrdMap<Arc<str>, Arc<Login>>, matches: impl Fn(&Login) -> bool) -> Vec<Arc<str>> {
     logins.iter().filter(|(_, login)| matches(login)).map(|(letters, _)| letters.clone()).collect()
 }
 

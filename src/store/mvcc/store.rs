@@ -624,7 +624,7 @@ fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<Loaded
 }
 
 /// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
-/// match if there was a compaction after the index was saved, or if the store lacks the newest rows of the index, for example
+/// match if revisions were compacted that are newer than the index, or if the store lacks the newest rows of the index, for example
 /// after a power loss.
 fn load_saved_index(
     storage: &dyn Storage,

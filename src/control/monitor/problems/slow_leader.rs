@@ -14,7 +14,7 @@ use actd_replica::peer::Speed;
 
 use super::{MemberObservation, Observation, detector::STORE_SYNC_TIME_MAX};
 
-/// The leader's delay must be this multiple of that of the others.
+/// A leader counts as slow if its delay is at least this many times that of the others.
 const SLOWER_TIMES: u64 = 4;
 /// Minimum time from one hand-over to the next, and from a failed attempt to the next.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(600);

@@ -359,6 +359,26 @@ fn sending_a_database_waits_for_a_slow_receiver() {
 }
 
 #[test]
+fn records_are_not_posted_to_the_path_at_which_etcd_would_install_them() {
+    use tokio::io::{AsyncBufReadExt, BufReader};
+    run_test(async {
+        let (a, listener) = (TestNode::start(1).await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let peer_urls = vec![format!("http://{}", listener.local_addr().unwrap())];
+        a.transport.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..unreachable_member() }]);
+        // The member has reported this before it was replaced by etcd.
+        a.transport.peer(2).unwrap().metrics.report.lock().unwrap().accepts_records = true;
+        *a.events.database_to_send.lock().unwrap() = (3, 100);
+        a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
+        let mut line = String::new();
+        while !line.starts_with("POST") {
+            line.clear();
+            let _ = BufReader::new(listener.accept().await.unwrap().0).read_line(&mut line).await;
+        }
+        assert!(line.starts_with("POST /raft/snapshot/records "), "{line}");
+    });
+}
+
+#[test]
 fn a_database_that_cannot_be_opened_is_reported() {
     run_test(async {
         let (a, _b) = connected_pair().await;
