@@ -28,7 +28,13 @@ fn normalize(text: &str, server: &Server) -> String {
             continue;
         }
         let unit = word.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let is_time = word.len() > unit.len() + 3 && word.contains('.') && ["s", "ms", "µs"].contains(&unit);
+        // Go leaves out zeros after the point, and the point if only zeros follow.
+        let has_enough_digits = match unit {
+            "µs" => word != unit,
+            "ms" => word.contains('.'),
+            _ => word.len() > unit.len() + 3 && word.contains('.'),
+        };
+        let is_time = has_enough_digits && ["s", "ms", "µs"].contains(&unit);
         let is_id = word.len() >= 11 && word.chars().all(|c| c.is_ascii_hexdigit());
         found += if is_time {
             "TIME"
