@@ -449,6 +449,10 @@ impl World {
     fn remove_and_add(&mut self) -> Outcome {
         let Some(machine) = self.choose_dispensable() else { return Outcome::Skipped };
         let Some(via) = self.choose(|machine| machine.node().is_some()) else { return Outcome::Skipped };
+        // Nobody calls a removed member. If its flags name no other one, it would create a cluster.
+        if !self.machines[machine].flags["initial-cluster"].contains(',') {
+            return Outcome::Skipped;
+        }
         let (id, url) = (self.machines[machine].disk.member_id.unwrap(), self.machines[machine].url().to_owned());
         let other = self.kill_another(machine).filter(|_| self.machines[machine].is_enabled);
         let remove = async move |node: std::sync::Arc<actd_server::node::Node>| {
