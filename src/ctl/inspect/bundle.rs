@@ -194,7 +194,7 @@ impl Hider {
     }
 }
 
-/// The member has already hidden its passwords. Tokens, users and prefixes are not for a bug report either.
+/// Hides tokens, users and prefixes in the flags. The member has already hidden the passwords.
 fn hide_arguments(arguments: &[Value]) -> Vec<String> {
     const SECRET_FLAGS: [&str; 5] = ["token", "password", "user", "users", "prefixes"];
     let is_secret = |flag: &str| flag.starts_with('-') && SECRET_FLAGS.iter().any(|end| flag.ends_with(end));

@@ -116,7 +116,7 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> Owner<T> {
-    /// Returns whether the owner has `share` waiting requests, unless other prefixes are to blame for that.
+    /// Returns whether the owner has `share` waiting requests, and `prefix` has at least an equal part of them.
     fn has_filled(&self, share: usize, prefix: u64) -> bool {
         let waiting = self.by_prefix.queues.get(&prefix).map_or(0, |prefix| prefix.len);
         let prefixes = self.by_prefix.queues.len() + usize::from(waiting == 0);

@@ -45,7 +45,7 @@ impl HintMessage {
         Message { context: Some(context.into()), ..link_heartbeat() }
     }
 
-    /// Returns `None` for a kind of a later release.
+    /// Returns `None` if the kind of message is unknown. A later release may add kinds.
     pub(super) fn decode(context: &[u8]) -> Option<Self> {
         let (kind, numbers) = context.split_first()?;
         let items = |bytes| numbers.chunks_exact(bytes).take(ANNOUNCED_PREFIXES_MAX);

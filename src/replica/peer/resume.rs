@@ -35,8 +35,8 @@ use super::{metrics::PeerMetrics, wire};
 
 /// Its value is `id/position`.
 pub(super) const HEADER: &str = "x-actd-transfer";
-/// IMPORTANT: records must never go to `/raft/snapshot`. The member may run etcd since its last report, and etcd would replace its
-/// database with them.
+/// IMPORTANT: records must never go to `/raft/snapshot`. The member may have been replaced by etcd since its last report.
+/// etcd would overwrite its database with them.
 pub(super) const RECORDS_PATH: &str = "/raft/snapshot/records";
 pub(super) const POSITION_PATH: &str = "/raft/snapshot/position";
 /// The sender tries this long to open a new connection.

@@ -174,7 +174,7 @@ impl SnapshotterActor {
         let store = (self.store_for_index)()?;
         let current = Arc::downgrade(&store);
         if self.last_store.replace(current.clone()).is_none_or(|last| !last.ptr_eq(&current)) {
-            // A store from the leader has no saved index, or has used it up when it was opened.
+            // A store from the leader has no saved index, because opening a store deletes that file.
             self.index_schedule = saved_index::Schedule::default();
             return None;
         }

@@ -44,7 +44,7 @@ pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<It
     storage.save_index(&mut |output| write(view, lease_keys, output))
 }
 
-/// Writes the saved data. The clean-up must not be running, see [`save`].
+/// Writes the index to `output`. Must not be called during the clean-up after a compaction, see [`save`].
 pub fn write(
     view: &View,
     lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>,

@@ -146,7 +146,7 @@ impl HintedWatchers {
         !self.pending.is_empty()
     }
 
-    /// Removes the hints up to `revision`. Returns their watchers, each with the newest revision that its client waits for.
+    /// Removes the hints up to `revision`. Returns the watchers to notify, each with the newest hinted revision of its prefix.
     pub(super) fn take_due(&mut self, revision: i64) -> Vec<(Slot, i64)> {
         let mut due = Vec::new();
         self.pending.retain(|prefix, (oldest, newest)| {

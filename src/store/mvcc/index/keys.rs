@@ -1,7 +1,7 @@
 //! Stores the keys of an index node in one buffer, so that a node can be copied quickly.
 //!
 //! All keys of a node share a prefix, which may be empty. The buffer has this prefix once, followed by the suffix of each key.
-//! For the keys of Kubernetes, this saves about two thirds of their bytes.
+//! Neighbouring keys of Kubernetes share their resource and namespace, and often most of their name.
 //!
 //! The "head" of a key is the first four bytes of its suffix. A binary search compares only the heads, which are stored
 //! separately. Usually only one key has the same head as the searched key, and only this key is compared completely.
