@@ -105,11 +105,10 @@ fn main() -> ExitCode {
             .expect("cannot start a runtime")
     });
     start_memory_purge();
-    // The server changes the mask. It can only be read by setting it.
+    // Save the umask for a restart, because the server changes it. Reading the umask requires setting it.
     let original_umask = umask(Mode::RWXG | Mode::RWXO);
     umask(original_umask);
-    // After an update of the package, the system no longer knows the path of the running program.
-    // Without `/proc`, it never does.
+    // Save the program's path for a restart: a package update makes it unavailable. Without `/proc`, use `argv[0]`.
     let program = std::env::current_exe().or_else(|e| std::env::args_os().next().map(Into::into).ok_or(e));
     let end = system.block_on(run(&config, &log));
     if matches!(end, ProcessEnd::Member(End::Removed)) {
@@ -123,7 +122,7 @@ fn main() -> ExitCode {
             umask(original_umask);
             let mut args = std::env::args_os();
             let name = args.next().unwrap_or_default();
-            // The process keeps its id, so that this works with and without a service manager.
+            // `exec` keeps the process id, so the restart works with and without a service manager.
             let error = program.map_or_else(|e| e, |program| Command::new(program).arg0(name).args(args).exec());
             eprintln!("cannot start the program again: {error}; start it by hand, with the same settings");
             ExitCode::FAILURE

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{Exit, connect::Target};
 
-/// Stands for no timeout. Longer times cannot be added to the current time.
+/// Stands for no timeout. `Duration::MAX` would overflow when added to the current time.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
 
 /// The end of the error text if the server does not know the path.

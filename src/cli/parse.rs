@@ -180,7 +180,7 @@ fn read_environment(
     Ok(matches)
 }
 
-/// Converts an error of the parser to the output of etcd's tools. `actdctl` also suggests commands of a group, and flags.
+/// Converts a parser error to the output of etcd's tools. `actdctl` also suggests similar subcommands and flags.
 fn convert_error(root: &Command, path: &[&'static Command], error: &clap::Error) -> Result<ParsedCommandLine, Exit> {
     let (command, is_actdctl) = (path[path.len() - 1], root.name() == "actdctl");
     if error.kind() == ErrorKind::InvalidSubcommand {

@@ -128,8 +128,8 @@ const USES_NO_TLS: &str = "the server does not use TLS, so use an address that b
 const UNKNOWN_HOST: &str = "unknown host";
 pub(super) const BEFORE_REQUEST: [&str; 3] = [CLOSED, NEEDS_TLS, NO_GRPC];
 
-/// Returns whether the text of a connection error shows that the endpoint, the port or the TLS settings are wrong. A retry
-/// does not help then, as it does while a server restarts.
+/// Returns whether the text of a connection error shows that the endpoint, the port or the TLS settings are wrong.
+/// Retries cannot fix such an error.
 pub(super) fn shows_wrong_settings(error: &str) -> bool {
     [CLOSED, NEEDS_TLS, NO_GRPC, USES_NO_TLS, UNKNOWN_HOST, "certificate"].iter().any(|text| error.contains(text))
 }

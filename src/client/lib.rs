@@ -154,7 +154,7 @@ pub use crate::pb::{
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// After this time, a call fails early if no endpoint accepts a connection because the settings of the client are wrong.
 const SETTINGS_CHECK_AFTER: Duration = Duration::from_millis(1500);
-/// After the first check whether to give up, a call that still waits checks again at this interval.
+/// Interval at which a waiting call repeats the check whether to fail early.
 const GIVE_UP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member may take to answer whether it knows a leader.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(300);

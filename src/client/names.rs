@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 /// Returns the addresses of `host:port`. Blocks the thread until the name servers have responded.
 pub fn resolve_blocking(host_port: &str) -> io::Result<Vec<SocketAddr>> {
     let lookup = |host_port: &str| host_port.to_socket_addrs().map(Iterator::collect);
-    // An empty root directory has no file that tells the address of this name.
+    // Without `/etc/hosts`, as in an empty container, the C library may not resolve `localhost`.
     if let Some(port) = host_port.strip_prefix("localhost:")
         && cfg!(target_os = "linux")
         && !Path::new("/etc/hosts").exists()

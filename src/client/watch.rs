@@ -104,7 +104,7 @@ impl fmt::Debug for Watch {
 fn check_not_canceled(response: &WatchResponse) -> Result<(), Error> {
     match response {
         response if !response.canceled => Ok(()),
-        // etcd gives no reason then.
+        // etcd sends no reason when it cancels a watch because of a compaction.
         response if response.compact_revision > 0 => {
             Err(Status::out_of_range("etcdserver: mvcc: required revision has been compacted").into())
         }

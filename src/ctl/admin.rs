@@ -119,7 +119,7 @@ impl Admin {
         })
     }
 
-    /// A login needs a quorum. The endpoints for limits also accept a password, which each member can check alone.
+    /// Sends the password if the login fails. A login needs a quorum, but the limit endpoints check passwords locally.
     pub(crate) fn without_quorum(self) -> Self {
         Self { may_send_password: true, ..self }
     }

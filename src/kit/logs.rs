@@ -69,7 +69,7 @@ pub fn init(settings: &Settings) -> Result<ProcessLog, Error> {
 
 static PROCESS_LOGS: OnceLock<Logs> = OnceLock::new();
 
-/// Writes the lines for which an output had no room, as far as it has room now. Reports lines that were dropped.
+/// Writes as much of each output's backlog as possible without waiting. Reports lines that were dropped.
 pub(crate) fn flush() {
     if let Some(logs) = PROCESS_LOGS.get()
         && let Ok(mut sink) = logs.sink.try_lock()

@@ -134,19 +134,19 @@ pub enum Bug {
     OwnLearnerLimit,
     /// A member leaves although the others have no quorum without it.
     LeaveWithoutQuorum,
-    /// A member without data creates a cluster although members with data call it.
+    /// A member without data creates a cluster although members with data are connecting to it.
     CallersIgnored,
     /// A member gives up its data for a recovered cluster that lacks committed entries.
     RecoveryOverridesNewerData,
-    /// A member continues the series of another cluster that has the same id.
+    /// A member continues the backup series of another cluster that has the same id.
     BackupContinuesTwin,
     /// A member confirms seconds of the backup without asking a quorum.
     BackupTrustsOwnProgress,
     /// A member confirms seconds of the backup before it has compared its clock with others.
     BackupTrustsUncomparedClock,
-    /// A base is offered for the time in its name, although the clock of its member was not confirmed.
+    /// A base backup is offered for the time in its name, although the clock of its member was not confirmed.
     BaseTrustsOwnClock,
-    /// A member deletes what is old by its own clock.
+    /// A member trusts its own clock alone when it deletes old backup objects.
     BackupThinnedByClock,
     /// Nobody checks that the changes since the last base are complete.
     BackupGapIgnored,

@@ -226,7 +226,7 @@ impl MemberEndpoints {
         })
     }
 
-    /// Tells another member who has made some changes through this one.
+    /// Returns the authors of the requested revisions, for the writes that this member has received.
     async fn authors(&self, body: &[u8]) -> Response {
         let Ok(revisions) = serde_json::from_slice(body) else { return invalid_request() };
         match self.node.replica.authors_of(&Caller::MEMBER, revisions).await {

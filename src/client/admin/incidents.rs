@@ -24,9 +24,9 @@ pub struct Witness {
     pub name: String,
     /// Why its incidents are missing.
     pub error: Option<String>,
-    /// It knows nothing about the time before, for example because its disk is new.
+    /// The member has no records before this time, for example because its disk is new.
     pub recorded_since_ms: Option<u64>,
-    /// It has dropped some incidents up to this time, to make room for newer ones.
+    /// The member has dropped some incidents up to this time, to make room for newer ones.
     pub dropped_until_ms: Option<u64>,
 }
 
@@ -54,10 +54,10 @@ pub struct Incident {
     pub id: String,
     pub severity: Severity,
     pub start_ms: u64,
-    /// `None` while it goes on. Equal to `start_ms` if it was a moment.
+    /// `None` while the incident lasts. Equal to `start_ms` if it had no duration.
     pub end_ms: Option<u64>,
     pub text: String,
-    /// How often it began between the start and the end.
+    /// How often the incident occurred between `start_ms` and `end_ms`.
     pub count: u32,
     /// The names of the members that have recorded it.
     pub seen_by: Vec<String>,

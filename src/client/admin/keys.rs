@@ -96,7 +96,7 @@ pub struct RevisionAt {
     /// `None` if the member did not run at this time, was behind, or has forgotten it.
     pub revision: Option<i64>,
     pub oldest_revision: Option<i64>,
-    /// The first second from the requested one on whose revision is known and not compacted.
+    /// The first second, at or after the requested one, whose revision is known and not compacted.
     pub next_readable_second: Option<u64>,
     pub cluster_id: String,
     pub identity: String,

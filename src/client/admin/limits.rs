@@ -96,7 +96,7 @@ pub struct Limit {
     pub kind: Kind,
     pub name: String,
     pub setting: String,
-    /// With its unit. A change accepts the same text.
+    /// The value with its unit, in a format that [`LimitChange`] accepts.
     pub value: String,
     pub default: String,
     pub source: Source,

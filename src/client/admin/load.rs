@@ -15,7 +15,7 @@ pub struct LoadReport {
     pub bottleneck: Option<Bottleneck>,
     pub advice: Vec<Advice>,
     pub actors: Vec<ActorLoad>,
-    /// The owners with the highest rates, those with the highest cost first.
+    /// The owners with the highest rates, in descending order of cost.
     pub owners: Vec<OwnerLoad>,
     /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
     pub prefixes: Vec<PrefixLoad>,
@@ -62,7 +62,7 @@ pub struct MemberConnection {
 pub struct Advice {
     /// What was measured, what would help, and what that costs.
     pub text: String,
-    /// The command that tries it. Empty if no limit would help.
+    /// The command that applies the advice. Empty if no limit would help.
     pub command: String,
 }
 

@@ -45,7 +45,7 @@ pub struct MemberStatus {
     pub connections: usize,
     pub problems: Vec<Problem>,
     pub advice: Vec<Advice>,
-    /// Like the fields of `/actors` for a caller without a login.
+    /// `cost`, `owners` and `prefixes` are what `/actors` shows to a caller without a login.
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,
     pub prefixes: Vec<PrefixLoad>,

@@ -167,7 +167,7 @@ impl RawEvent {
 
     /// Returns the key of an event that [`Self::new`] has encoded, without decoding the rest.
     pub fn key(&self) -> Option<&[u8]> {
-        // The bytes of the kind `delete`, and the tags of the record and of its key.
+        // Skip the event type (only a delete has one), then the tags and lengths of the record and of its key.
         let event = self.0.strip_prefix(&[0x08, 1]).unwrap_or(&self.0);
         let mut record = event.strip_prefix(&[0x12])?;
         decode_varint(&mut record).ok()?;

@@ -187,7 +187,7 @@ fn load_config(
     let provider = settings.provider()?;
     let pair = Arc::new(CertificateAndKey::load(reloader, &settings.cert_file, &settings.key_file, provider.clone())?);
     if !settings.client_cert_file.is_empty() {
-        // Only checked here. Connectors use it.
+        // Only validate the client certificate here. Connectors load it themselves.
         let (cert_file, key_file) = (&settings.client_cert_file, &settings.client_key_file);
         CertificateAndKey::load(&mut Reloader::default(), cert_file, key_file, provider.clone())?;
     }

@@ -109,7 +109,7 @@ impl Reloader {
         }
         *last_read = Some(Instant::now());
         let (values, (done, is_done)) = (self.values.clone(), oneshot::channel::<()>());
-        // Not in the pool of the runtime: the end of the process would wait for a read that hangs there.
+        // Do not use the runtime's thread pool: a read that hangs there would block the exit of the process.
         let started = thread::Builder::new().name("read-tls".to_owned()).spawn(move || {
             values.iter().for_each(|value| value.reload());
             drop((last_read, done));

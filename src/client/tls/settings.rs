@@ -38,7 +38,7 @@ pub struct Settings {
     pub crl_file: String,
     /// If true, a member's certificate does not have to be valid for the address from which the member connects.
     pub skip_client_san_verification: bool,
-    /// If true and no certificate is configured, the server uses a self-signed one from [`actd_kit::web::self_signed`].
+    /// If true and no certificate is configured, the server uses a self-signed one from `actd_kit::web::self_signed`.
     pub auto_tls: bool,
     /// The server's certificate must be valid for this name. Default: the host that this process connects to.
     pub server_name: String,

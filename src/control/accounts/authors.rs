@@ -148,7 +148,7 @@ impl Files {
             *self = Self::open(&self.path)?;
         }
         if let Err(e) = self.newest.write_all(&content) {
-            // Nothing after an incomplete record could be read.
+            // Remove the incomplete record, because it would make all later ones unreadable.
             self.newest.set_len(self.bytes)?;
             return Err(e);
         }

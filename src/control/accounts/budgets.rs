@@ -115,7 +115,7 @@ impl Growth {
         Self { keys: view.index.get(&put.key, view.revision).is_none().into(), bytes: txn::put_cost(put) }
     }
 
-    /// The puts of each branch count together.
+    /// Adds up the puts of each branch, and returns the larger sums.
     pub fn of_txn(view: &mvcc::View, prefix: &[u8], txn: &TxnRequest) -> Self {
         let of_op = |op: &RequestOp| match &op.request {
             Some(request_op::Request::RequestPut(put)) => Self::of_put(view, prefix, put),

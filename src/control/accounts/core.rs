@@ -25,7 +25,7 @@ use super::{
     records::{Batch, RecordReceiver},
 };
 
-/// New authors are saved at each tick. After a crash, those of this time are missing.
+/// New authors are saved at each tick. A crash loses those since the last tick.
 const TICK: Duration = Duration::from_secs(1);
 /// The number of ticks between two checks whether other members have newer limits.
 const FETCH_TICKS: u32 = 2;
@@ -279,7 +279,7 @@ impl Core {
             match (new, update) {
                 (Err(e), update) => self.fail_update(update, e),
                 (Ok(new), Update::Merge { reply, .. }) if !new.stored.differs_from(&self.limits.stored) => {
-                    // The effect of the previous update may not have run yet, and the answer must not overtake it.
+                    // Answer through an effect, so that the answer cannot overtake the effect of the previous update.
                     turn.run(Effect::ApplyLimits(Vec::new(), reply), NO_TIMEOUT, Message::Done);
                 }
                 (Ok(new), update) => {

@@ -303,7 +303,7 @@ impl ConnectionOwner {
         }
         let owner = match token {
             Some(token) => user_of(token).map(|user| owners.by_name(&user)),
-            // Each proxy adds the address from which it got the request. Those before it can be forged.
+            // Each proxy appends its client's address. Addresses before the last untrusted one can be forged.
             None => {
                 let mut addresses = text.rsplit(',').map_while(|address| address.trim().parse::<IpAddr>().ok());
                 let client = addresses.find(|address| !owners.trusted_proxies.contains(address));

@@ -75,7 +75,7 @@ pub struct Prefixes {
     other: Prefix,
     /// In ascending order of the names.
     listed: ArcSwap<Vec<Listed>>,
-    /// These flags save the load of `listed`.
+    /// With these flags, requests can skip reading `listed`.
     has_listed: AtomicBool,
     has_rate_limits: AtomicBool,
 }

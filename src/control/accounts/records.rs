@@ -1,4 +1,4 @@
-//! A bounded queue for what requests leave behind. Adding a record takes no lock and wakes nobody.
+//! A bounded queue for authors, refusals and audit lines. Adding a record takes no lock and wakes nobody.
 //!
 //! Records do not pass the inbox. They are meant to wait, so they are no sign of load, and a smaller inbox must not remove
 //! writes from the audit log.

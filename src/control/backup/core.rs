@@ -110,7 +110,7 @@ impl Core {
     fn on_tick(&mut self, turn: &mut Turn<Self>) {
         match self.asking {
             Some((_, since)) if turn.now < since + ASK_TIMEOUT => return self.flush_if_shipping(),
-            // The answers wait while the actor is paused.
+            // Decide without the answers: they stay in the inbox while the actor is paused.
             Some(_) => return self.decide(&[], &[], turn),
             None => {}
         }

@@ -19,11 +19,11 @@ use super::{
     timeline::{ClockState, Reading, TimelineCheck},
 };
 
-/// If all members are lost, the backup lacks the changes of this time, and of the time that their upload takes.
+/// If all members are lost, the backup lacks the changes of this interval plus the time of an upload.
 const BACKUP_INTERVAL: Duration = Duration::from_millis(500);
 /// A member that needs longer for a read round is behind its cluster.
 pub const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
-/// The load is sampled at the same tick. If it found the messages of a round, an idle member would count as busy.
+/// Delays a round past the load sample of the same tick. Otherwise its messages would make an idle member look busy.
 const ROUND_DELAY: Duration = Duration::from_millis(50);
 
 pub enum Message {

@@ -43,7 +43,7 @@ pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) ->
         let recent = newest_first.filter(|(base, later)| later * interval < *period || base.to_second + period >= now);
         kept.extend(recent.map(|(base, _)| base.name()));
     }
-    // All seconds from this base on stay, whatever the clock says.
+    // Every second from the base `limit` on stays restorable, whatever the clock says.
     let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
     let intervals = if sim::has(Bug::BackupThinnedByClock) { 0 } else { intervals };
     let Some(limit) = first_of_each_interval(&bases, rule.base_interval()).into_iter().nth_back(intervals) else {

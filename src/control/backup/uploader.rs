@@ -232,7 +232,7 @@ impl Uploader {
             self.linked_epoch = object.to.epoch;
         }
         let mut marks = member.timeline.marks_for(object.from_second, object.to_second);
-        // The object may have changes of seconds that are not confirmed. The next member must not take them for quiet.
+        // The object may have changes in unconfirmed seconds. The next shipper must not treat these seconds as idle.
         marks.extend(member.timeline.last_mark().filter(|mark| mark.second > object.to_second));
         marks.dedup();
         if last_change <= object.from_second {
@@ -417,8 +417,8 @@ impl Wiring {
         Ok(read(false)?.map_or_else(|| read(true), |row| Ok(Some(row)))?.map(|row| xxh3_64(&row)))
     }
 
-    /// Checks that the store still has all rows since `newest`, which is one of its ancestors by its epoch. The comparison
-    /// of a row finds a process that was reverted with its memory.
+    /// Checks that the store still has all rows since `newest`, which the epochs show to be an ancestor of `state`.
+    /// Comparing a row's hash detects a process that was rolled back together with its memory.
     fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
         let own_hash = self.row_hash(newest.to.revision).ok().flatten();
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;

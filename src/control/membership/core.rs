@@ -1,4 +1,4 @@
-//! The state of the member, and the way of each message to its job.
+//! Keeps the state of the member, and routes each message to its job.
 
 use std::{
     collections::BTreeSet,
@@ -161,7 +161,7 @@ impl Core {
         let raft = self.wiring.raft_status.read();
         // A learner never forgets its last leader, because it starts no elections.
         if raft.leader == 0 || raft.is_learner && self.wiring.connections.connected_since(raft.leader).is_none() {
-            // An accepted request must not stay behind unnoticed. It would take effect at some later start.
+            // No timeout: an accepted request that went unnoticed would take effect at some later start.
             let accept = Effect::AcceptRecoveryRequest { last_index: raft.last_index };
             turn.run(accept, NO_TIMEOUT, Message::RecoveryRequestChecked(Ok(false)));
         } else if raft.is_learner {

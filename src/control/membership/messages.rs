@@ -15,11 +15,11 @@ pub enum Control {
     Stop,
 }
 
-/// Only `Contact` is sent by others. Each further group has the timer of a job, and the results of its effects.
+/// Only `Contact` comes from outside the actor. The rest are grouped by job: its timer and the results of its effects.
 #[derive(Debug)]
 pub enum Message {
     Contact(Contact),
-    /// Raft has stopped, or has failed to stop in time.
+    /// Whether raft has stopped in time.
     RaftStopped(bool),
     /// [`super::Wiring::removed`] is set.
     Removed,

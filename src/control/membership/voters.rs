@@ -50,7 +50,7 @@ impl Core {
             return turn.after(REPAIR_INTERVAL, Message::Repair);
         };
         self.pending_change = Some((change.clone(), members.get(change.member_id()).cloned().unwrap_or_default()));
-        // The next step must not be decided before raft has answered this proposal. It has a deadline of its own.
+        // No timeout: the next step must wait for raft's answer, and the proposal has its own deadline.
         let timed_out = Message::MembersChanged(Err(Timeout.into()));
         turn.run(Effect::ChangeMembers { term: leader.term, change }, NO_TIMEOUT, timed_out);
     }

@@ -10,7 +10,7 @@
 //! | `capacity` of a watch hub or a peer | messages are dropped because the inbox is full | the actor is not busy, so these are bursts |
 //!
 //! Samples from before the last change of a limit do not count for it, so advice ends as soon as it is followed. Advice never
-//! changes anything by itself, and its commands take themselves back after ten minutes.
+//! changes anything by itself, and the changes that it suggests expire after ten minutes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,7 +27,7 @@ use actd_kit::actor::{
 use super::load::{CLIENTS, Load};
 
 const WINDOW: Duration = Duration::from_secs(3);
-/// Fewer samples than a busy member takes in a second are no basis for advice.
+/// Advice needs at least this many samples. A busy member takes them in a second.
 const SAMPLES_MIN: usize = 10;
 /// An actor, or all cores together, are busy if they work for this part of the time.
 const BUSY_MIN: f64 = 0.8;

@@ -218,7 +218,7 @@ impl Monitor {
             self.advisor.add(sample.usage, turn.now) || is_busy
         });
         if self.samples_since_search == 0 {
-            // The search for problems publishes this.
+            // The advice is published with the next search for problems.
             let name = view.members.get(self.wiring.member_id).map_or("", |member| &member.name);
             self.health.advice = self.advisor.advice(&self.health.load, name);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);

@@ -114,7 +114,7 @@ pub struct IncidentsFile {
 }
 
 impl IncidentsFile {
-    /// Returns all that can be read from the file. If that is not all of it, keeps a copy.
+    /// Returns the readable records of the file. If some are unreadable, keeps a copy of the file.
     pub fn open(path: PathBuf) -> (Self, Log) {
         let mut content = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(Log::FILE_BYTES_MAX).read_to_end(&mut content));

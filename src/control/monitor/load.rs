@@ -1,7 +1,7 @@
 //! Measures how much work waits for each part of the member, and how much each part has done in the last seconds. With
 //! these numbers, operators find the part that slows down the others.
 //!
-//! - **The bottleneck** is the part where most work waits, averaged over a few seconds (`monitor::load`). Log entries
+//! - **The bottleneck** is the part where most work waits, averaged over a few seconds. Log entries
 //!   are counted by what they wait for: this member's disk, the member that completes a quorum, or the applier. Data
 //!   that clients do not read counts as waiting for `clients`.
 

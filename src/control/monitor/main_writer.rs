@@ -64,7 +64,7 @@ impl MainWriter {
         }
     }
 
-    /// Returns the main writer, if it still is that even if all changes since the search were against it.
+    /// Returns the main writer, if it keeps its share even if all deleted bytes were its own and all new ones are not.
     pub(super) fn name(&self, store: Store) -> Option<&str> {
         let (searched, writer) = (self.found.0, self.found.1.as_ref()?);
         let bytes = writer.share * (searched.bytes - searched.v2_bytes) as f64

@@ -80,7 +80,7 @@ pub enum Effect {
     CopyCounters,
     /// Sorts the samples of the metrics' histograms into buckets. The exporter keeps each sample in memory until then.
     TidyMetrics,
-    /// Measures the period that follows this one.
+    /// Measures the period that has just ended. The argument is the period before it.
     MeasurePeriod(Period),
     SaveHistory(Arc<History>),
     SaveIncidents(Arc<Log>),

@@ -1,7 +1,7 @@
 //! Finds the problems of this member and its cluster, once a second. Everything that tells an operator about problems
 //! uses this list: the dashboard, `actdctl top` and `doctor`, `/readyz?verbose`, the log and the alerts.
 //!
-//! [`Detector`] decides which problems exist. The texts are in `telemetry::problems`.
+//! [`Detector`] decides which problems exist. The texts are in `actd_client::admin::problems`.
 //!
 //! - **Short disturbances** are no problem: most kinds are reported after one or two seconds, and end two seconds after
 //!   they were last seen.

@@ -21,7 +21,7 @@ const OWN_CHECK_CPU_DIVISOR: u32 = 100;
 pub(super) const APPLY_DELAY: Duration = Duration::from_secs(1);
 /// Members that run etcd are asked for a hash only if it takes at most this time.
 const ETCD_HASH_TIME_MAX: Duration = Duration::from_millis(100);
-/// Calls to other members have shorter timeouts of their own. This one is for a disk that hangs.
+/// Timeout for a disk that hangs. Calls to other members have shorter timeouts of their own.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug)]

@@ -183,7 +183,7 @@ impl Backup {
             let text = format!("the member {member_id:x} has written this state, and was found to have wrong data");
             let mut trusted = self.catalog.clone();
             trusted.iter_mut().for_each(|series| remove_objects(series, |object| self.ancestry.is_suspect(object)));
-            // Without its objects, a backup can end earlier, or have only a base of this second.
+            // Without the suspect objects, the backup may end earlier, or have only a base for this second.
             let is_equal =
                 |other: &Plan| other.goal == plan.goal && other.warnings == plan.warnings && has_same_end(other);
             match catalog::plan(&trusted, goal).ok().filter(is_equal) {

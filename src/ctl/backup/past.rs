@@ -477,7 +477,7 @@ fn summary(writes: &[Difference], moment: Moment) -> String {
     }
 }
 
-/// Separates the keys whose lease no longer exists. Without it, a lock or the address of a dead service would stay forever.
+/// Separates the keys whose lease has ended. Restored without a lease, a lock or a service address would stay forever.
 async fn split_by_lease(client: &Client, all: Vec<Difference>) -> Result<(Vec<Difference>, Vec<Difference>), Exit> {
     let lease = |difference: &Difference| difference.new.as_ref().map_or(0, |kv| kv.lease);
     let mut ended = BTreeSet::new();

@@ -172,7 +172,7 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
 fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64), Exit> {
     let new_cluster = settings.cluster.new_cluster(&settings.token);
     let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(RESTORE_DIR)).collect();
-    // No member starts while it has this directory. Otherwise the last ones could form an empty cluster after an interruption.
+    // This directory blocks a start, so that unfinished members cannot form an empty cluster after an interruption.
     for temp_dir in &temp_dirs {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(temp_dir);
         created.map_err(|e| Exit::failed(format!("cannot create {}: {e}", temp_dir.display())))?;

@@ -41,9 +41,9 @@ struct RecoverFlags {
     data_dir: String,
 }
 
-/// Time limit for the answer of one member. It asks the others for a second.
+/// Timeout for the answer of one member, which itself waits up to a second for the others.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-/// A member repeats what the others have answered for this time.
+/// A member caches the answers of the others for this time.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
 /// Time in which members without a quorum stop following their leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);

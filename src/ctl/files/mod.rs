@@ -50,7 +50,7 @@ pub(crate) struct EtcdutlFlags {
     format: FormatFlag,
 }
 
-/// The command `snapshot` of `etcdutl`. The command with the same name in `etcdctl` is in the module `snapshots`.
+/// The command `snapshot` of `etcdutl`. The command with the same name in `etcdctl` is in the module `save`.
 pub(crate) static ETCDUTL_SNAPSHOT: Command =
     Command::new("snapshot", "Checks and restores snapshots").group(&[&restore::RESTORE, &STATUS]);
 

@@ -150,7 +150,7 @@ impl Hider {
             }
             Value::String(text) => self.hide(&text).into(),
             Value::Object(mut fields) => {
-                // The names of its fields are prefixes. `/limits` has the same numbers.
+                // The field names in `budgets` are prefixes, so drop it. `/limits` has the same numbers.
                 fields.remove("budgets");
                 let is_of_client = ["owners", "prefixes"].contains(&field)
                     || fields.get("kind").is_some_and(|kind| kind == "owner" || kind == "prefix");

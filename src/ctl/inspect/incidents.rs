@@ -118,7 +118,7 @@ fn format_time(unix_ms: u64) -> String {
     format_second(unix_ms / 1000)
 }
 
-/// Rounds up to seconds, and leaves these out after an hour: `1m5s`, `2h10m`.
+/// Rounds up to whole seconds, and omits the seconds from one hour on: `1m5s`, `2h10m`.
 fn format_duration(millis: u64) -> String {
     match millis.div_ceil(1000) {
         seconds @ ..60 => format!("{seconds}s"),

@@ -144,7 +144,7 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
     let (format, admin) = (Format::of(call)?, Admin::connect(call).await?.without_quorum());
     let (answer, shown) = match change.values.get("state").filter(|_| change.kind == Kind::Actor) {
         Some(state) => {
-            // Which of several endpoints answers is a matter of chance, and a pause must not hit another member.
+            // Any of several endpoints may answer, so a pause could hit the wrong member.
             if change.member.is_none() && admin.has_several_endpoints() {
                 return Err(Exit::bad_args("the state is for one member; add --member=NAME"));
             }

@@ -73,14 +73,14 @@ impl ClusterLoad {
         load
     }
 
-    /// Describes the owner that causes most of the load, if there is one and it is not alone.
+    /// Describes the owner that causes most of the load, unless no other owner has any load.
     pub(super) fn dominant_owner(&self) -> Option<String> {
         let Sum { load, share, members } = dominant(&self.owners, |owner| owner.cost)?;
         let traffic = traffic(load.requests_per_second, load.written_bytes_per_second, load.bytes_per_second);
         Some(format!("{} causes {} with {traffic}, through {}", load.name, percent(*share), members.join(", ")))
     }
 
-    /// Describes the prefix that gets most of the load, if there is one and it is not alone.
+    /// Describes the prefix that gets most of the load, unless no other prefix has any load.
     pub(super) fn dominant_prefix(&self) -> Option<String> {
         let Sum { load, share, .. } = dominant(&self.prefixes, |prefix| prefix.cost)?;
         let traffic = traffic(load.requests_per_second(), load.written_bytes_per_second, load.sent_bytes_per_second);

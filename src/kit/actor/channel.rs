@@ -1,4 +1,4 @@
-//! The channel that carries one lane of an inbox. It has no limit and wakes nobody: the inbox does both.
+//! The channel that carries one lane of an inbox. The inbox, not the channel, enforces limits and wakes the actor.
 //!
 //! flume could wake the receiver, too, but would hold the lock of its queue meanwhile. The receiver, which runs on another
 //! thread, would then often wait for this lock.
@@ -57,7 +57,7 @@ impl<T> ChannelSender<T> {
         }
     }
 
-    /// Number of queued messages. The channel without a lock does not know it.
+    /// Number of queued messages. `None` for the lock-free channel, which does not count them.
     pub(crate) fn queued_count(&self) -> Option<usize> {
         match self {
             Self::Flume(shared) => Some(shared.tx.len()),

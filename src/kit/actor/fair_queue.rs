@@ -4,7 +4,7 @@
 //! requests they send: the owner that has used the smallest share is next. An owner that had no requests for a while
 //! does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each prefix. Requests with
 //! the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner.
-//! Requests of the member itself get up to every second place, so that it can, for example, revoke leases.
+//! The member's own requests get up to every second admission, so that it can, for example, revoke leases.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +21,7 @@ pub struct Source {
     pub owner: u64,
     /// Higher weights give a larger share of the work.
     pub weight: u32,
-    /// Id of the prefix of the request's key, or 0 if it has none with a share of its own.
+    /// Id of the prefix of the request's key. 0 if no prefix of the key has its own share.
     pub prefix: u64,
     /// Id of the client's connection.
     pub connection: u64,
@@ -120,7 +120,7 @@ impl<T> Owner<T> {
     fn has_filled(&self, share: usize, prefix: u64) -> bool {
         let waiting = self.by_prefix.queues.get(&prefix).map_or(0, |prefix| prefix.len);
         let prefixes = self.by_prefix.queues.len() + usize::from(waiting == 0);
-        // An owner can invent any number of prefixes, so they can only double its share.
+        // An owner can invent any number of prefixes, so limit it to twice its share in total.
         self.len >= share && (waiting >= share / prefixes || self.len >= share.saturating_mul(2))
     }
 
@@ -181,8 +181,8 @@ impl<T> FairQueue<T> {
         owner.by_prefix.next()?.1.by_connection.next()?.1.front().map(|(_, request)| request)
     }
 
-    /// Removes the request that [`Self::next`] returns. If it is not admitted, for example because its caller has given
-    /// up, its owner keeps its turn.
+    /// Removes the request that [`Self::next`] returns. If the request is not admitted, for example because its caller
+    /// was cancelled, its owner keeps its turn.
     pub(crate) fn pop(&mut self, is_admitted: bool) -> Option<T> {
         if self.is_own_turn() {
             self.is_own_next &= !is_admitted;

@@ -157,7 +157,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
     /// Waits for a message of the data lane, which stays unread while the actor is paused. Returns `None` after any other
     /// wake-up, for example a change of the settings. In both cases, the caller must then read the control lane.
     ///
-    /// Also finds a message that has woken nobody, whenever the task runs for another reason. Cancelling loses nothing.
+    /// A message sent without a wake-up is returned when the task next runs. Cancelling this call loses no message.
     pub async fn recv(&mut self) -> Option<M> {
         sim::panic_if_asked(self.stats.name);
         poll_fn(move |cx| {

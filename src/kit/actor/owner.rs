@@ -59,7 +59,7 @@ impl MainPrefix {
     /// Counts a range for the longest prefix that contains it and ends with a slash.
     pub fn add(&self, key: &[u8], range_end: &[u8]) {
         let equal_bytes = key.iter().zip(range_end).take_while(|(a, b)| a == b).count();
-        // The range of a prefix ends at the same text with a higher last byte.
+        // For a prefix, `range_end` is the prefix with its last byte incremented, so include that byte.
         let shared_bytes = if range_end.is_empty() { key.len() } else { key.len().min(equal_bytes + 1) };
         let shared = &key[..shared_bytes.min(Self::BYTES_MAX)];
         let prefix = &shared[..shared.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)];
@@ -123,7 +123,7 @@ impl Owner {
         self.0.limits.take_sent(bytes);
     }
 
-    /// Returns the place in the queue of a gate for a request from `connection`.
+    /// Returns the [`Source`] under which a gate queues this owner's requests from `connection`.
     pub fn source(&self, connection: u64) -> Source {
         Source { owner: self.0.id, weight: self.0.weight.load(Relaxed), prefix: 0, connection }
     }

@@ -1,4 +1,4 @@
-//! The table of all actors: the task of each actor, its thread, and whether a panic ends the process. The section
+//! The table of all actors: the task of each actor, its thread, and whether a panic ends the process.
 //! `src/DECISIONS.md` explains why raft, the log writer and the applier have separate threads.
 
 use std::time::Instant;

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The budget of this time can be used at once.
+/// A burst may use the budget for this much time at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Requests that exceed a limit wait for up to this time. Later ones are refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub enum ReachedLimit {
 struct Rate {
     /// 0: no limit.
     per_second: AtomicU64,
-    /// When everything that was taken is paid for.
+    /// The time at which the rate has covered all usage so far.
     paid_at: AtomicU64,
     /// Until when the limit is reported as reached.
     reported_until: AtomicU64,
@@ -111,7 +111,7 @@ impl fmt::Display for ReachedLimit {
 impl Rate {
     fn set(&self, per_second: Option<u64>) {
         let new = per_second.map_or(0, |rate| rate.max(1));
-        // One long response can use the budget of hours. A higher limit must help at once.
+        // Reset the usage, so that a new limit applies at once. One large response can use hours of budget.
         if self.per_second.swap(new, Relaxed) != new {
             self.paid_at.store(0, Relaxed);
             self.reported_until.store(0, Relaxed);

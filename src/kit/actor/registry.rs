@@ -22,7 +22,7 @@ struct Entries {
     threads: Vec<ThreadStats>,
     /// The limits with which the actors and gates were created.
     defaults: Arc<BTreeMap<Setting, u64>>,
-    /// The limits that differ from these. Also for actors that start later.
+    /// The limits that override `defaults`. They also apply to actors that start later.
     limits: Values,
 }
 

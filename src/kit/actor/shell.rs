@@ -122,7 +122,7 @@ impl<A: Actor> Handler<WakeUp> for Running<A> {
         if self.waits.is_empty() {
             self.run_turn(ctx);
         } else {
-            // actix prefers its mailbox. The turn queues up behind the timers and effects, or a busy actor would starve them.
+            // actix serves its mailbox first. Queue the turn behind timers and effects, so that they do not starve.
             ctx.spawn(wrap_future(async {}).map(|(), actor: &mut Self, ctx| actor.run_turn(ctx)));
         }
     }
@@ -363,8 +363,8 @@ pub async fn exit_on_panic<F: Future>(name: &'static str, task: F) -> F::Output 
     task.await
 }
 
-/// Starts a task of the kit or a listener on the current runtime. If the task panics, the process ends. Otherwise the member would go
-/// on without the work of this task.
+/// Starts a task of this crate or of a listener on the current runtime. A panic of the task ends the process, so that
+/// the member does not keep running without the task.
 pub fn spawn_task<F: Future<Output: Send> + Send + 'static>(task: F) -> JoinHandle<F::Output> {
     tokio::spawn(exit_on_panic(type_name::<F>(), task))
 }

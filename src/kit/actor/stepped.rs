@@ -21,7 +21,7 @@ pub struct SteppedActor<A: Actor> {
     pending: Vec<Pending<A>>,
     /// The time of the first turn. Ticks count from it.
     start: Option<Instant>,
-    /// The time since 1970 at the first turn. A change of it is a step of the clock.
+    /// The time since 1970 at the first turn. Change it to simulate a clock jump.
     pub unix_time_at_start: Duration,
 }
 

@@ -49,13 +49,13 @@ impl Setting {
         Self { kind, name: name.to_owned(), key: key.to_owned() }
     }
 
-    /// Returns the same setting for all actors of its kind, such as `peer` for `peer-1f`, if it names a single one.
+    /// Widens the setting of one actor (`peer-1f`) to all actors of its kind (`peer`). `None` for other settings.
     pub fn of_all_instances(&self) -> Option<Self> {
         let (kind, _) = self.name.split_once('-').filter(|_| self.kind == Kind::Actor)?;
         Some(Self::new(self.kind, kind, &self.key))
     }
 
-    /// Returns whether a value of this setting is also one of `other`.
+    /// Returns whether a value of this setting also applies to `other`.
     pub fn covers(&self, other: &Self) -> bool {
         self == other || other.of_all_instances().as_ref() == Some(self)
     }

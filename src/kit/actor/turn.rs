@@ -88,7 +88,8 @@ impl<A: Actor> Turn<A> {
 
 /// Carries out the effects of an actor. It makes no decisions.
 pub trait Environment<A: Actor>: 'static {
-    /// Runs on the actor's thread, so it must leave blocking work to a [`super::Worker`]. A panic counts as one of the actor.
+    /// Runs on the actor's thread, so it must leave blocking work to a [`super::Worker`]. A panic here counts as a
+    /// panic of the actor.
     fn run(&self, effect: A::Effect) -> impl Future<Output = A::Message>;
 }
 

@@ -32,8 +32,8 @@ pub async fn watch(registry: Registry) {
     }
 }
 
-/// Returns whether the watchdog measures the delays of `thread`. The monitor measures all threads except its own, because it
-/// cannot run while that one is blocked.
+/// Returns whether the watchdog measures the delays of `thread`. True only for the monitor's thread, which the monitor
+/// cannot measure while it is blocked. The monitor measures all others.
 pub fn measures(thread: &ThreadStats) -> bool {
     &*thread.name == "shared"
 }

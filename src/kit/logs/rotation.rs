@@ -217,7 +217,7 @@ impl RotatingFile {
 fn create_like(path: &Path, model: &File) -> io::Result<File> {
     let metadata = model.metadata()?;
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-    // The mode in `open` is reduced by the umask of the server, which is for the data directory.
+    // Set the permissions explicitly, because the server's strict umask would reduce a mode passed to `open`.
     file.set_permissions(metadata.permissions())?;
     // Only root may change the owner, so an error is ignored.
     let _ = fchown(&file, Some(metadata.uid()), Some(metadata.gid()));

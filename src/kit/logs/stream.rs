@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Shorter than the shortest silence after which members replace their leader.
+/// How long a write waits for the reader. Short enough that the wait cannot cause a leader election.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// About 5,000 lines.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;

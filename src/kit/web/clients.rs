@@ -41,9 +41,9 @@ pub const CALL_BYTES: usize = 6 << 10;
 /// Connections that are reserved for clients on this machine, such as operators and health checks.
 const LOCAL_CONNECTIONS: usize = 8;
 
-/// Time in which clients learn that their connection ends.
+/// Minimum time that a drain gives clients to learn that their connection is closing.
 const DRAIN_NOTICE: Duration = Duration::from_millis(50);
-/// The same time for clients that write. They cannot repeat a write that was cut off, so a busy one gets longer.
+/// Replaces [`DRAIN_NOTICE`] if clients are writing. It is longer, because they cannot retry an interrupted write.
 const DRAIN_NOTICE_FOR_WRITERS: Duration = Duration::from_millis(500);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -413,8 +413,8 @@ impl Client {
         self.0.must_wait.load(Relaxed)
     }
 
-    /// Returns whether a large request of this connection must be refused. Requests end by themselves, so they may use
-    /// more memory than responses that wait for their client.
+    /// Returns whether a large request of this connection must be refused. The threshold is higher than for responses,
+    /// because a request frees its memory without waiting for the client.
     pub fn must_refuse(&self) -> bool {
         let Shared { memory_used, memory_max, .. } = &*self.0.clients.0;
         self.must_wait() && memory_used.load(Relaxed) >= memory_max / 8 * 7

@@ -8,8 +8,8 @@
 //! ancestry/wrong-IDENTITY-MEMBER_ID-LAST_SECOND
 //! ```
 //!
-//! The second form says that a member was found to have wrong data. Nobody knows since when, so this applies to all that it
-//! has written.
+//! The second form marks a member that was found to have wrong data. It is unknown when the data became wrong, so all
+//! objects that the member wrote up to `LAST_SECOND` are suspect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ pub struct WrongMember {
 }
 
 impl WrongMember {
-    /// A member may upload for this number of seconds after it was found.
+    /// A member may keep uploading for this many seconds after its wrong data was detected.
     const STOP_SECONDS: u64 = 10;
 
     pub fn new(identity: u64, member_id: u64, found_at: u64) -> Self {

@@ -73,18 +73,17 @@ impl FromStr for SeriesId {
     }
 }
 
-/// A base, or the changes of some time.
+/// A base (a full copy of the store), or the changes of one period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Object {
     pub series: SeriesId,
-    /// A base contains the whole state at `to`. Its `from_index` is 0. Both its seconds are the one after it was taken,
-    /// except that `from_second` is 0 if no quorum had confirmed the clock of its member.
+    /// A base contains the whole state at `to`. Its `from_index` is 0. `from_second` and `to_second` are the second
+    /// after it was taken, but `from_second` is 0 if no quorum had confirmed the member's clock.
     pub is_base: bool,
     /// The object contains the changes after this log index.
     pub from_index: u64,
     pub to: Position,
-    /// The object tells which state belongs to each second after `from_second`, up to `to_second`. Often there is no
-    /// such second.
+    /// The object records the state at each second after `from_second`, up to `to_second`. This range is often empty.
     pub from_second: u64,
     pub to_second: u64,
     pub member_id: u64,
@@ -178,8 +177,8 @@ pub struct Chain<'a> {
     /// Also contains objects that others make unnecessary, and empty ones.
     pub changes: Vec<&'a Object>,
     pub end: Position,
-    /// Whether the changes before the base were deleted as too old. A base lacks up to a second of writes before the time
-    /// in its name. So it is used for that time without changes only if they were deleted.
+    /// Whether the changes before the base were deleted as too old. Only then is the base alone used to restore the
+    /// second in its name, because it may lack the writes of the second before.
     is_thinned: bool,
 }
 
@@ -262,7 +261,7 @@ impl Series {
         all
     }
 
-    /// Takes the objects of one series, from old to new.
+    /// Splits the objects of one series into branches. `objects` must be sorted from old to new.
     fn branches(objects: &[Object], ancestry: &Ancestry) -> Vec<Self> {
         let (mut branches, mut is_assigned) = (Vec::new(), vec![false; objects.len()]);
         while let Some(last) = is_assigned.iter().rposition(|is_assigned| !is_assigned) {
@@ -294,7 +293,7 @@ impl Series {
         branches
     }
 
-    /// Takes changes that are known to belong to one history.
+    /// Builds a series from changes that are known to belong to one history.
     pub fn of_changes(mut changes: Vec<Object>) -> Self {
         changes.sort_by_key(Object::order);
         Self { changes, ..Self::default() }
@@ -319,7 +318,7 @@ impl Series {
         if self.id.cluster_id == other.id.cluster_id && (identities[0] == identities[1] || identities.contains(&0)) {
             return !later.lineage.contains(earlier.end()) && !earlier.lineage.contains(later.end());
         }
-        // Only a restore or a recovery gives the same data another identity. The earlier cluster must have ended before it.
+        // Only a restore or recovery gives the same data a new identity. The old cluster must have stopped by then.
         !later.lineage.has_common_ancestor(&earlier.lineage)
             || earlier.last_second() > later.id.start + CLOCK_TOLERANCE_SECONDS
     }
@@ -353,7 +352,7 @@ impl Series {
         self.end().revision
     }
 
-    /// This is not always the object with the latest time, because a clock may have been wrong.
+    /// Returns the object with the newest state. Its time may not be the latest, because clocks can be wrong.
     fn newest(&self) -> Option<&Object> {
         self.bases.last().into_iter().chain(self.changes.last()).max_by_key(|object| object.order())
     }
@@ -429,7 +428,7 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
     // An idle cluster confirms only now and then that nothing has changed.
     let end = newest.last_second();
     let is_after_end = matches!(goal, Goal::Second(second) if (end + 1..=end + IDLE_SECONDS + 1).contains(&second));
-    // Changes are also uploaded while nobody can confirm their time, so they can be much later than the end.
+    // Changes are uploaded even while their time is unconfirmed, so they can be much later than `end`.
     let has_later_changes = |object: &Object| {
         let is_later = matches!(goal, Goal::Second(second) if object.stored_at > second + CLOCK_TOLERANCE_SECONDS);
         is_later && object.from_index < object.to.index && object.to_second >= end
@@ -510,7 +509,7 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
             );
             if is_same_cluster { Err(text) } else { Ok(Some(text)) }
         }
-        // Such a cluster may also have passed the old revision.
+        // A recreated cluster may already have passed the revision of the old one.
         Goal::Newest if is_same_cluster && is_other_history => Err(format!(
             "the cluster was created again or recovered, so the newest series may lack data of the series {id}, which had \
              revision {revision} at {end}"

@@ -15,7 +15,7 @@ use object_store::{
 };
 
 pub(crate) fn connect(scheme: &str, bucket: &str) -> object_store::Result<Arc<dyn ObjectStore>> {
-    // Operators must learn soon that the target is away. The uploader retries for as long as necessary.
+    // Fail fast, so that operators soon see an unreachable target. The uploader retries for as long as necessary.
     let retry = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
     Ok(match scheme {
         "s3" => Arc::new(

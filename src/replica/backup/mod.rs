@@ -55,7 +55,7 @@ impl Position {
 pub enum Error {
     #[error("the object {object} is damaged: {reason}")]
     Damaged { object: String, reason: String },
-    /// The key does not fit, or there is none.
+    /// The encryption key is wrong or missing.
     #[error("cannot read the object {object}: {reason}")]
     Key { object: String, reason: &'static str },
     #[error(

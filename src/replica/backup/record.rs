@@ -121,7 +121,7 @@ pub fn compress(records: &mut Vec<u8>) -> Vec<u8> {
 
 /// Returns the encoded records of a block, or `None` if the block is invalid.
 pub fn decompress(block: &[u8]) -> Option<Bytes> {
-    /// LZ4 cannot compress more than this. The check keeps a wrong length from allocating gigabytes.
+    /// LZ4's highest compression ratio. The check keeps a wrong length from allocating gigabytes.
     const RATIO_MAX: usize = 256;
     let (len, compressed) = lz4_flex::block::uncompressed_size(block).ok()?;
     if len / RATIO_MAX > compressed.len() {

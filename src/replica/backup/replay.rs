@@ -143,8 +143,8 @@ impl HashCheck {
     }
 }
 
-/// Returns the state at the beginning of `second`. A member that was behind tells an older one, so the newest counts.
-/// Sets `budgets` if the objects of this second have them.
+/// Returns the state at the beginning of `second`. If objects disagree, the newest state wins, because a member may
+/// have lagged. Sets `budgets` if the objects of this second have them.
 fn position_at(target: &Target, plan: &Plan, second: u64, budgets: &mut Option<Bytes>) -> Result<Position, Error> {
     let (base, mut newest) = (plan.objects[0], Position::default());
     for object in &plan.with_marks {
@@ -248,7 +248,7 @@ impl State {
         Ok(if is_done { Step::Done } else { Step::Continue })
     }
 
-    /// Returns whether `all_rows` has other rows in these buckets than the state.
+    /// Returns whether `all_rows` and the replayed state differ in these buckets.
     fn differs(&self, all_rows: &[Record], buckets: &[Bucket]) -> bool {
         let new = all_rows.iter().filter_map(|record| match record {
             Record::Put(bucket, key, value) if buckets.contains(bucket) => {
@@ -259,8 +259,8 @@ impl State {
         !new.collect::<BTreeMap<_, _>>().iter().eq(self.rows.iter().filter(|((bucket, _), _)| buckets.contains(bucket)))
     }
 
-    /// The limit lies inside a commit, so users and leases stay as they were before it. But its keys need their leases,
-    /// or they would never expire.
+    /// Adds the leases of restored keys, which would otherwise never expire. Needed if the replay stops inside a
+    /// commit, because users and leases then stay as they were before that commit.
     fn keep_leases(&mut self, records: Vec<Record>, leases: BTreeSet<i64>) {
         let granted: BTreeMap<_, _> = records
             .into_iter()

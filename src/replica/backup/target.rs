@@ -112,7 +112,7 @@ impl Target {
         Ok(self.list_dirs("")?.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// Must be called after the objects were listed. Their links are written before them, so it then has all of these.
+    /// Call this after listing the objects. Links are written first, so the result then covers all listed objects.
     pub fn ancestry(&self) -> Result<Ancestry, Error> {
         let listed = self.store.list(Some(&self.path(ancestry::DIRECTORY))).try_collect::<Vec<_>>();
         let mut ancestry = Ancestry::default();
@@ -135,7 +135,7 @@ impl Target {
         Ok(dirs)
     }
 
-    /// Returns the changes of a series from about `second` on. They begin earlier, because the second in the name of an object
+    /// Returns the changes of a series from `second` on, and some earlier ones, because the second in an object's name
     /// may be older than its changes.
     pub fn changes_since(&self, series: SeriesId, second: u64) -> Result<Vec<Object>, Error> {
         let dirs = self.change_dirs(series)?;

@@ -350,7 +350,7 @@ impl Transport {
         let database = Database { length: declared_length.map(|length| length - message_bytes), chunks };
         let receive = || {
             tracing::info!(peer = hex(from), "receiving a database snapshot");
-            // An interrupted transfer must not keep this one waiting.
+            // Abort any interrupted transfer, so that the new one need not wait for it.
             *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = None;
             self.shared.databases.receive(message, database).inspect(move |result| match result {
                 Ok(()) => {

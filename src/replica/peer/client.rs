@@ -56,7 +56,7 @@ pub enum Error {
     /// The member does not know the request, because it runs etcd or an older release.
     #[error("{url}: the member does not support this request")]
     Unsupported { url: String },
-    /// The member has no data yet, and waits to find out how to begin.
+    /// The member has no data yet, and has not decided whether to create a cluster or join one.
     #[error("{url}: the member has no data yet")]
     NoData { url: String, consent: Option<Consent> },
     /// The member has refused the request, because the identity of its cluster is another one.
@@ -115,7 +115,7 @@ impl Versions {
     }
 }
 
-/// A request to `/members/join`, with which a member changes its own place in the cluster.
+/// A request to `/members/join`, with which a member asks to join the cluster or to become a voter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub peer_urls: Vec<String>,
@@ -274,8 +274,8 @@ impl Client {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Returns who has made these changes, as far as the member knows. Members that run etcd do not note it. `secret`
-    /// is [`super::MemberConnections::own_secret`].
+    /// Returns the authors of these revisions, as far as the member knows them. Members that run etcd record no
+    /// authors. `secret` is [`super::MemberConnections::own_secret`].
     pub async fn authors<T: DeserializeOwned>(
         &self,
         url: &str,

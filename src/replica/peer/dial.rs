@@ -72,7 +72,7 @@ where
     start_http(open_boxed(url, options).await?).await
 }
 
-/// The compiler copies an `async fn` to each place that awaits it. With the box, it compiles this one only once.
+/// Boxes the future, so that it is compiled only once. An `async fn` is copied to each place that awaits it.
 fn open_boxed(url: &Url, options: DialOptions) -> BoxFuture<'_, io::Result<AnySocket>> {
     Box::pin(open_with_tls(url, options))
 }

@@ -22,7 +22,7 @@ pub type IdentityCell = Arc<ArcSwap<Identity>>;
 pub struct Contact {
     pub url: String,
     pub identity: Identity,
-    /// Whether it answered at a peer URL from the member list. Otherwise it may be a stranger.
+    /// Whether the other member answered at a peer URL from the member list. If not, it could be any process.
     pub is_trusted: bool,
 }
 

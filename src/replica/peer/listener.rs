@@ -47,8 +47,8 @@ use super::{
 pub type OtherPathHandler =
     Arc<dyn Fn(Request<body::Incoming>) -> BoxFuture<'static, Response<Full<Bytes>>> + Send + Sync>;
 
-/// An extension of requests on a connection whose other side has shown a trusted certificate. The settings do not tell
-/// this, because they have no effect on URLs without TLS.
+/// A request extension that marks connections with a trusted client certificate. The TLS settings alone do not prove
+/// that there was one, because they have no effect on URLs without TLS.
 #[derive(Clone, Copy, Debug)]
 pub struct TrustedCertificate;
 

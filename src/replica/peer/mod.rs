@@ -154,7 +154,7 @@ pub struct Speed {
     pub store_ms: Option<u64>,
     /// The round trip to the nearest quorum.
     pub network_ms: Option<u64>,
-    /// Whether it has recently handed over the leadership because of one of these.
+    /// Whether the member has recently handed over the leadership because of one of these delays.
     pub has_handed_over: bool,
 }
 

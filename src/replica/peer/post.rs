@@ -211,7 +211,7 @@ impl PostTarget {
             let format = if accepts_records { Format::Records } else { Format::File };
             let mut opening = self.shared.databases.open(request, format);
             let (message, database) = loop {
-                // The other member is not to blame for this time, so it counts as progress.
+                // Opening the database counts as progress, because the receiver does not cause this delay.
                 self.metrics.snapshot_steps.fetch_add(1, Relaxed);
                 if let Ok(opened) = timeout(Duration::from_secs(1), &mut opening).await {
                     break opened.map_err(|e| format!("cannot open the database: {e}"))?;
@@ -302,7 +302,7 @@ impl PostTarget {
                     }
                 }
                 Ok(Ok(response)) => return self.check_response(response).await.map(|()| None),
-                // The process has ended, and its incomplete store with it.
+                // The receiver's process has ended, so its incomplete store is lost.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::ConnectionRefused => return Err(dial::error_chain(&e)),
                 Ok(Err(_)) | Err(_) => self.urls.mark_failed(&url),
             }

@@ -2,8 +2,9 @@
 //! this member. Also compares the settings that must be equal on all members, and learns what the other member reports
 //! about itself.
 //!
-//! If this member reaches the other one, but no member reaches this one, it also probes its own peer URLs. If they do not
-//! lead to this process, it has moved or runs on a copy of a data directory. Nobody can ask it, so it says this in its probes.
+//! If this member reaches the other one, but no member reaches this one, it also probes its own peer URLs. If they do
+//! not lead to this process, the member has moved or runs on a copy of a data directory. Other members cannot call it
+//! then, so it reports the problem in its probes.
 
 use std::{
     collections::HashMap,
@@ -111,7 +112,7 @@ impl Prober {
         let mut settings_differed = false;
         let mut has_connected = false;
         loop {
-            // The first probe does not wait for its tick, because the backup offers no times until the clocks are compared.
+            // Probe as soon as the member connects: the backup cannot confirm times until the clocks are compared.
             let is_regular = tokio::select! {
                 _ = ticks.tick() => true,
                 _ = self.metrics.status.has_connected.wait(), if !has_connected => false,

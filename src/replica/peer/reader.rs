@@ -26,12 +26,12 @@ use super::{
 
 /// Shortest time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the end of a stream, so many attempts follow each other faster, until one is refused. A process that ends may still
-/// accept a connection after it has closed others.
+/// Number of fast redials after a stream ends. They stop at the first refused connection. One is not enough, because an
+/// exiting process may still accept a connection after it has closed others.
 const QUICK_REDIALS: u32 = 5;
 const QUICK_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
-/// This process runs on a copy if it is refused as one so many times in a row. A restarted member can also be refused, but
-/// only until the stream of its old process times out, which takes half as long.
+/// After this many [`StreamFailure::OwnCopy`] in a row, this process concludes that it runs on a copied disk. A
+/// restarted member is refused, too, but only until its old stream times out, which takes half as long.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 /// Limit on the error text that is read from a response.
 const REFUSAL_TEXT_BYTES_MAX: usize = 4096;
@@ -77,7 +77,7 @@ impl StreamReader {
                         (quick_redials, stream_url) = (QUICK_REDIALS, Some(url.clone()));
                         failure
                     }
-                    // The member's other URLs may never have worked.
+                    // Only a refusal at the stream's own URL suggests a crash: other URLs may never have worked.
                     Err(failure @ StreamFailure::Refused(_))
                         if quick_redials > 0 && stream_url.as_ref() == Some(&url) =>
                     {

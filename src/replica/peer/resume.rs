@@ -160,7 +160,7 @@ impl Reception {
     }
 }
 
-/// Passes each byte on once, whichever request brings it.
+/// Forwards the bytes of all requests to `chunks`, and skips bytes that were already received.
 async fn forward(
     mut attempts: mpsc::Receiver<Attempt>,
     chunks: &mpsc::Sender<io::Result<Bytes>>,
@@ -172,7 +172,7 @@ async fn forward(
     let (mut position, mut body) = (0, no_connection());
     loop {
         let next = async {
-            // The old connection may not have noticed that it is broken.
+            // Prefer a new request, because the old connection may be broken without reporting an error.
             tokio::select! {
                 biased;
                 attempt = attempts.recv() => Err(attempt),

@@ -65,7 +65,7 @@ impl ConnectionStatus {
 pub struct WrongAddress(ArcSwapOption<Instant>);
 
 impl WrongAddress {
-    /// The member repeats the check with each probe. After this time, it must have stopped.
+    /// A finding expires after this time. The member renews it with each probe while the problem lasts.
     const AGE_MAX: Duration = Duration::from_secs(10);
 
     pub fn set(&self, is_wrong: bool) {

@@ -181,8 +181,8 @@ impl TransportState {
         self.events.is_listed(id) || !self.events.is_listed(self.member_id)
     }
 
-    /// Returns whether a request must be refused, because its sender belongs to another cluster. If that one has another
-    /// cluster id, too, the request is left to etcd's checks.
+    /// Returns whether a request must be refused, because its sender has another cluster identity. Returns false if the
+    /// cluster id differs, too, because the check of the cluster id refuses such requests.
     pub(crate) fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
         let (identity, cluster_id) = (identity::from_headers(headers), header_text(headers, CLUSTER_ID_HEADER));
         let has_other_id = !cluster_id.is_empty() && cluster_id != hex(self.cluster_id);

@@ -1,4 +1,4 @@
-//! The peer port of a member that has no data yet. It says so to everybody, and notes which members call it.
+//! The peer port of a member that has no data yet. It answers all requests with [`NO_DATA`], and records the callers.
 
 use std::{io, sync::Arc};
 
@@ -20,7 +20,7 @@ use super::{
 pub(crate) const NO_DATA: &str = "this member has no data yet";
 /// Header of the responses while the member consents to a new cluster.
 const CONSENT_HEADER: &str = "x-actd-consent";
-/// Further calls are not noted. A member with data calls again within a second.
+/// Limit on recorded calls. Dropping further ones is harmless: a member with data calls again within a second.
 const QUEUED_CALLS_MAX: usize = 1024;
 
 /// A request of a member that has data.

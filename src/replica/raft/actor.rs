@@ -181,8 +181,8 @@ impl RaftActor {
     fn tick_if_due(&mut self, now: Instant) -> bool {
         let is_due = self.clock.take_tick(now);
         if is_due {
-            // A leader that is cut off counts as paused, so it stops renewing leases well before it steps down. The next
-            // leader's extension of the leases then also covers late ticks.
+            // A leader that is cut off records no tick and so counts as paused. It then stops renewing leases well
+            // before it steps down, so the next leader's lease extension suffices even if ticks are late.
             if !self.core.is_cut_off() {
                 self.wiring.status.record_tick(now);
             }

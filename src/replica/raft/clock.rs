@@ -27,7 +27,7 @@ pub(crate) struct Clock {
     tick_at: Option<Instant>,
     /// Whether the next tick is further away than a heartbeat.
     is_quiet: bool,
-    /// When the connections are counted next, and when this ends. `None` after the first election.
+    /// The time of the next count of connections, and the time when counting ends. `None` after the first election.
     first_election: Option<(Instant, Instant)>,
     /// When the lack of a leader is reported. `None` while there is a leader.
     report_no_leader_at: Option<Instant>,
@@ -67,7 +67,7 @@ impl Clock {
         0
     }
 
-    /// Delays the next tick until `at`, unless this member stops being the only one and the leader before that.
+    /// Delays the next tick until `at`. The delay ends early if this member is no longer the leader and only member.
     pub(crate) fn be_quiet_until(&mut self, at: Instant) {
         (self.tick_at, self.is_quiet) = (self.tick_at.max(Some(at)), true);
     }

@@ -253,7 +253,8 @@ impl Core {
             self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
         }
         if self.lost_by_cluster.is_some() {
-            // raft-rs would acknowledge the leader's other entries, and a snapshot would replace the only copy.
+            // Drop all messages: raft-rs would acknowledge conflicting entries, and a snapshot would overwrite the only
+            // copy of the lost ones.
             return Err("the cluster has lost entries that are committed on this member");
         }
         if matches!(message.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend) {
@@ -311,8 +312,8 @@ impl Core {
     fn queue_forwarded_proposal(&mut self, mut message: rs::Message, bytes: usize) -> Result<(), &'static str> {
         let (accepted, refused): (Vec<_>, Vec<_>) =
             std::mem::take(&mut message.entries).into_iter().partition(convert::can_apply);
-        // This member has asked for its own removal, but a leader that runs etcd has handed over to it meanwhile. As the
-        // leader, it would lose the writes that etcd members forward to it.
+        // Reject this member's own removal if it comes back because an etcd leader has handed over to this member. A
+        // leader that removes itself would lose the writes that etcd members forward to it.
         let is_returned = |entry: &rs::Entry| message.from == self.options.id && convert::removes(entry, message.from);
         let (returned, accepted): (Vec<_>, Vec<_>) = accepted.into_iter().partition(is_returned);
         self.proposals.reject_dropped(returned.iter().map(convert::request_id), &mut self.answers);
@@ -411,8 +412,8 @@ impl Core {
         self.read_answers.extend(expired.into_iter().map(|read| (read.reply, Err(Error::Timeout))));
     }
 
-    /// Hands over the leadership, because this member's disk stands still. The new leader must have stored an entry that
-    /// this disk still writes. So its disk works, even if both use the same storage.
+    /// Hands over the leadership, because this member's disk is stalled. The successor must have stored an entry that
+    /// this member is still writing. That proves that the successor's disk works, even on shared storage.
     fn hand_over_from_slow_disk(&mut self, now: Instant) {
         let has_handed_over = self.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
         let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
@@ -435,7 +436,7 @@ impl Core {
             return;
         }
         let is_able = self.can_campaign() && self.node.raft.promotable() && !self.dispatch.has_conf_change();
-        // As the leader, such a member could neither renew nor end leases.
+        // A member with a stuck applier must not lead: it could neither renew nor expire leases.
         let is_stuck = self.dispatch.is_applier_stuck(self.ticks, self.options.election_ticks as u64);
         if is_able && !is_stuck && !self.is_stopping {
             let _ = self.node.campaign();
@@ -632,8 +633,8 @@ impl Core {
             // Membership changes are reported later, when they have taken effect.
             self.mark_applied(index);
         }
-        // A proposal that has waited for this member's disk or applier may already be repeated. Its old leader would drop it,
-        // but not after a restart with an older release.
+        // Drop forwarded proposals of earlier terms, because they may already have been retried. The old leader would
+        // drop them, too, unless it has restarted with an older release.
         let is_current = |term| term == self.node.raft.term;
         output.messages.retain(|m| m.r#type() != raftpb::MessageType::MsgProp || m.log_term.is_none_or(is_current));
         output.answers.append(&mut self.answers);
@@ -672,8 +673,8 @@ impl Core {
         self.proposals.has_queued() && self.has_leader() && !self.has_backlog() && !self.group_commit.is_collecting()
     }
 
-    /// Decides whether the next [`Core::poll`] lets proposals wait for others. If they begin to wait, returns the time after
-    /// which both functions must be called again.
+    /// Decides whether the next [`Core::poll`] delays proposals for a group commit. When a delay begins, returns its
+    /// length. The caller must then call this function and `poll` again after that time.
     pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
         let raft = &self.node.raft;
         // Without other voters, the log writer combines the entries by itself. Waiting would raise the p99 on slow disks.

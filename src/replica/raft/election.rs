@@ -75,7 +75,7 @@ struct LastLeader {
 enum Candidacy {
     MustAsk,
     HasAsked,
-    /// It cannot be a candidate at the moment, so it also votes for worse ones.
+    /// This member cannot be a candidate at the moment, so it also votes for worse candidates.
     Unable,
     Withdrawn,
 }
@@ -163,8 +163,8 @@ impl Election {
         is_better
     }
 
-    /// Starts an early election if the member `id` is the leader. If another member is lost during the election, starts it
-    /// again, because that may have been the best candidate.
+    /// Starts an early election if the member `id` is the leader. Restarts a running election if `id` is another
+    /// member, because that member may have been the best candidate.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
         if self.leader.candidacy.is_some() && id != self.leader.id && raft.state == StateRole::Follower {
             (self.leader.candidacy, self.leader.candidacy_term) = (Some(Candidacy::MustAsk), raft.term);
@@ -201,7 +201,7 @@ impl Election {
         // After a pause of this process, messages of the leader may still wait in the sockets.
         let was_paused = since_update > 2 * self.heartbeat && raft.leader_id != INVALID_ID;
         if std::mem::take(&mut self.leader.is_heard) || was_paused {
-            // The only member ticks rarely. On other leaders, this measures how late their own heartbeats are.
+            // Skip a single-member cluster, which ticks rarely. On a leader, the gap is that between its own ticks.
             if !membership::is_only_member(raft) {
                 self.silence_timeout.add_gap(self.silence(), now);
             }
@@ -227,7 +227,7 @@ impl Election {
         self.leader.candidacy = Some(Candidacy::Unable);
     }
 
-    /// Returns when this member suspects its leader, unless it hears from it before.
+    /// Returns the time at which this member will suspect its leader if the leader stays silent.
     pub(crate) fn suspect_at(&self, raft: &Raft<MemLog>) -> Option<Instant> {
         let timeout = self.timeout();
         self.leader.heard_at.filter(|_| timeout < self.election_timeout && can_suspect(raft)).map(|at| at + timeout)
@@ -243,12 +243,12 @@ impl Election {
         self.now.zip(self.leader.heard_at).map_or(Duration::ZERO, |(now, at)| now.saturating_duration_since(at))
     }
 
-    /// Whether an early election has failed. It lasts a little longer than the election timeout, after which etcd votes, too.
+    /// Whether the early election has timed out. The limit is just above the election timeout, when etcd votes, too.
     fn is_overdue(&self) -> bool {
         self.silence() >= self.election_timeout + 2 * self.heartbeat
     }
 
-    /// Returns the leader that clients and metrics see. A suspicion that the others do not share changes nothing for them.
+    /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes.
     pub(crate) fn visible_leader(&self, raft: &Raft<MemLog>) -> u64 {
         let is_only_suspected = self.leader.candidacy.is_some() && raft.term == self.leader.term;
         if is_only_suspected && raft.prs().get(self.leader.id).is_some() { self.leader.id } else { raft.leader_id }

@@ -16,7 +16,7 @@ const BUSY_ENTRIES: u64 = 16;
 const BUSY_TIME: Duration = Duration::from_millis(100);
 /// The longest wait. It limits the additional latency if commits take long, for example between distant members.
 const DELAY_MAX: Duration = Duration::from_millis(3);
-/// After this many batches, a peak has shrunk to about a third.
+/// `peak` decays to about a third in this many batches.
 const PEAK_BATCHES: u64 = 16;
 
 #[derive(Default)]

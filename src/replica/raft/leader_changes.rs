@@ -5,7 +5,7 @@
 //!   been cut off itself.
 //! - All know of a hand-over, and of a port that refuses connections.
 //!
-//! `monitor::incidents` compares the accounts of all members.
+//! `monitor::incidents` compares the reports of all members.
 
 use std::time::{Duration, Instant};
 

@@ -57,6 +57,8 @@
 //!    While a new term or vote is not durable, this member sends no messages.
 //! 4. No two read rounds use the same context. The context is the id by which raft-rs reports the result of a round.
 //!
+//! # Failures
+//!
 //! - **The disk of the leader's log stands still.** After one election timeout, the leader hands over to a voter that
 //!   has stored an entry which this disk still writes, at most once a minute. If that fails, it steps down after
 //!   another election timeout. The new leader gives all leases their full time again, or the time that was left at

@@ -238,7 +238,7 @@ impl Proposals {
         self.forwarded.drop_before(tick);
     }
 
-    /// Returns the proposals of other members, without those that are meant for another leader. Their senders repeat these.
+    /// Returns the proposals of other members. Drops those for another leader or term, which their senders retry.
     /// `leader_term` is the current term if this member leads.
     pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> impl Iterator<Item = rs::Message> + use<> {
         self.forwarded.take_all().filter(move |message| message.log_term == 0 || Some(message.log_term) == leader_term)

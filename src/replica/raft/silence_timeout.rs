@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const HEARTBEATS_MIN: u32 = 4;
 /// A member measures for this time before it uses the result.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// A gap counts for one to two of these periods.
+/// Gaps between messages are remembered for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(30);
 /// After a needless election, only the configured timeout applies for this time.
 const BACKOFF: Duration = Duration::from_secs(600);

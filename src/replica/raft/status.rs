@@ -159,7 +159,7 @@ impl Status {
         self.last_index.store(state.last_index, Relaxed);
         self.last_term.store(state.last_term, Relaxed);
         self.is_learner.store(state.is_learner, Relaxed);
-        // The flag is set before the leader is cleared, and cleared after the new one is set. See `read`.
+        // Set `is_electing` before clearing the leader, and clear it after setting the new leader. See `read`.
         if state.is_electing {
             self.is_electing.store(true, Release);
         }
@@ -178,7 +178,7 @@ impl Status {
 
     pub fn read(&self) -> CurrentState {
         let term = self.term.load(Acquire);
-        // The flag is read before and after the leader. So during an election, no reader sees neither of them.
+        // Read `is_electing` before and after the leader, so that a reader always sees a leader or the election.
         let was_electing = self.is_electing.load(Acquire);
         CurrentState {
             term,

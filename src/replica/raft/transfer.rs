@@ -25,7 +25,7 @@ struct Request {
 }
 
 impl Transfer {
-    /// Remembers the term of an election that the leader has asked for. The successor marks its requests for votes.
+    /// Records the term of the election that a transfer starts, from `MsgTimeoutNow` or the successor's vote request.
     pub(crate) fn on_message(&mut self, message: &rs::Message) {
         match message.msg_type {
             MessageType::MsgTimeoutNow => self.term = message.term + 1,

@@ -34,8 +34,8 @@ const QUIET_CHECKS_MAX: u32 = 5;
 /// Number of updates when writes have stopped: one syncs the store, and the others free memory.
 const IDLE_UPDATES: u32 = 4;
 
-/// Decides when [`Checkpoints::update`] runs. A sync costs as much CPU time as several writes, so a few writes can wait for it.
-/// They are safe in the log.
+/// Decides when [`Checkpoints::update`] runs. A sync costs as much CPU time as several writes, so it is delayed while
+/// there are few writes. Those writes are already durable in the log.
 pub struct Schedule {
     sync_entries: u64,
     /// The applied index and the bytes of log at the last update.

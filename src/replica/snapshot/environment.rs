@@ -51,7 +51,7 @@ struct Threads {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
     checkpoint_thread: ArbiterHandle,
-    /// Moves to the thread for each checkpoint, and comes back. The actor starts only one at a time.
+    /// Lent to the checkpoint thread while a checkpoint runs. The actor starts only one at a time.
     checkpoints: Cell<Option<Checkpoints>>,
     checkpoint_start: Arc<ArcSwapOption<Instant>>,
     index_writer: Worker,
@@ -91,7 +91,7 @@ impl Environment<SnapshotterActor> for Threads {
 
 impl Threads {
     async fn run_checkpoint(&self) {
-        // They are only missing if the thread has stopped, because the member stops.
+        // `checkpoints` is missing only if the checkpoint thread has stopped during shutdown.
         let Some(mut checkpoints) = self.checkpoints.take() else { return };
         let (start, (ended_tx, ended)) = (self.checkpoint_start.clone(), oneshot::channel());
         self.checkpoint_thread.spawn(exit_on_panic("checkpoints", async move {

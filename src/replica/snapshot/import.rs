@@ -108,7 +108,7 @@ fn build(
     let store = stores.create_incomplete(name, &options)?;
     // The rows of keys go straight into tables, so the disk writes them only once.
     let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), input, expected))?;
-    // A commit must follow. This one repeats a row.
+    // `load_key_rows` requires a commit afterwards, so write the index row again.
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&prepared.index.to_be_bytes()));
     store.commit(batch)?;

@@ -9,13 +9,13 @@ use actd_store::{apply::View, mvcc::saved_index, storage::Storage};
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member is quiet if it writes less than this between two checks.
 const QUIET_BYTES_MAX: u64 = 1 << 20;
-/// The index is saved again if it lacks at least this many bytes of rows, and at least a certain part of all rows.
+/// The index is saved again if it lacks at least this many bytes of rows, and at least 1/`MISSING_PART` of all rows.
 const MISSING_BYTES_MIN: u64 = 16 << 20;
 const MISSING_PART: u64 = 16;
 /// A busy member saves the index again only when a quarter of its rows are new. Saving is much faster than writing these
 /// rows, so it takes only a small part of the member's time.
 const BUSY_WRITTEN_PART: u64 = 4;
-/// With much data, a quarter is too much: reading this many bytes of small rows takes a second or two at the start.
+/// Lowers that threshold for large stores: reading this many bytes of small rows delays a start by a second or two.
 const BUSY_WRITTEN_BYTES: u64 = 256 << 20;
 
 pub fn save(storage: &dyn Storage, view: &View) {

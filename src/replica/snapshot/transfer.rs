@@ -82,8 +82,8 @@ pub struct StoreTransfers {
     pub metrics: Metrics,
     /// Whether so little disk space is left that this member accepts no new data.
     pub is_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader sees the progress
-    /// by this. Its own count is not enough, because the network buffers megabytes.
+    /// Counts the bytes of databases when they arrive, and again when a store is built from them. The leader uses this
+    /// count to see progress. The bytes that it has sent are not enough, because the network buffers megabytes.
     pub imported_bytes: Arc<AtomicU64>,
     /// The directory in which the store of a received snapshot is built.
     pub dir: Arc<StoreDir>,
@@ -159,7 +159,7 @@ enum Content {
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
 pub(super) fn send_database(storage: &dyn Storage, job: SendJob) {
     let SendJob { mut message, format, view, prepared_sender, chunks } = job;
-    // The view comes first, because its index must not be newer than the rows.
+    // Load the view first, because its key index must not be newer than the rows.
     let view = (format == Format::Records).then(|| view.load_full());
     let prepare = || -> Result<_, Error> {
         let export = Export::take(storage)?;
@@ -197,7 +197,7 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob) {
         Content::Records(view) => {
             let mut writer = records::Writer::new(sink);
             let index_sent = writer.write_index(&view);
-            // An old view keeps copies of all nodes of the index that have changed since.
+            // Free the view early: it keeps old copies of all nodes of the key index that change meanwhile.
             drop(view);
             index_sent.and_then(|()| writer.write_rows(&export))
         }
@@ -264,7 +264,7 @@ impl StoreTransfers {
         let mut input = ChunkReader { database, chunk: Bytes::new(), received_bytes, disk, unchecked_bytes: 0 };
         match import::prepare(Input::Records(&mut input), &self.dir, Some(expected)) {
             Ok(_) => Ok(()),
-            // The text of this error names a database file, but there is none.
+            // Unwrap the I/O error, because the text of `Error::Io` mentions a database file, and there is none.
             Err(Error::Io(e)) => Err(e.into()),
             Err(e) => Err(e.into()),
         }

@@ -1,10 +1,9 @@
 //! The endpoints `/actors`, `/gates`, `/budgets` and `/limits`. They show the load of each actor and gate and the use of
 //! budgets, and change their limits while the server runs. `/causes` names the keys behind problems.
 //!
-//! Every client that can read `/metrics` can read these endpoints, except for names of keys. These and changes need the role
-//! `root`. Only resuming a paused
-//! actor is always allowed for clients on this machine. While authentication is disabled, only clients on this machine
-//! can make changes. Changes by web pages of other sites are always refused.
+//! Every client that can read `/metrics` can read these endpoints. Seeing names of keys and making changes need the
+//! role `root`, but clients on this machine may always resume a paused actor. While authentication is disabled, only
+//! clients on this machine can make changes. Changes by web pages of other sites are always refused.
 
 use std::{
     net::IpAddr,
@@ -128,7 +127,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             Ok(actor_json)
         }
         ["", name @ ("budgets" | "limits" | "causes")] => {
-            // Prefixes are names of keys.
+            // These responses contain prefixes, which reveal names of keys.
             if node.replica.view().load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
@@ -179,7 +178,7 @@ where
     Ok(answer)
 }
 
-/// Returns all budgets, with the current use of those of prefixes.
+/// Returns all budgets, and the current use of each prefix budget.
 fn budgets_json(node: &Node) -> Value {
     let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
     let owner = |(name, budget): (&String, &OwnerBudget)| {
@@ -230,7 +229,7 @@ pub(crate) async fn authorized_client(
         let checked = match caller.token.as_deref().and_then(basic_login) {
             Some((name, password)) => {
                 let checked = handler.node.users.require_root_password(&caller, &name, &password).await;
-                // The caller of this function notes only refused changes.
+                // Audit a refused read here, because the calling function audits only refused changes.
                 if let (Err(e), &Method::GET) = (&checked, request.method()) {
                     let audited = format!("GET {}", request.uri().path());
                     handler.node.replica.audit_denial(&caller, &audited, &e.to_string());

@@ -126,8 +126,8 @@ pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Re
     response
 }
 
-/// Returns a line for each problem, in the same words as the dashboard and `actdctl doctor`. They follow after the lines
-/// that etcd has, too.
+/// Returns a line for each problem, in the same words as the dashboard and `actdctl doctor`. These lines follow the
+/// results of etcd's checks.
 fn problem_lines(problems: &[Problem]) -> String {
     let line = |problem: &Problem| {
         let Problem { severity, since, text, effect, advice, .. } = problem;

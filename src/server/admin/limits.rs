@@ -59,7 +59,7 @@ fn current(node: &Node) -> Limits {
     node.replica.accounts().budgets.limits().at(Instant::now())
 }
 
-/// Fails on a new member. It would let anybody read or change the limits of a cluster that needs a login.
+/// Fails until a new member has caught up. Before that, it may not know that authentication is enabled.
 pub(super) fn check_joined(node: &Node) -> Result<(), Refusal> {
     let has_caught_up = has_caught_up_once(&node.replica.view().load(), node.replica.settings().member_id);
     match has_caught_up || node.has_joined.initialized() {

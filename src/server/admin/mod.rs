@@ -94,7 +94,8 @@ pub(crate) fn version(node: &Node) -> Response {
         version_or(members.storage_version(), "unknown")
     );
     let mut response = web::ok("application/json", body);
-    // `actdctl doctor` compares clocks by this header. The one that the HTTP library adds never goes back with the clock.
+    // `actdctl doctor` compares clocks by this header. The HTTP library's own date is wrong after the clock is set
+    // back.
     if let Ok(date) = httpdate::fmt_http_date(std::time::UNIX_EPOCH + actd_kit::actor::timers::unix_time()).try_into() {
         response.headers_mut().insert(http::header::DATE, date);
     }

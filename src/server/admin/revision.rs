@@ -10,8 +10,8 @@
 //!
 //! `revision` is null if this member did not run then, was behind, or has forgotten it. `next_readable_second` is the first
 //! second from `at` on whose revision is known and not compacted. `backup_url` is empty if there is no continuous backup.
-//! The epochs tell which objects of a backup are this cluster's (`backup::ancestry`). The last two fields show the member's clock. All this is as public as `/metrics` and `/debug/vars`, which also show
-//! revisions and flags.
+//! The epochs identify this cluster's objects in a backup (`backup::ancestry`). The last two fields show the member's
+//! clock. The endpoint needs no login, like `/metrics` and `/debug/vars`, which also show revisions and flags.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::{admin::query_values, node::Node};
 
-/// A request for the newest seconds waits until they are confirmed, at most for this number of pauses.
+/// Maximum number of pauses while a request waits for the timeline to confirm the requested second.
 const PAUSES_MAX: usize = 30;
 const PAUSE: Duration = Duration::from_millis(50);
 

@@ -231,8 +231,8 @@ async fn read_only_txn(
     Ok(response)
 }
 
-/// Counts the ranges of a read-only transaction, except for the first one, which it returns. The whole response counts for
-/// the first one.
+/// Counts all ranges of a read-only transaction but the first. Returns the first, which is charged for the whole
+/// response.
 fn count_later_ranges<'a>(replica: &Replica, caller: &Caller, txn: &'a TxnRequest) -> Option<KeyUse<'a>> {
     let mut first = None;
     KeyUse::of_txn(txn, false, &mut |range| match first {

@@ -334,7 +334,7 @@ struct ResponseBody {
     message_counter: MessageCounter,
     call: Call,
     client: Client,
-    /// Whose call it is.
+    /// The owner of the call.
     owner: Owner,
     long_read: Option<Arc<LongRead>>,
     is_end_recorded: bool,

@@ -55,7 +55,7 @@ const NO_SPACE_ERROR: &str = "etcdserver: mvcc: database space exceeded";
 /// The reason in the `ErrorInfo` of a refusal by a budget.
 const BUDGET_REACHED: &str = "BUDGET_REACHED";
 
-/// Errors of clients that may not do what they want. If there are many, a client or its user is not set up correctly.
+/// Authentication and permission errors. If there are many, a client or its user is not set up correctly.
 const PERMISSION_ERRORS: [&str; 4] = [
     "etcdserver: authentication failed, invalid user ID or password",
     "etcdserver: invalid auth token",
@@ -81,13 +81,13 @@ pub(crate) fn explain(
         node.replica.metrics().budget_refusals.with(&[("grpc_service", service), ("grpc_method", method)]).increment(1);
         return response;
     }
-    // Refused logins have an event of their own.
+    // Refused logins are audited separately.
     if PERMISSION_ERRORS.contains(&status.message()) && method != "Authenticate" {
         let mut caller = handler.caller.clone();
         caller.owner = Some(owner.clone());
         node.replica.audit_denial(&caller, method, status.message());
     }
-    // A full store and a missing leader are problems of their own.
+    // A full store and a missing leader are reported as separate problems, so do not count them as refusals.
     if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text))
         || PERMISSION_ERRORS.contains(&status.message())
     {

@@ -158,7 +158,7 @@ fn apply_file(
     // As in etcd, the flags of these two settings apply even if there is a configuration file.
     config.raft_read_timeout = flags_draft.config.raft_read_timeout;
     config.raft_write_timeout = flags_draft.config.raft_write_timeout;
-    // These two must work for every way to start a member. The file can override them.
+    // These two flags also apply with a configuration file, but the file can override them.
     config.limits_file = flags_draft.config.limits_file;
     config.ignore_stored_limits = flags_draft.config.ignore_stored_limits;
     let mut draft = Draft { config, source: Source::File, flags_set: BTreeSet::new(), notices: flags_draft.notices };

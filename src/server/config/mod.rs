@@ -34,8 +34,8 @@ pub const ACTD_COMMIT: &str = match option_env!("ACTD_COMMIT") {
     None => "unknown",
 };
 
-/// The kind of build. `.ci/release` makes `fast`, which is optimised for the operations that it measured in a benchmark,
-/// and `dist`, which it could not measure.
+/// The kind of build. `.ci/release` makes `fast`, which is optimised with a profile from a benchmark, and `dist`, which
+/// has no such profile.
 pub const ACTD_BUILD: &str = match option_env!("ACTD_BUILD") {
     Some(kind) => kind,
     None if cfg!(debug_assertions) => "debug",

@@ -510,7 +510,7 @@ async fn respond(
 ) -> Response<Body> {
     let is_http2 = request.version() == http::Version::HTTP_2;
     let response = Box::pin(super::respond(routes, allow_lists, endpoints, request)).await;
-    // [`serve_with_handler`] does this for HTTP/1.1, and [`Routes`] for gRPC.
+    // Count the response's memory. [`serve_with_handler`] does this for HTTP/1.1, and [`Routes`] for gRPC.
     if is_http2 { hold_response(&routes.handler().client, response, None) } else { response }
 }
 

@@ -150,7 +150,7 @@ impl ServerEnvironment {
                 format!("Limit changed{place}: {} of a budget is {new} (was {old})", setting.key)
             }
         };
-        // An earlier release does not tell who has made a change.
+        // Changes from an earlier release have no author.
         let text = if author.is_empty() { text } else { format!("{text}, by {author}") };
         self.wiring.monitor.report(Event::Setting { text, public_text });
         let (kind, name) = (setting.kind.to_string(), setting.name);
@@ -236,7 +236,7 @@ fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) ->
     tuning.map_err(|e| anyhow!("cannot read the limits in {path}: {e}"))
 }
 
-/// The file is created at the first change. A damaged one is kept under another name.
+/// Reads the stored limits. The file is missing until the first change. A damaged file is kept under another name.
 fn read_stored_limits(path: &Path) -> Stored {
     match fs::read(path).and_then(|content| decode_limits(&content)) {
         Ok(saved) => return saved.into_stored(unix_time()),
@@ -253,7 +253,8 @@ fn read_stored_limits(path: &Path) -> Stored {
     Stored::default()
 }
 
-/// A damaged value would spread to all members. Files of earlier releases and of a restore have no checksum.
+/// Verifies the checksum, because a damaged value would spread to all members. Files from earlier releases or a restore
+/// have no checksum.
 fn decode_limits(content: &[u8]) -> io::Result<Saved> {
     let file: Value = serde_json::from_slice(content)?;
     if file.get("checksum").is_some_and(|checksum| *checksum != limits_checksum(&file)) {

@@ -97,7 +97,8 @@ impl FirstStartFile {
         Ok(self.known.len() > count_before)
     }
 
-    /// Must be called when the log exists, and before the member votes. The token would otherwise outlive a lost log.
+    /// Deletes the file. Must be called after the log is created and before the member votes. Otherwise a member that
+    /// loses its log could use the token to get its old id back.
     pub(crate) fn delete(config: &Config) -> anyhow::Result<()> {
         json_file::delete(&Self::path(config))
     }
@@ -112,7 +113,7 @@ pub(crate) async fn join_or_create(
 ) -> anyhow::Result<InitialLog> {
     let (mut file, mut backup) = (FirstStartFile::open(config)?, EarlierBackup::read(config)?);
     let (mut first_start, port) = (FirstStart::new(file.token), peer_port.answer_without_data()?);
-    // Members with data call all the time, but one attempt to connect can take a second and an election timeout.
+    // Members with data keep trying to connect, but one attempt can take a second plus an election timeout.
     let listen_time = Duration::from_secs(1) + 2 * Duration::from_millis(config.election_timeout_ms);
     let (began, mut logged_at, mut has_consented) = (Instant::now(), Instant::now(), false);
     loop {
@@ -239,8 +240,8 @@ async fn confirmed_view(client: &Client, url: &str) -> Option<RunningCluster> {
     }
 }
 
-/// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` knows already that the
-/// cluster has replaced it. Such a member waits for errors to end, because no operator watches its start.
+/// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` already knows
+/// that it was replaced. It retries after errors, because no operator watches its start.
 async fn join_running(
     config: &Config,
     client: &Client,
@@ -268,7 +269,8 @@ async fn join_running(
         was_replaced = true;
     }
     let as_standby = config.standby || was_replaced;
-    // The cluster's limit decides. But if the addition has no mark, the applier of this member must allow one learner.
+    // The cluster's limit decides. But if the log entry carries no limit, this member applies it with its own, which
+    // must allow one learner.
     let has_room = config.learners_max() > 0;
     let request = JoinRequest { peer_urls: peer_urls.clone(), promote: None, as_standby };
     let joined = match actd {
@@ -279,11 +281,11 @@ async fn join_running(
     let is_added = own.first().is_some_and(|own| first_start::is_unused_learner(own.id, cluster, &confirmed));
     let joined = match joined {
         Ok(joined) => joined,
-        // An operator has added this learner, because the cluster cannot do it.
+        // The request has failed, but an operator has already added this member as a learner.
         Err(_) if is_added => cluster.clone(),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
             let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
-            // A member with this URL has just been removed. A standby takes its place, which makes room.
+            // A new standby exits. Other members retry: a standby may soon replace a removed voter, which makes room.
             if config.standby && !was_replaced && own.is_empty() {
                 bail!(reason);
             }

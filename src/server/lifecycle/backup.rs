@@ -67,7 +67,7 @@ pub(crate) fn check_restore_is_complete(config: &Config) -> anyhow::Result<()> {
 }
 
 impl PreparedBackup {
-    /// Returns `None` without `--backup-url`. Does not access the target: a member must start while it is away.
+    /// Returns `None` without `--backup-url`. Does not access the target, so the member starts even if it is down.
     pub(crate) fn new(config: &Config) -> anyhow::Result<Option<Self>> {
         let Some((url, rule)) = config.backup().map_err(|e| anyhow!(e))? else { return Ok(None) };
         let key = Key::read(&config.backup_key_file)?;

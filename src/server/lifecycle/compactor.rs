@@ -16,7 +16,7 @@ use crate::{
     node::{Caller, Error, Node},
 };
 
-/// The request has a shorter timeout of its own, unless the election timeout is very long.
+/// Time limit for a compaction. The request's own timeout is shorter, unless the election timeout is very long.
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts the compactor if the configuration asks for auto-compaction.

@@ -163,7 +163,8 @@ pub(crate) async fn open(
         identity.first_revision = apply_core.view().kv.revision;
         identity_file::write(&config.member_path(), &identity)?;
     }
-    // IMPORTANT: the identity is saved before the log is changed. Otherwise a crash could leave two clusters with the same.
+    // IMPORTANT: save the identity before changing the log. Otherwise a crash could leave two clusters with one
+    // identity.
     let renew_identity = |index, term| {
         identity = identity.recovered(random(), index, term);
         identity_file::write(&config.member_path(), &identity)
@@ -213,7 +214,8 @@ pub(crate) async fn open(
             "created a new cluster with this member only (--force-new-cluster); remove the flag before the next start"
         );
     }
-    // Only now, so that the next start completes a recovery that was interrupted. The others obey its identity already.
+    // Delete the request last, so that the next start completes an interrupted recovery. Other members may already
+    // follow the new identity.
     recovery_file::delete_accepted(&config.member_path())?;
     let recovered = Recovered {
         last_compacted,

@@ -37,12 +37,12 @@ use crate::{
     node::{Caller, Handles, Node},
 };
 
-/// The monitor, and what its stop needs.
+/// The running monitor, and the files to save when it stops.
 pub(crate) struct RunningMonitor {
     actor: Sender<Message, Control>,
     history_file: Arc<HistoryFile>,
     incidents_file: Arc<IncidentsFile>,
-    /// The actor's worker for that file, so that the last write cannot overtake another one.
+    /// The actor's worker for `incidents_file`. The final write uses it too, so that writes stay in order.
     incidents_worker: Worker,
 }
 
@@ -120,7 +120,7 @@ struct Effects {
     workers: Workers,
 }
 
-/// One for each thing that can hang, so that it holds up no other.
+/// One worker for each kind of job that can hang, so that a hung job delays no other kind.
 struct Workers {
     disks: Worker,
     certificates: Worker,
@@ -150,7 +150,7 @@ impl Environment<Monitor> for Effects {
         let replica = &node.replica;
         match effect {
             Effect::InspectRaft => {
-                // This comes first, because the question to raft wakes its thread.
+                // Measure the delays first, because inspecting raft wakes its thread.
                 node.registry
                     .threads()
                     .iter()

@@ -130,7 +130,7 @@ impl PeerEvents for RaftForwarder {
 
     fn on_own_copy(&self, reporter: u64) {
         let view = self.view.load();
-        // As with a removal, only a member in the list can end this process.
+        // As with a removal, trust the report only if it comes from a member in the list.
         if let Some(reporter) = view.members.get(reporter) {
             tracing::error!(
                 reported_by = reporter.name,

@@ -82,7 +82,7 @@ impl Pipeline {
         });
         admission.set_members(&members);
         // At its first start, this member needs these addresses until it has applied the member list from the log.
-        // Otherwise it would refuse members that are a moment faster.
+        // Otherwise it would refuse members that have started a moment earlier.
         for member in &initial_members {
             transport.add_unlisted_peer(member.id, &member.peer_urls);
         }

@@ -1,4 +1,4 @@
-//! The way back of a member that was replaced by a standby.
+//! Lets a member that was replaced by a standby rejoin its cluster as a standby.
 
 use std::{
     path::{Path, PathBuf},
@@ -89,7 +89,8 @@ pub(crate) async fn after_removal(
             }
             AfterRemoval::Stop => {
                 if config.joins_by_itself() {
-                    // Otherwise a member that was the only initial one would create a second cluster at its next start.
+                    // Remember the other members. Otherwise a sole initial member would create a second cluster at its
+                    // next start.
                     FirstStartFile::open(config)?.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
                 }
                 json_file::delete(&StandbyFile::path(config))?;

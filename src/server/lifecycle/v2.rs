@@ -12,7 +12,7 @@ use crate::node::Node;
 
 /// Maximum delay between the expiration of a key and its deletion. The same as in etcd.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The proposal has a shorter timeout of its own.
+/// Time limit for deleting expired keys. The proposal's own timeout is shorter.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {

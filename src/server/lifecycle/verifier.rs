@@ -104,7 +104,7 @@ async fn hash_slowly(node: &Node) -> Result<SlowHash, String> {
 }
 
 async fn ask_voter(node: &Node, voter: &Member, revision: i64, skips_etcd: bool) -> VoterAnswer {
-    // A member that runs etcd is known by its lack of v2 keys.
+    // Only actd supports v2 keys. A member that does not confirm this support is assumed to run etcd.
     let is_skipped = skips_etcd && node.v2.is_supported_by(voter).await != Some(true);
     let hash = if is_skipped { None } else { request_hash(node, voter, revision, true, SLOW_HASH_TIMEOUT).await };
     VoterAnswer { id: voter.id, hash, runs_etcd: node.replica.member_connections().report(voter.id).release.is_none() }

@@ -243,7 +243,7 @@ pub(crate) fn transport(
         local_address: config.local_address(),
         tls: pipeline.tls.clone(),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
-        // As in etcd, each member uses its own values for entries without a mark. See `apply::Settings`.
+        // As in etcd, each member uses its own values unless the log entry carries them. See `apply::Settings`.
         common_settings: format!(
             "--max-learners={}, minimum TTL of leases {} s (from --election-timeout and --heartbeat-interval)",
             config.max_learners,

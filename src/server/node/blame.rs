@@ -1,5 +1,5 @@
-//! Answers who has created, changed or deleted a key, and when. The changes are in this member's store, their authors in
-//! the notes of the members that have received them ([`actd_control::accounts::authors`]).
+//! Finds out who has created, changed or deleted a key, and when. The changes come from this member's store. Each
+//! author is recorded by the member that received the request ([`actd_control::accounts::authors`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -24,8 +24,8 @@ pub struct Caller {
     runtime_number: usize,
     /// True if a member of the cluster makes the call. Such a call needs no permission.
     pub(super) is_member: bool,
-    /// Whose call it is. When calls wait at a full gate, the owners take turns, and so do the connections of an owner.
-    /// `None` if the call comes from this member itself.
+    /// The owner of the call. When calls wait at a full gate, the owners take turns, and so do the connections of an
+    /// owner. `None` if the call comes from this member itself.
     pub owner: Option<Owner>,
     /// Whether the call must not wait behind those of greedy clients.
     is_ahead: bool,

@@ -31,7 +31,7 @@ use super::{Caller, Error, Replica};
 
 /// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
 const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// After such a timeout, these renewals do not wait at all for this time.
+/// After [`FAST_APPLY_TIMEOUT`] has expired once, renewals skip the wait for the applier for this time.
 const NO_WAIT_MS: u64 = 2_000;
 /// Pause before the lease actor is asked again, if it has no deadline for a new lease yet.
 const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -115,8 +115,8 @@ impl Leases {
         Ok(response)
     }
 
-    /// Returns how long the answer to a revocation waits, because no renewal may succeed after it (H-41). A former leader that
-    /// is cut off renews leases for an election timeout and a few ticks.
+    /// Returns how long to delay the answer to a revocation. No renewal may succeed after that answer (H-41), but a
+    /// former leader that is cut off still renews leases for an election timeout and a few ticks.
     pub fn revocation_delay(status: &raft::Status, election_timeout: Duration, now: Instant) -> Option<Duration> {
         /// The leader of this term has no predecessor.
         const FIRST_TERM: u64 = 2;

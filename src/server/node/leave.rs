@@ -22,7 +22,7 @@ use super::{Caller, Error, Invalid, Membership};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Whether another member goes on running. The first variant is the best for a new leader.
+/// Whether another member will keep running. The variants are ordered from best to worst choice for a new leader.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Plan {
     Stays,
@@ -46,7 +46,8 @@ impl Drop for ClearOnDrop<'_> {
 }
 
 impl Membership {
-    /// Tells the others that this member stops. If it leads, makes another one the leader, so that writes go on at once (C-44).
+    /// Tells the others that this member stops. If it leads, transfers the leadership, so that writes continue at once
+    /// (C-44).
     pub(crate) async fn hand_over_leadership(&self) {
         self.replica.is_stopping.store(true, Relaxed);
         self.hand_over_within(self.replica.settings.request_timeout).await;
@@ -94,10 +95,10 @@ impl Membership {
             if !self.replica.raft_status.read().is_leader {
                 return Ok(());
             }
-            // A transfer fails after one election timeout. Writes go on during the second one.
+            // A transfer fails after one election timeout. Wait for two: raft accepts writes again during the second.
             self.hand_over_within(2 * settings.election_timeout).await;
-            // etcd members do not retry writes that are in flight to this member, which can forward them only until its
-            // removal.
+            // Wait for writes that etcd members have already sent here. They do not retry them, and this member cannot
+            // forward them after its removal.
             tokio::time::sleep(settings.election_timeout / 2).await;
             if self.replica.raft_status.read().is_leader {
                 return Err(Invalid::MemberLeads.into());

@@ -73,7 +73,7 @@ impl Replica {
         Ok(Fetched { stored: self.stored_limits(), ignores_stored: self.accounts.budgets.limits().ignores_stored })
     }
 
-    /// Makes another member use the limits of this one, and takes over its later changes. Otherwise returns the reason.
+    /// Makes `member` fetch our limits, and merges its newer changes. Returns the reason if it does not use ours.
     pub(crate) async fn deliver_limits(&self, member: &Member) -> Result<(), String> {
         let (urls, secret) = (self.urls_for_limits(member)?, self.member_connections.own_secret());
         let ask = |url| self.peer_client.announce_limits(url, secret, self.settings.member_id, DELIVERY_TIMEOUT);

@@ -55,8 +55,8 @@ impl<'a> KeyUse<'a> {
         Self { key, kind: Count::Deletes, written_bytes: 0 }
     }
 
-    /// Visits the operations of a transaction. It is not known yet which branch runs. Unless `visits_both` is true, this
-    /// expects that the comparisons succeed.
+    /// Visits the operations of a transaction before it is known which branch runs. Visits the failure branch only if
+    /// `visits_both` is true or the success branch is empty.
     pub(crate) fn of_txn(txn: &'a TxnRequest, visits_both: bool, visit: &mut dyn FnMut(Self)) {
         let failure: &[RequestOp] = if visits_both || txn.success.is_empty() { &txn.failure } else { &[] };
         for op in txn.success.iter().chain(failure).filter_map(|op| op.request.as_ref()) {

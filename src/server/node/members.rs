@@ -40,14 +40,14 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// How many tenths of the leader's log a learner must have before it can be promoted.
 const IN_SYNC_TENTHS: u128 = 9;
 
-/// How long this member waits for the others to say how they are.
+/// Timeout for asking another member about its state.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The members of the cluster, and their releases.
 pub struct Membership {
     pub(super) replica: Arc<Replica>,
-    /// Lets one member join at a time. Otherwise two could both find the last place free, and appliers with different
-    /// settings would disagree about an addition without a mark.
+    /// Lets one member join at a time. Otherwise two could both pass the check of the learner limit. If their log
+    /// entries carry no limit, appliers with different settings would then disagree.
     pub(super) admissions: tokio::sync::Semaphore,
 }
 
@@ -76,7 +76,7 @@ impl Membership {
         let change = match member.is_learner {
             true => {
                 let members = &self.replica.linearizable_view(caller).await?.members;
-                // The applier would find this first, too.
+                // Check for duplicate URLs before the learner limit, in the same order as the applier.
                 if members.with_any_url(&member.peer_urls).is_some() {
                     return Err(Refusal::PeerUrlExists.into());
                 }
@@ -136,7 +136,7 @@ impl Membership {
         let was_learner = self.replica.view.load().members.get(id).is_some_and(|member| member.is_learner);
         let has_unknown_result = &AtomicBool::new(false);
         let forward = |url: String, time_left| async move {
-            // Set before the call, because a change of the leader cancels it.
+            // Set the flag before the call, because a change of the leader cancels the call.
             let was_unknown = has_unknown_result.swap(true, Relaxed);
             let promoted = self.replica.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
             if let Err(e @ client::Error::NoValidResponse { .. }) = &promoted {
@@ -273,8 +273,8 @@ impl Membership {
         self.promote_and_count(&Caller::MEMBER, id).await
     }
 
-    /// Asks the other members how they are now. The result lacks those that do not respond. A connection proves less: it stays
-    /// open for seconds after a machine has failed.
+    /// Asks the other members for their current state, and omits those that do not respond. An open connection is not
+    /// enough: it stays open for seconds after a machine has failed.
     pub(crate) async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
         let members = self.replica.view.load().members.clone();
         let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
@@ -334,7 +334,7 @@ fn can_store(report: &MemberReport) -> bool {
     !report.is_disk_full && !report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()))
 }
 
-/// Returns the error for a learner that has no place.
+/// Returns the error for a learner that would exceed `limit`.
 fn no_place(limit: LearnerLimit) -> Error {
     if limit.is_provisional { Invalid::LearnerLimitUnknown.into() } else { Refusal::TooManyLearners.into() }
 }

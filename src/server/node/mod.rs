@@ -8,7 +8,7 @@
 //! Dropping the future of a call cancels it. A request that is already in the log still takes effect.
 //!
 //! The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
-//! `server`.
+//! `lifecycle`.
 
 mod audit;
 pub(crate) mod blame;

@@ -1,10 +1,10 @@
 //! Decides how many proposals are in flight at a time.
 //!
-//! At the gate `proposals`, owners take turns. Behind it, raft, the log and the applier work in arrival order, so each
-//! admitted proposal delays all later ones. The window is therefore small, and grows only as long as proposals do not
-//! become much slower by that. It grows, for example, if they wait for a slow disk or for members that are far away. While
-//! only one owner sends requests, it starts larger, because large batches need less CPU time. The prefixes that take
-//! turns within an owner, such as the resources of Kubernetes, count as owners here.
+//! At the gate `proposals`, owners take turns. After the gate, raft, the log and the applier work in arrival order, so
+//! each admitted proposal delays all later ones. The window is therefore small, and grows only while that adds little
+//! latency, for example if proposals wait for a slow disk or for distant members. While only one owner sends requests,
+//! the window starts larger, because large batches need less CPU time. The prefixes that take turns within an owner,
+//! such as the resources of Kubernetes, count as owners here.
 
 use std::{
     sync::{
@@ -32,8 +32,8 @@ const SHARED_SAMPLES: u32 = 50;
 /// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
 const STALLED_SAMPLES: u32 = 3;
 const OVERDUE_SAMPLES: u32 = 100;
-/// Limit of this room, unless the window itself is larger. If 5,000 entries waited for an applier that stands still, raft
-/// would refuse the proposals of all owners.
+/// Limit on the additional room for overdue proposals, unless the window itself is larger. If 5,000 entries waited for
+/// a stalled applier, raft would refuse the proposals of all owners.
 const OVERDUE_SLOTS_MAX: usize = 2_000;
 
 pub struct ProposalWindow {
@@ -76,7 +76,7 @@ impl ProposalWindow {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
         let sample = Sample {
             is_full: self.gate.waiting() > 0,
-            // After a single change, the previous owner may be gone.
+            // One change of the owner is not enough, because the previous owner may have stopped sending.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
             used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),

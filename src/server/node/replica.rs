@@ -52,7 +52,7 @@ pub struct Settings {
     pub persist_lease_checkpoints: bool,
     pub strict_reconfig_check: bool,
     pub max_learners: usize,
-    /// Whether this member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    /// Whether this member is a standby, ready to replace a lost voter. Has no meaning while it is a voter itself.
     pub is_standby: bool,
     pub election_timeout: Duration,
     /// Calls with a single response are logged if they take longer than this. Zero disables this log.

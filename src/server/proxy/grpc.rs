@@ -501,7 +501,7 @@ async fn accept<F>(
                 let (response, client) = (handle(client.clone(), request), client.clone());
                 async move {
                     let response = response.await;
-                    // `serve_with_handler` does this for HTTP/1.1.
+                    // Count the response's memory. `serve_with_handler` does this for HTTP/1.1.
                     if is_http2 { hold_response(&client, response, None) } else { response }
                 }
             };

@@ -88,8 +88,8 @@ pub trait Hub: Send {
     /// Returns false if the hub has no watch streams and therefore needs no views.
     fn is_active(&self) -> bool;
 
-    /// Queues a view. Returns whether the caller must call [`Self::wake`]. That is not necessary if the view has only changes
-    /// of keys, and the hub watches none of them.
+    /// Queues a view. Returns whether the caller must call [`Self::wake`]. No wake-up is needed if only keys have
+    /// changed and the hub watches none of them.
     #[must_use]
     fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool;
 
@@ -316,7 +316,7 @@ impl ApplyActor {
         for (reply, outcome) in effects.answers {
             self.answers.add(reply, outcome);
         }
-        // The answers wake a runtime, whose hub then finds its changes without a second wake-up.
+        // Queue the changes before the answers, so that one wake-up of a runtime serves its callers and its hub.
         let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes);
         self.answers.send();
         hubs_to_wake.into_iter().for_each(Hub::wake);

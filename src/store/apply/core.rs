@@ -36,9 +36,9 @@ pub const APPLIED_TERM_KEY: &[u8] = b"term";
 /// The result of a request that cannot be refused and has no response.
 const DONE: Result<(), Error> = Ok(());
 
-/// Settings of the applier. As in etcd, some of them affect the results of entries. If all members run actd, such entries are
-/// marked with the values of the proposing member, which are used instead. Otherwise all members must have the same values,
-/// and log a warning if they differ (`peer::probe`).
+/// Settings of the applier. As in etcd, some of them affect the results of entries. If all members run actd, such an
+/// entry has a [`Mark`] with the values of the proposing member, and these override the local ones. Otherwise all
+/// members must have the same values. They log a warning if the values differ (`peer::probe`).
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub member_id: u64,
@@ -93,8 +93,8 @@ pub struct Core {
     stored_index: u64,
     stored_term: u64,
     effects: Effects,
-    /// Callers that wait until a compaction has finished: all obsolete rows are deleted, and its hash is computed. Their
-    /// permits limit how many can wait.
+    /// Callers that wait until a compaction has deleted all obsolete rows. While no client writes, they also wait for
+    /// its hash. Their permits limit how many can wait.
     compact_waiters: Vec<(ReplySender, Outcome)>,
     /// Whether the hash of a compaction was computed, but is not in a published view yet. If so, the next
     /// [`Core::commit`] leads to a new view even if no entry was applied.
@@ -102,7 +102,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Loads the state of the member from storage. This can take long, because it reads all rows.
+    /// Loads the state of the member from storage. This can take long, because it may read all rows.
     pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Self, mvcc::Error> {
         Self::open_with_index(storage, settings, None)
     }

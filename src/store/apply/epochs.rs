@@ -1,10 +1,10 @@
 //! Tells apart states that have the same log index, but come from different histories.
 //!
-//! A twin with the same flags, a cloned disk and an old disk all have the ids, indexes and terms of the original. So the
-//! applier keeps two more numbers. They are equal on all members, and snapshots carry them:
+//! A second cluster started with the same flags, a cloned disk and an old disk all have the ids, indexes and terms of
+//! the original. So the applier keeps two more numbers. They are equal on all members, and snapshots carry them:
 //!
 //! * A **running hash** of the applied entries. It begins again with each entry in which a member publishes its name. Such
-//!   an entry has a random id, so it also stands for the entries before it.
+//!   an entry has a random id, so its hash also identifies the history before it.
 //! * The **epoch**: the hash after the last entry at which a copy of the disk could have diverged. These are a published name,
 //!   the first entry of a term, and a membership change. Each member publishes its name before it serves clients.
 //!

@@ -14,7 +14,7 @@
 //!
 //! Invariants:
 //! * Applying is deterministic. Clocks, random numbers, the order of hash maps and failed reads do not affect the
-//!   result. Of the local settings, only those in [`Settings`] do, and only for entries without a mark.
+//!   result. The only local settings that affect it are [`Settings`], and only if the entry has no `Mark`.
 //! * An entry that has been applied is not applied again.
 //! * An unknown entry ends the process. It must never be skipped.
 //!
@@ -24,8 +24,8 @@
 //!   again. Without a waiting caller, the applier reads only data on which the effect of an entry depends. Reads for
 //!   clients return an error instead. A wrong checksum becomes a critical problem.
 //! - **Different revisions after the same entry** (`apply::revisions`), for example after a restore on only some
-//!   members. This is a critical problem. No member ends then, whatever the hashes say, because those without the data
-//!   can be the majority.
+//!   members. This is a critical problem. No member ends its process, even if the hashes differ, because the members
+//!   that lack the data can be the majority.
 
 mod actor;
 mod alarms;

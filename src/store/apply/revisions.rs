@@ -1,8 +1,8 @@
 //! Remembers the revision after recent log entries, so that members can compare their revisions.
 //!
 //! The same entries lead to the same revision. But while clients write, two members are rarely at the same entry. So a
-//! member remembers the last entries, and further back each 64th and each 4,096th. At any rate of writes, one of these is
-//! recent and still known to the other member. Only the applier writes.
+//! member keeps three rings: for every entry, every 64th and every 4,096th. At any write rate, two members then have a
+//! recent entry in common. Only the applier writes to the rings.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -49,7 +49,7 @@ impl RevisionMarks {
         indexes.filter_map(|index| Some((index, self.revision_at(index)?))).collect()
     }
 
-    /// Returns how many revisions another member had more than this one after the same entry. `marks` is its result of
+    /// Returns another member's revision minus this member's, after the same entry. `marks` is the other's result of
     /// [`Self::newest`]. Returns `None` if this member knows none of these entries.
     pub fn difference(&self, marks: &[RevisionMark]) -> Option<i32> {
         marks.iter().find_map(|(index, revision)| Some(revision.wrapping_sub(self.revision_at(*index)?) as i32))

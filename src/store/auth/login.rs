@@ -33,8 +33,8 @@ const WAITING_PASSWORDS_PER_USER_MAX: usize = 40;
 const WAITING_PASSWORDS_MAX: usize = 200;
 
 type Digest = [u8; 32];
-/// Number of passwords that wait to be checked, for each pair of source and user. A source is the id of the owner of the
-/// login, usually of an address.
+/// Number of passwords that wait to be checked, for each pair of source and user. A source is the id of the request's
+/// owner, which for a login is usually the client's address.
 type WaitingCounts = BTreeMap<(u64, String), usize>;
 
 pub struct Logins {

@@ -19,8 +19,8 @@ struct Caller<'a> {
     auth: &'a Auth,
     leases: &'a LeaseSet,
     name: &'a str,
-    /// The auth revision (version of users and roles) when the token was issued. If the token contains no revision: the
-    /// auth revision when the request arrived. 0 if the request has no user.
+    /// The auth revision in the token, or the one at the request's arrival if the token has none. 0 if the request has
+    /// no user.
     revision: u64,
     /// `None` if the user does not exist.
     permissions: Option<Arc<Permissions>>,

@@ -4,7 +4,7 @@
 //! **Creating** needs the [`Consent`] of all initial members. A member consents only if it finds no sign of an existing
 //! cluster:
 //! - No member with data answers.
-//! - Every member answers that has called this one, or that a member with data has listed.
+//! - All known members answer: those that have contacted this one, and those that a member with data has listed.
 //! - This member has waited so long that all members with data would have called it.
 //! - `--backup-url` contains no backup.
 //!
@@ -61,7 +61,7 @@ impl Answer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backup {
     NotReadYet,
-    /// Also if there is no backup, if it is unreachable for long, or if the operator has abandoned its newest series.
+    /// There is no backup, reading it has timed out, or the operator has abandoned its newest series.
     Nothing,
     NewestSeries(String),
 }
@@ -69,7 +69,7 @@ pub enum Backup {
 /// Everything that a member without data has found out in one round of questions.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// The id of the cluster that would be created, or of the one that has replaced this member.
+    /// The id of the cluster to create. If a cluster has replaced this member, the id of that cluster.
     pub cluster_id: u64,
     /// The initial id of this member. `None` if it may only join.
     pub member_id: Option<u64>,
@@ -86,7 +86,7 @@ pub struct Survey {
 pub enum Step {
     /// The member takes its initial id, and writes the first log entries.
     Create(Identity),
-    /// Members with data have answered. [`choose_cluster`] decides which of them adds this one.
+    /// Members with data have answered. [`choose_cluster`] decides which of them to ask to add this member.
     Join,
     Wait(Wait),
 }
@@ -137,8 +137,8 @@ pub enum Wait {
 }
 
 impl Survey {
-    /// Iterates over the answers of the members with data. Skips clusters that nothing in the settings of this member leads
-    /// to, because its address may have been reused.
+    /// Iterates over the answers of the members with data. Skips a cluster unless it has the expected id or an initial
+    /// member runs in it, because this member's address may have been reused.
     pub fn running(&self) -> impl Iterator<Item = &RunningCluster> {
         let initial = || self.initial.iter().filter_map(|(_, answer)| answer.running());
         let is_named = move |id| id == self.cluster_id || initial().any(|cluster| cluster.cluster_id == id);
@@ -210,8 +210,8 @@ impl FirstStart {
         }
         let others = survey.initial.iter().filter_map(|(_, answer)| consent_in(answer));
         let consents: Vec<Consent> = others.chain(self.consent(survey)).collect();
-        // The answers of one round are from different moments. If the next round has the same, there was a moment between
-        // the two at which no member had data.
+        // The answers of one round are from different moments. If two rounds in a row return the same consents, there
+        // was a moment between them at which no member had data.
         if previous.as_ref() != Some(&consents) {
             self.previous = Some(consents);
             return Step::Wait(Wait::Checking);
@@ -235,7 +235,7 @@ impl FirstStart {
     }
 }
 
-/// Chooses the cluster to join. `confirmed` has the views of those members in `survey` that have reached a quorum.
+/// Chooses the cluster to join. `confirmed` has the answers of the members in `survey` that have reached a quorum.
 pub fn choose_cluster<'a>(survey: &Survey, confirmed: &'a [RunningCluster]) -> Result<&'a RunningCluster, Wait> {
     // The first member that knows its identity, or else the first one.
     let Some(chosen) = confirmed.iter().min_by_key(|cluster| cluster.identity.random == 0) else {
@@ -243,7 +243,7 @@ pub fn choose_cluster<'a>(survey: &Survey, confirmed: &'a [RunningCluster]) -> R
     };
     let ids = |cluster: &RunningCluster| cluster.members.iter().map(|member| member.id).collect::<Vec<_>>();
     let is_other = |other: &&RunningCluster| {
-        // An unknown identity beside a recovered one belongs to a member that runs etcd, or to the earlier cluster.
+        // After a recovery, a member without an identity runs etcd, or (if its members differ) is in the old cluster.
         let is_earlier = !chosen.identity.obeys_removal_by(&other.identity) && ids(other) != ids(chosen);
         other.cluster_id != chosen.cluster_id || other.identity.differs_from(&chosen.identity) || is_earlier
     };
@@ -253,8 +253,8 @@ pub fn choose_cluster<'a>(survey: &Survey, confirmed: &'a [RunningCluster]) -> R
     }
 }
 
-/// Returns whether a quorum of `cluster` lists the member `id` as a learner that has never started. One view is not enough,
-/// because etcd 3.4 cannot confirm that its view is current.
+/// Returns whether a quorum of `cluster` lists the member `id` as a learner that has never started. One answer is not
+/// enough, because etcd 3.4 cannot confirm that its member list is current.
 pub fn is_unused_learner(id: u64, cluster: &RunningCluster, confirmed: &[RunningCluster]) -> bool {
     let is_unused = |member: &Member| member.id == id && member.is_learner && !member.is_started();
     let agrees = |voter: &&Member| {

@@ -7,8 +7,8 @@
 //! **Where it comes from.**
 //! - The first entry in which a member publishes its name has a random request id. The initial members take it as the
 //!   identity. So they agree on it through the log, without an entry that etcd does not know.
-//! - Until then, the revision of their initial data tells a restored member from an empty or an old one. An earlier restore
-//!   of the same data has the same revision, so a restored member first waits until none of its members runs.
+//! - Until then, the first revision distinguishes a restored member from an empty or an old one. Two restores of the
+//!   same data have the same revision, so a restored member first waits until no member of an earlier restore runs.
 //! - Later members copy the identity when they join, or from their leader.
 //! - If etcd or an older release has created the cluster, the leader chooses one when all members say that they have none.
 //! - `actdctl recover` and `--force-new-cluster` choose a new one, and record where the survivor's log has ended.
@@ -20,10 +20,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Number of recoveries that an identity remembers. It must fit into an HTTP header.
+/// Number of recoveries that an identity remembers. The identity must fit into an HTTP header.
 const RECOVERIES_MAX: usize = 8;
-/// A split is reported when another cluster has been in contact for this time. A member that only returns after a recovery
-/// is gone sooner. The report ends after the same time without contact.
+/// A split is reported after another cluster has been in contact for this long. An old member that rejoins after a
+/// recovery is in contact for less time. The report ends after the same time without contact.
 const SPLIT_DELAY: Duration = Duration::from_secs(3);
 /// Limit on the URLs in a report. Anybody who reaches the peer port can add one.
 const SPLIT_URLS_MAX: usize = 16;
@@ -51,8 +51,8 @@ pub struct RecoveryPoint {
 }
 
 impl RecoveryPoint {
-    /// Returns whether the recovered cluster has the earlier one's committed entry with this index and term. A survivor that
-    /// was a cut-off leader can have a longer log, but not a newer term.
+    /// Returns whether the recovered cluster has the earlier cluster's committed entry with this index and term. The
+    /// term is needed because a survivor that was a partitioned leader can have a longer log, but not a newer term.
     pub fn contains(&self, index: u64, term: u64) -> bool {
         index <= self.index && term <= self.term
     }
@@ -69,8 +69,8 @@ impl Identity {
             || differ(self.first_revision.unsigned_abs(), other.first_revision.unsigned_abs())
     }
 
-    /// Returns whether a member obeys another one that says that it was removed. The two sides of a recovery have removed
-    /// each other, so an unknown identity is not enough then.
+    /// Returns whether this member believes `other` when `other` says that this member was removed. After a recovery,
+    /// the identities must be equal, because each side has removed the other.
     pub fn obeys_removal_by(&self, other: &Self) -> bool {
         let is_recovered = !self.recoveries.is_empty() || !other.recoveries.is_empty();
         !self.differs_from(other) && (!is_recovered || self.random == other.random)
@@ -89,8 +89,8 @@ impl Identity {
         point.filter(|_| self.first_revision == earlier.first_revision).copied()
     }
 
-    /// Returns the identity of an initial member that has applied the first published name, whose request has this id.
-    /// Returns `None` for all other members: the cluster may have been recovered since this entry.
+    /// Derives the identity of an initial member from `request_id`, the id of the first entry that publishes a name.
+    /// Returns `None` for all other members, because the cluster may have been recovered since that entry.
     pub fn after_first_request(&self, request_id: u64) -> Option<Self> {
         (self.random == 0 && self.first_revision != 0).then(|| Self { random: request_id, ..self.clone() })
     }
@@ -98,7 +98,7 @@ impl Identity {
     /// Returns the identity that a leader gives to a cluster without one. `reported` has an entry for each member: its identity,
     /// or `None` if it has not answered or does not know identities.
     pub fn of_older_cluster(random: u64, reported: &[Option<Self>]) -> Option<Self> {
-        // Nobody knows the first revision any more. Most clusters begin empty, and a later restore must differ.
+        // The first revision is unknown. Use 1: most clusters begin empty, and a later restore then has another one.
         let is_unknown = |identity: &Option<Self>| identity.as_ref() == Some(&Self::default());
         reported.iter().all(is_unknown).then(|| Self { random, first_revision: 1, ..Self::default() })
     }

@@ -1,8 +1,8 @@
 //! Decides how a learner is added, so that all members get the same result although their `--max-learners` differs.
 //!
-//! In etcd, each member applies the addition with its own limit. A member that refuses it while the others accept it ends
-//! at the first entry of the new learner, and again after each restart. So actd marks the entry with the limit of the
-//! proposing member, which all appliers then use. etcd would ignore the mark, so it is set only if all members understand it.
+//! In etcd, each member applies the addition with its own limit. If only one member refuses it, that member crashes at
+//! the new learner's first entry, and again after each restart. So actd marks the entry with the proposer's limit,
+//! which all appliers use. etcd would ignore the mark, so actd sets it only if all members understand it.
 
 use super::{Change, Member, Members};
 
@@ -12,16 +12,16 @@ const ETCD_LEARNERS_MAX: usize = 1;
 /// How another member applies entries, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applier {
-    /// It has reported that it understands marks. It applies entries without a mark with this limit.
+    /// The member has reported that it understands marks. It uses `learners_max` for entries without a mark.
     UsesMarks { learners_max: usize },
-    /// It is connected and has not reported this, for example because it runs etcd.
+    /// The member is connected, but has not reported that it understands marks. For example, it runs etcd.
     IgnoresMarks,
-    /// It has not been connected since this process started, or it runs etcd and is down.
+    /// The member has not been connected since this process started, or it runs etcd and is down.
     Unknown,
 }
 
-/// Returns how the other members apply entries. Skips those that have never started: like members that are added later, they
-/// run no program yet that could be asked.
+/// Returns how the other members apply entries. Skips members that have never started, because they cannot be asked
+/// yet, just like members that are added later.
 pub fn appliers<'a>(others: impl Iterator<Item = &'a Member>, applier_of: impl Fn(u64) -> Applier) -> Vec<Applier> {
     let all = others.map(|member| (member, applier_of(member.id)));
     all.filter(|(member, applier)| member.is_started() || *applier != Applier::Unknown).map(|(_, a)| a).collect()
@@ -42,8 +42,8 @@ pub struct LearnerLimit {
 }
 
 impl LearnerLimit {
-    /// `is_automatic` is false if an operator adds the learner. As in etcd, the operator then answers for the settings of
-    /// the members that run etcd.
+    /// `is_automatic` is false if an operator adds the learner. As in etcd, the operator is then responsible for the
+    /// settings of the members that run etcd.
     pub fn new(own_max: usize, appliers: &[Applier], is_automatic: bool) -> Self {
         if all_use_marks(appliers) {
             return Self { max: own_max, is_provisional: false, is_marked: true };
@@ -58,7 +58,7 @@ impl LearnerLimit {
         Self { max, is_provisional: max < known_max, is_marked: false }
     }
 
-    /// Returns the change that adds `learner`, or `None` if there is no place for it.
+    /// Returns the change that adds `learner`, or `None` if the limit is reached and the appliers cannot check it.
     pub fn add(&self, learner: Member, members: &Members) -> Option<Change> {
         match self.is_marked {
             // The appliers check the limit.

@@ -388,8 +388,8 @@ impl MembersState {
         self.members.remove(&id).expect("the change was checked")
     }
 
-    /// Clears the parts of the records that a change has made obsolete. `removed` is the member that an operator has
-    /// removed with this change.
+    /// Clears the fields of the [`Replacement`] records that a change has made obsolete. `removed` is the member that
+    /// an operator has removed with this change.
     fn update_replacements(&mut self, removed: Option<&Member>, batch: &mut WriteBatch) {
         let voter_count = self.voters().count();
         let settled_urls: Vec<String> = self.voters().chain(removed).flat_map(|m| m.peer_urls.clone()).collect();

@@ -79,8 +79,8 @@ impl Voters<'_> {
         Ok(())
     }
 
-    /// Checks that the healthy voters without the member `id` are a quorum of the remaining ones. Unlike
-    /// [`Self::may_remove`], it does not matter whether that member is connected. For removals that no operator watches.
+    /// Checks that the remaining voters have a healthy quorum after the removal of `id`. Unlike [`Self::may_remove`],
+    /// it checks this even if `id` is not connected. Used for automatic removals.
     pub fn have_quorum_without(&self, id: u64) -> Result<(), UnsafeChange> {
         let remaining = || self.iter().filter(|member| member.id != id);
         let healthy = remaining().filter(|member| member.id == self.own_id || (self.is_healthy)(member.id)).count();

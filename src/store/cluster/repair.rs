@@ -1,31 +1,32 @@
 //! Decides when a voter is replaced by a standby, and how a member without data joins. The server and the simulation run
 //! the same decisions.
 //!
-//! A standby is a learner that says so itself. A replacement has two steps: the leader removes the voter, and then promotes
-//! a standby. The first step leaves a [`Replacement`] in the member list, so that every later leader can do the second.
+//! A standby is a learner that reports itself as one. To replace a voter, the leader first removes it, and then
+//! promotes a standby. The removal stores a [`Replacement`] in the member list, so that a later leader can do the
+//! promotion.
 //!
 //! **Invariants.**
 //! 1. A standby is promoted only while a [`Replacement`] says that a voter is missing.
 //! 2. A voter is removed only if a standby could be promoted at this moment.
 //! 3. After each step, a quorum of the voters responds and has the committed entries.
-//! 4. A voter that has lost its data is removed only if its successor has a place among the learners.
+//! 4. A voter that has lost its data is removed only if `--max-learners` leaves room for its successor.
 //!
-//! - **Gone.** The leader counts the ticks since each member's last response, and those in which it has stored none of
-//!   the committed entries that it lacks (`raft::silence`). The second count begins again while a snapshot makes
-//!   progress, unless three have failed. A new leader starts at 0, so a replacement can be late, but never early. A
-//!   standby that does not respond is removed, too. The member list says which learners have joined as standbys.
+//! - **Gone.** For each member, the leader counts the ticks without a response, and the ticks in which the member lacks
+//!   committed entries and stores none (`raft::silence`). Progress of a snapshot resets the second count, unless three
+//!   snapshots have failed. A new leader starts at 0, so a replacement can be late, but never early. A standby that
+//!   does not respond is removed, too. The member list says which learners have joined as standbys.
 //! - **The record.** The removal has a `Replacement` in its context, which etcd ignores: who, why, when, and how many
 //!   voters the cluster should have. It is stored with the removed id. So a new leader completes the replacement, and
 //!   no standby is promoted after an operator has removed a voter. A store that comes from an etcd member may lack
-//!   records, or have outdated ones. Then a standby is not promoted, or one too many is, with the same checks of the
-//!   quorum.
+//!   records, or have outdated ones. The leader may then promote one standby too few or too many, but it still checks
+//!   the quorum.
 //! - **A member that returns** learns from the others that its id is removed. If one of them has a record for it, the
 //!   member starts its program again, moves its data aside, and joins as a standby. A member that returns without data
 //!   is recognised by its peer URL. Without a record, it stops, as in etcd.
 //! - **A copied data directory.** Each process has a random id. The original is the process at the member's peer URL.
 //!   While a stream from there is open, requests of other processes with this member id are refused. The stream of a
-//!   dead process ends within 5 s, so only a process that is refused for 10 s ends. While the original is down, a copy
-//!   looks like a member that has moved, so it runs. If no member dials it and its peer URL does not lead to itself,
+//!   dead process closes within 5 s, so a process exits only after 10 s of refusals. While the original is down, a copy
+//!   looks like a member that has moved, so it runs. If no member dials the copy and its peer URL does not lead to it,
 //!   all members report a critical problem (`peer::probe`).
 //! - **`actdctl recover`** chooses the member with the newest log, and passes its request as a file in that member's
 //!   data directory (`membership::recovery_file`). So it needs no login, which would need a quorum. The member starts
@@ -108,16 +109,16 @@ pub struct Connection {
     pub snapshot_failures: u64,
 }
 
-/// After so many failed snapshots, further attempts are no progress. They would keep a member with a bad disk for ever.
+/// After this many failures, snapshots do not count as progress. Otherwise a member with a bad disk would stay forever.
 const SNAPSHOT_FAILURES_MAX: u64 = 3;
-/// Members report the progress of an installation only every few seconds. So it has stopped only after this time.
+/// A snapshot counts as stalled only after this time, because members report its progress only every few seconds.
 const SNAPSHOT_STALL_MS_MIN: u64 = 10_000;
 
 /// The snapshots for a member since it has last stored an entry.
 #[derive(Clone, Copy, Debug)]
 struct Snapshots {
     matched: u64,
-    /// The values of [`Connection`]: the failures at the first observation, and the progress at the last one.
+    /// [`Connection::snapshot_failures`] at the first observation. `progress` is from the latest observation.
     earlier_failures: u64,
     progress: u64,
     /// The value that [`Follower::stalled_ticks`] had when a snapshot last made progress.
@@ -187,8 +188,8 @@ impl Repair {
                 return has_quorum(live_voters, members.voter_count() - 1).then(|| replace(gone, reason));
             }
         }
-        // A dead standby must not keep a place that another member needs. One that responds stays, even if its disk is
-        // bad, because it would only join again.
+        // Remove a dead standby, because it counts towards `--max-learners`. Keep a standby that responds, even if its
+        // disk is bad, because it would only join again.
         let mut standbys = learners().filter(|member| member.is_standby || connection(member.id).is_standby);
         let ((_, reason), dead) = standbys.find_map(|member| Some((self.silence(follower(member.id)?)?, member)))?;
         has_quorum(live_voters, members.voter_count()).then(|| replace(dead, reason))
@@ -233,7 +234,7 @@ impl Repair {
     }
 }
 
-/// Returns whether the successor of the member `id` has a place among the learners after the removal of that member.
+/// Returns whether `learners_max` leaves room for the successor of the member `id` after that member is removed.
 /// `will_promote` tells whether a learner is a standby that the leader promotes as soon as a voter is missing.
 pub fn has_place_for_successor(
     members: &Members,
@@ -271,7 +272,7 @@ pub fn admit(
     unix_secs: u64,
 ) -> Admission {
     match members.with_any_url(peer_urls) {
-        // The id of a voter is never given out, because a member votes before it publishes its client URLs.
+        // Reuse only a learner's id. A voter may have voted even if it has not published its client URLs.
         Some(listed) if listed.is_learner && listed.client_urls.is_empty() => Admission::Listed,
         Some(listed) if (listed.is_learner || !listed.is_started()) && !as_standby => {
             Admission::Remove(Change::Remove(listed.id))
@@ -311,7 +312,7 @@ pub enum AfterRemoval {
 }
 
 impl RemovalInquiry {
-    /// Takes the records of each member that was asked. `None` if it has not responded.
+    /// Stores the answers of one round: the records of each member that was asked, or `None` if it has not responded.
     pub fn on_answers(&mut self, answers: Vec<Option<Vec<Replacement>>>) {
         self.rounds += 1;
         self.have_all_responded = answers.iter().all(Option::is_some);

@@ -78,9 +78,9 @@ pub type LeaseInbox = Inbox<LeaseMessage, Control>;
 const REQUESTS_MAX: usize = 10_000;
 /// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// While the next deadline is further away than this, a short stall costs no lease. The actor then wakes only once a second.
+/// If the next deadline is further away than this, the actor wakes only once a second: a short stall expires no lease.
 const NEAR_DEADLINE_MS: u64 = 3_000;
-/// Proposals have a shorter timeout of their own, unless the election timeout is very long.
+/// Timeout of a [`Revoke`] effect. Its proposals time out earlier, unless the election timeout is very long.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates the inbox of the lease actor. The inbox must exist before the actor: the `Node` sends requests to this
@@ -105,7 +105,7 @@ pub struct Revoke {
 pub trait Host: Unpin + 'static {
     /// Returns the leases of the current view.
     fn leases(&self) -> LeaseSet;
-    /// Returns `None` unless renewals depend on committed entries that are not applied yet.
+    /// Returns the committed entries that are not applied yet, if there are any and renewals depend on them.
     fn backlog(&self) -> Option<Backlog>;
     /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
     fn leading_term(&self) -> Option<u64>;
@@ -113,12 +113,12 @@ pub trait Host: Unpin + 'static {
     /// Waits until [`Self::leading_term`] differs from `known`.
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()>;
     /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
-    /// `term`. This is no effect, because a renewal after this call clears the checkpoint, and must come later in the log.
+    /// `term`. Not an effect, because a later renewal clears the checkpoint, and must follow it in the log.
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
-    /// Whether stalls extend leases. The simulation also runs without this, because it hides what a former leader does
-    /// after a pause.
+    /// Whether stalls extend leases. Some simulations disable this, because the extension hides what a former leader
+    /// does after a pause.
     fn extends_leases_after_stalls(&self) -> bool {
         true
     }
@@ -171,7 +171,7 @@ impl<H: Host> LeaseActor<H> {
         turn.when(self.host.leadership_change(term), LeaseMessage::LeadershipChanged);
     }
 
-    /// Extends all leases after a stall. Must run before each message, so that no lease expires before that.
+    /// Extends all leases after a stall. Must run before each message, so that no lease expires before it is extended.
     fn extend_after_stall(&mut self, now: Instant) {
         let now = self.elapsed_ms(now);
         let stalled_ms = self.stalls.take(now);
@@ -237,7 +237,7 @@ impl<H: Host> Actor for LeaseActor<H> {
     type Control = Control;
     type Effect = Revoke;
 
-    /// The expirer limits the revocations in flight, and each effect may have only one.
+    /// In the worst case, each revocation in flight has its own effect.
     const EFFECTS_MAX: usize = REVOKING_MAX;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {

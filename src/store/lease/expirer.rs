@@ -12,9 +12,9 @@
 //! 3. `revoking` contains at most `revoking_max` leases.
 //! 4. In a cluster, a new leader ends no lease before its remaining time and two election timeouts have passed.
 //!
-//! A leader that is cut off renews leases for up to two election timeouts, and its successor may be elected at once. A new leader
-//! cannot know whether this has happened: one of its votes may have been early, or the election before its own. So 4 always
-//! holds. etcd adds one election timeout, because its election takes the other one.
+//! The reason for invariant 4: a partitioned leader renews leases for up to two election timeouts, and its successor
+//! may be elected at once. A new leader cannot rule this out, because a vote in its own election or the previous one
+//! may have been early. etcd adds only one election timeout, because its election takes the other one.
 //!
 //! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::tick`] returns no
 //! leases while more than half of `revoking_max` revocations are in flight.
@@ -202,7 +202,7 @@ impl Expirer {
         if timer.deadline() <= now {
             return Renewal::Expired;
         }
-        // A renewal does not shorten the time that a former leader may still promise.
+        // A former leader may renew the lease until `overlap_end`. Keep the part of the deadline that covers this.
         let promised = timer.deadline.min(self.overlap_end + secs_to_ms(timer.ttl));
         timer.deadline = promised.max(now + secs_to_ms(timer.ttl));
         // The old deadline can include the election timeout, which `on_became_leader` adds. So the new deadline can be

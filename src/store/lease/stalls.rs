@@ -1,11 +1,9 @@
-//! Notices stalls, in which renewals are not answered: when the lease actor stands still, for example because its machine
-//! was suspended, and when renewals time out because the applier is late. A slow applier alone is no stall. All times are in
-//! milliseconds since the start.
+//! Detects stalls: periods in which the leader cannot answer renewals. All times are in milliseconds since the start.
 //!
-//! - **Renewals cannot be answered**, because the process stands still, or because they need the applier and it is more
-//!   than a second late. The lease expirer notices this by its timer, and extends all leases by this time, up to a
-//!   minute for each stall and to their full time. A slow disk alone extends nothing: with the default
-//!   FastLeaseKeepAlive, known leases are renewed without an applier that is half a second late.
+//! In a stall, either the process is paused (for example, its machine is suspended), or renewals need the applier and
+//! it is more than a second late. The lease actor extends all leases by the length of the stall, but by at most a
+//! minute, and not beyond their full TTL. A slow disk alone is no stall: with FastLeaseKeepAlive (the default),
+//! renewals of known leases do not wait for an applier that is half a second late.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -27,13 +25,13 @@ pub struct Backlog {
 pub(crate) struct Stalls {
     /// The time up to which stalls are counted. 0 before the first check.
     checked_at: u64,
-    /// The length of a stall that the actor has not taken yet.
+    /// The stall time that [`Self::take`] has not returned yet.
     unreported_ms: u64,
     /// The counted part of the current stall.
     counted_ms: u64,
     /// The time from the last check to the next one, if that is longer than usual.
     pub expected_pause_ms: u64,
-    /// The times at which checks have first seen commit indexes that are not applied yet, and these indexes.
+    /// Contains `(first_seen_at, index)` for the commit indexes that are not applied yet.
     commits: VecDeque<(u64, u64)>,
 }
 
@@ -49,7 +47,7 @@ impl Stalls {
         }
     }
 
-    /// Returns how long this member has stood still, or 0 if there was no stall since the last call.
+    /// Returns the stall time since the last call, or 0 if there was no stall.
     pub(crate) fn take(&mut self, now: u64) -> u64 {
         self.count_late_check(now);
         std::mem::take(&mut self.unreported_ms)

@@ -6,10 +6,10 @@ use super::{index::Index, prefix_sizes::large_prefixes};
 
 /// Number of samples that the caller must add per hour, at regular intervals.
 pub const SAMPLES_PER_HOUR: usize = 60;
-/// The growth of a prefix is unknown until there are this many samples. In a shorter time, a prefix can grow only
-/// because there was no compaction: clients such as Kubernetes start one every five minutes.
+/// The growth of a prefix is unknown until there are this many samples. Over a shorter time, growth may just mean that
+/// the next compaction is due: clients such as Kubernetes compact every five minutes.
 const SAMPLES_MIN: usize = 11;
-/// A prefix is included if it has at least this part of all bytes: a hundredth.
+/// A prefix is included if it has at least `1 / PARTS` of all bytes.
 const PARTS: u64 = 100;
 
 /// The sizes of the largest prefixes during the last hour.

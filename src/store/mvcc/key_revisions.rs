@@ -66,7 +66,8 @@ enum StoredRows {
     /// A history with a single put. To save memory, some numbers have smaller types than in [`Row`].
     One {
         main: i64,
-        /// `main` minus the create revision, as the low bytes of a little-endian number. 32 bits would last only days.
+        /// `main` minus the create revision, as the low bytes of a little-endian number. 32 bits could overflow within
+        /// days.
         age: [u8; AGE_BYTES],
         version: u32,
         sub: u16,

@@ -12,9 +12,9 @@
 //!   `GET /du` and `actdctl du` show which keys fill the store (`mvcc::prefix_sizes`), and a sample each minute shows
 //!   how fast they grow (`mvcc::growth`).
 //! - **Compaction** makes old revisions unreadable at once, and removes them from the index and the store in small
-//!   slices between writes. While there are writes, it pauses after each slice. A thread of its own computes the hash
-//!   of all rows, which members compare, and pauses for writes, too. Clients that wait for the end of a compaction wait
-//!   for this hash only while nobody writes.
+//!   steps between writes. While there are writes, it pauses after each step. A separate thread computes the hash that
+//!   members compare. This thread also pauses for writes. Clients that wait for the end of a compaction wait for this
+//!   hash only while nobody writes.
 
 pub mod auto_compaction;
 pub(crate) mod change;

@@ -187,7 +187,7 @@ pub(super) fn large_prefixes(index: &Index, parts: u64) -> BTreeMap<Vec<u8>, u64
     let total = index.summary(KeyRange::ALL).stored_bytes();
     let part_bytes = total.div_ceil(parts);
     let mut found = BTreeMap::from([(Vec::new(), total)]);
-    // A prefix of this size contains at least one of the keys at these positions.
+    // The samples are `part_bytes` apart, so each prefix of at least that size contains a sampled key.
     for key in (0..parts).filter_map(|part| index.key_at_byte(part * part_bytes)) {
         let name = &key[..key.len().min(NAME_BYTES_MAX)];
         let slashes = name.iter().enumerate().filter(|(_, byte)| **byte == b'/').take(LEVELS_MAX);

@@ -200,7 +200,7 @@ impl Store {
         let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
-        // A saved index never contains the obsolete rows that an unfinished clean-up must find.
+        // Ignore the saved index if a clean-up is unfinished: it lacks the obsolete rows that are left to delete.
         let saved = load_saved_index(&*storage, index, compact_revision)?.filter(|_| scheduled <= finished);
         let loaded = load_rows(&*storage, saved)?;
         for (key, lease) in &loaded.lease_by_key {
@@ -624,14 +624,14 @@ fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<Loaded
 }
 
 /// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
-/// match if revisions were compacted that are newer than the index, or if the store lacks the newest rows of the index, for example
-/// after a power loss.
+/// match if the compact revision is above the revision of the index, or if the store lacks the newest rows of the
+/// index, for example after a power loss.
 fn load_saved_index(
     storage: &dyn Storage,
     index: Option<SavedIndex>,
     compact_revision: i64,
 ) -> Result<Option<LoadedState>, Error> {
-    // The saved index is always taken, because it may not match the rows that are written from now on.
+    // Always remove the saved index from storage, because it may not match the rows that are written from now on.
     let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
     let Some(SavedIndex { mut state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
     // A compaction may have deleted the newest rows.
@@ -641,7 +641,7 @@ fn load_saved_index(
         has_newest_rows |= Revision::from_row_key(key).is_some_and(|(first, _)| first.main == state.newest_revision);
         false
     })?;
-    // After a compaction of newer revisions, nothing may tell that a key was deleted.
+    // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
     if !has_newest_rows || !(saved_compact_revision..=state.newest_revision).contains(&compact_revision) {
         return Ok(None);
     }

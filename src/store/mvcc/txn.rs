@@ -116,8 +116,8 @@ fn execute_read_only(state: &KeySpaceState<'_>, req: &TxnRequest) -> Result<(Txn
     Ok((TxnResponse { header: header(state.revision), succeeded: branch.succeeded, responses }, lookups))
 }
 
-/// Estimated size that a put needs in the store besides its key and value. Only puts, transactions with puts, and lease
-/// grants count towards the space quota.
+/// Estimated size that a put needs in the store besides its key and value. Of the v3 requests, only puts, transactions
+/// with puts, and lease grants count towards the space quota.
 const PUT_OVERHEAD_BYTES: u64 = 256;
 /// Estimated size that a new lease needs in the store.
 pub const LEASE_GRANT_COST: u64 = 64;

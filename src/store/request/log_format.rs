@@ -26,8 +26,8 @@ pub struct LoggedRequest {
     pub mark: Option<Mark>,
 }
 
-/// The settings of the proposing member on which the effect of a request about leases depends. Appliers use them instead of
-/// their own. etcd would skip this field, so it is set only if all members understand it (`cluster::learners`).
+/// The lease settings of the member that proposed a request. Appliers use them instead of their own, so that all get
+/// the same result. etcd would skip this field, so it is set only if all members understand it (`cluster::learners`).
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Mark {
     #[prost(int64, tag = "1")]

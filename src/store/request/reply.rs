@@ -31,9 +31,10 @@ pub struct ReplySender<T = Response> {
     permit: Permit,
     /// Measures how long each stage of the request takes. `None` if the request is not measured.
     pub stages: Option<Arc<Stages>>,
-    /// Whose request it is. `None` if it comes from the member itself.
+    /// The owner of the request. `None` if the request comes from the member itself.
     pub owner: Option<Owner>,
-    /// The applier sets this flag if the request changes keys. Only for requests whose response does not show this.
+    /// The applier sets this flag if the request changes keys. `None` unless the response hides whether keys have
+    /// changed, as for a lease revocation.
     pub has_changed_keys: Option<Arc<AtomicBool>>,
 }
 
@@ -178,7 +179,8 @@ impl<T> ReplySender<T> {
         (Self { runtime, answer_channel, permit, stages: None, owner: None, has_changed_keys: None }, receiver)
     }
 
-    /// Whether the caller still waits for the answer. The channel of a canceled write stays open for the audit log.
+    /// Whether the caller still waits for the answer. An open channel does not prove this, because a canceled write
+    /// keeps its channel open for the audit log.
     pub fn is_awaited(&self) -> bool {
         !self.answer_channel.is_closed() && self.stages.as_ref().is_none_or(|stages| !stages.has_ended.load(Relaxed))
     }

@@ -43,7 +43,7 @@ impl Defragmenter {
 
     /// Requests a defragmentation that starts after this call. Does not wait for the result.
     pub fn request(&self) {
-        // If the inbox is full, the request in it serves this one, too.
+        // If the inbox is full, a request is already queued, and one defragmentation serves both.
         let _ = self.0.try_send(Message::Defragment);
     }
 }

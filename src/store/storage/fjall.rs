@@ -259,9 +259,9 @@ impl FjallStorage {
 
     /// Starts new memtables if the engine's worker is too busy to do so.
     ///
-    /// While a memtable is full, each commit adds a request to the worker's queue, which has 1,000 places. The worker
-    /// adds requests to this queue, too. If the queue was full, the worker would wait forever, because only the worker
-    /// itself empties the queue.
+    /// While a memtable is full, each commit adds a request to the worker's queue, which holds 1,000 requests. The
+    /// worker adds requests to this queue, too. If the queue was full, the worker would wait forever, because only the
+    /// worker itself empties the queue.
     fn replace_full_memtables(&self) -> Result<(), Error> {
         /// After this many commits to a full memtable, the worker counts as too busy.
         const COMMITS_MAX: u32 = 150;
@@ -347,7 +347,7 @@ impl FjallStorage {
         Ok(lock)
     }
 
-    /// Writes rows without meaning, so that the engine has something to flush.
+    /// Writes dummy rows, so that the engine has something to flush.
     fn commit_dummy_rows(&self, rows: &[(&Keyspace, &[u8])]) -> Result<(), Error> {
         let mut batch =
             OwnedWriteBatch::with_capacity(self.db.clone(), rows.len()).durability(Some(PersistMode::Buffer));

@@ -8,13 +8,14 @@
 //!
 //! - **Store**: `member/store/`, an embedded engine (fjall). Rows have etcd's keys and values. Each batch also stores
 //!   the applied index, so a restart replays the log from exactly there. Before the engine opens, its journals are
-//!   rewritten without the rows that are in tables already, because it skips such rows slowly
-//!   (`storage::fjall::files::journal::trim`). Each journal is replaced by a rename. If the disk is full, they stay as
-//!   they are.
+//!   rewritten without the rows that are in tables already, because the engine is slow to skip such rows
+//!   (`storage::fjall::files::journal::trim`). Each journal is replaced by a rename. If the disk is full, the journals
+//!   stay as they are.
 //! - **Disk space.** A compaction does not write a tombstone for each deleted row, but adds the row to a compact set
 //!   (`storage::fjall::deleted_rows`). Reads skip the rows in this set, and the next merge of all tables removes them
-//!   from the disk. A background thread starts a merge if many rows were deleted (`storage::fjall::merge`). It pauses
-//!   while there are writes, and needs as much free space as the store occupies. A defragmentation always merges.
+//!   from the disk. A background thread starts a merge if many rows were deleted (`storage::fjall::merge`). The merge
+//!   pauses while there are writes, and needs as much free space as the store occupies. A defragmentation always
+//!   merges.
 //! - **Damaged or lost data.** The member does not start, and the error names the file and the remedy. The start checks
 //!   that all files of the store exist (`storage::fjall::files`), because the engine would replace some of them by
 //!   empty ones. It also compares the applied index and the revision with those at the last sync, which are in

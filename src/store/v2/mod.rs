@@ -7,7 +7,7 @@
 //! Other modules handle HTTP and JSON (`v2_api`), and write requests into the log (`node::v2`).
 //!
 //! - **Writes** go through the same log, in etcd's v2 format with the time of the proposing member. The applier changes
-//!   the directory tree, which is part of the view, and stores it in a bucket of its own. Members without the flag
+//!   the directory tree, which is part of the view, and stores it in a bucket of its own. Members without `--enable-v2`
 //!   apply these entries, too.
 //! - **Watches** read the recent changes, which are replicated and stored as well. So a client can go on with another
 //!   member. Each change of a v2 key wakes all waiting clients. Other changes wake none.

@@ -1,4 +1,4 @@
-//! Progress notifications that are sent when Kubernetes needs them, before it asks.
+//! Sends progress notifications that the Kubernetes API server needs, before it asks for them.
 //!
 //! The API server answers a consistent list from its cache. It first sends a linearizable get of the resource's prefix without
 //! the last slash (`/registry/pods`), and then waits until its watch of `/registry/pods/` has reached the revision of the
@@ -59,7 +59,7 @@ pub struct Hint {
 /// The hints for one recipient. Any thread may offer hints, but only one may change the prefixes.
 #[derive(Debug, Default)]
 pub struct HintQueue {
-    /// Spares gets the lookup while nobody watches.
+    /// Lets [`Self::offer`] skip the lookup while no prefix is watched.
     has_prefixes: AtomicBool,
     /// The newest revision that the recipient has not taken yet, or 0.
     revisions: ArcSwap<imbl::OrdMap<PrefixId, Arc<AtomicI64>>>,
@@ -110,8 +110,8 @@ impl HintQueue {
 #[derive(Debug, Default)]
 pub(super) struct HintedWatchers {
     watchers: BTreeSet<(PrefixId, Slot)>,
-    /// The oldest and the newest revision that clients wait for. With only the newest, a hub that is always a little behind
-    /// the hints of other members would never notify.
+    /// The oldest and the newest revision that clients wait for. If only the newest were kept, a hub that always lags a
+    /// little behind other members would never send a notification.
     pending: BTreeMap<PrefixId, (i64, i64)>,
     /// The prefixes that got their first watcher (true) or lost their last one (false). The shell takes them.
     pub changes: Vec<(PrefixId, bool)>,

@@ -239,12 +239,12 @@ impl Hub {
         WatcherSample { keys, weight, changes: self.watcher_changes }
     }
 
-    /// Whether a progress request or a hint waits for a revision, whichever key it changes.
+    /// Whether a progress request or a hint waits for a revision. If so, the hub needs the changes of all keys.
     pub(crate) fn waits_for_revision(&self) -> bool {
         !self.progress_requests.is_empty() || self.hinted.has_pending_hints()
     }
 
-    /// Returns the prefixes that hints have begun (true) or ceased (false) to apply to since the last call.
+    /// Returns the prefixes that got their first hinted watcher (true) or lost the last (false) since the last call.
     pub fn take_prefix_changes(&mut self) -> Vec<(PrefixId, bool)> {
         self.prefix_changes += self.hinted.changes.len() as u64;
         std::mem::take(&mut self.hinted.changes)
@@ -550,7 +550,7 @@ impl Hub {
         self.answer_hints(out);
     }
 
-    /// Leaves out the watchers that have not caught up, or whose client does not read. Their clients ask later.
+    /// Answers the due hints. Skips watchers that are not live or whose queue is full: their clients ask later.
     fn answer_hints(&mut self, out: &mut Vec<Outgoing>) {
         for (slot, awaited_revision) in self.hinted.take_due(self.revision) {
             let watcher = &self.watchers[slot];

@@ -7,10 +7,10 @@
 //!   contains at most one client request per stream. Any thread may add hints, at most one for each watched prefix.
 //!
 //! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
-//! that was woken without an event gives the applier the set of its watched keys (`watch::queues`). The applier still
-//! queues all changes, but without a wake-up if they are not in this set. The hub reads them before its next request or
-//! progress report, and after at most 32 messages, which do not count for its depth or capacity. A new watcher, or a
-//! progress request that must wait, removes the set. So no change is left out, and a wrong set could only delay events.
+//! that was woken without an event gives the applier the set of its watched keys. The applier still queues changes of
+//! other keys, but does not wake the hub. At most 32 such messages wait, and they do not count towards the inbox's
+//! depth or capacity. The hub reads them before its next request or progress report. A new watcher, or a progress
+//! request that must wait, removes the set. So no change is left out, and a wrong set could only delay events.
 
 use std::sync::{
     Arc,
@@ -94,7 +94,7 @@ impl apply::Hub for PublishedViewSender {
     }
 
     fn wake(&self) {
-        // The answers of the same batch may have woken the runtime already, and the hub has then taken its messages.
+        // The answers to the same batch of writes may have woken the runtime already, so the queue may be empty.
         if self.published.queued_count() > 0 {
             self.published.wake();
         }

@@ -1,8 +1,8 @@
 //! Runs a watch hub: passes messages to it and forwards its responses to the streams. Each RPC runtime has one hub,
 //! which runs as an async task of this runtime.
 //!
-//! The hub has the same inbox as other actors, but not their shell. It must yield to requests in the middle of a message,
-//! which can have thousands of revisions. And it shares its task with the answers, so that a write wakes the runtime once.
+//! The hub has the usual actor inbox, but its own shell: it must yield in the middle of a message, which can have
+//! thousands of revisions. It also shares a task with the applier's answers, so a write wakes the runtime only once.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -32,8 +32,8 @@ const WORK_MAX: usize = 128;
 /// Units of work for one catch-up step. A step takes longer than a message, because it may read from disk.
 const CATCH_UP_WORK: usize = 32;
 
-/// When all watchers have caught up, changes of this size stay cached until the next write or tick. Clients that reconnect
-/// create one watcher after the other, and these often need the same changes.
+/// When all watchers have caught up, a cache of up to this size is kept until the next write or tick. Clients that
+/// reconnect create one watcher after the other, and these often need the same changes.
 const IDLE_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of streams to which responses are sent at once. For each of them, up to two tasks of its connection

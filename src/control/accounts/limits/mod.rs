@@ -18,7 +18,7 @@
 //! **Failures.** A value that this release refuses is never in force, wherever it comes from. It stays stored and is passed
 //! on, because it may be meant for a newer release. A value for a limited time ends even if the disk hangs.
 //!
-//! Pauses are no limits: they are neither stored nor passed on.
+//! Pausing an actor does not count as a limit: it is neither stored nor passed on.
 
 pub mod stored;
 #[cfg(test)]
@@ -161,7 +161,7 @@ impl Limits {
         in_force.filter_map(|row| Some((row.setting.clone(), row.value?))).collect()
     }
 
-    /// Returns the value of a setting for a member with the file of this one, or for members without values of their own.
+    /// Returns a setting's value for `member` (`None`: for the cluster). Assumes that all members have the same file.
     pub fn value_for(&self, member: Option<&str>, setting: &Setting) -> Option<u64> {
         let rows = self.rows_for(member, true);
         rows.iter().rev().filter(|row| row.is_in_force && row.setting.covers(setting)).find_map(|row| row.value)

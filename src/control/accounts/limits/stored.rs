@@ -205,7 +205,7 @@ impl Stored {
         }
     }
 
-    /// Takes the budgets that a member with an earlier release has changed. It also sends back those that it has from us.
+    /// Merges the budgets that a member with an earlier release has changed. Skips those that it only sends back.
     fn merge_earlier(&mut self, kind: Kind, budgets: &EarlierBudgets, stamps: &BTreeMap<String, u64>) {
         for (name, &stamp) in stamps {
             self.last_stamp = self.last_stamp.max(stamp);

@@ -62,8 +62,8 @@ impl Deletions {
     }
 }
 
-/// Returns the longest prefix that has lost most of the keys that are gone since `revision`. The time grows with the number of
-/// keys that have changed since then.
+/// Returns the longest prefix that had most of the keys deleted since `revision`. The running time grows with the
+/// number of keys that have changed since then.
 pub fn deleted_prefix(view: &mvcc::View, revision: i64) -> Option<String> {
     if revision < view.compact_revision {
         return None;

@@ -214,8 +214,8 @@ impl Recorder {
         current.into_iter().for_each(|record| self.continue_problem(record));
     }
 
-    /// Returns a record for each member that is away, and for each problem that another member reports. That member may not
-    /// live to tell it.
+    /// Returns a record for each member that is away, and for each problem that another member reports, because that
+    /// member's own records may get lost.
     fn problems_of_others(&mut self, problems: &[(&Problem, Duration)], now: &Observation) -> Vec<Record> {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_away_reported = problems.iter().any(|(problem, _)| problem.id == kinds::MEMBER_AWAY.id);

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Log, Record, log::printable};
 
-/// Members notice the same thing at different times, but usually within this one.
+/// Members usually notice the same incident within this time of each other.
 const SLACK_MS: u64 = 3_000;
 /// A smaller difference between two clocks is not corrected, because the time of the call hides it.
 const CLOCK_DIFFERENCE_MS_MIN: u64 = 1_000;
@@ -152,7 +152,7 @@ fn merge_group(mut records: Vec<(Record, usize)>) -> Vec<Merged> {
     incidents.iter().filter_map(|records| combine(records)).collect()
 }
 
-/// Two settings of different prefixes have the same public text. A member may have sent only that one.
+/// Compares the full texts, if both members have sent them. Settings of different prefixes have the same public text.
 fn has_same_names(a: &Record, b: &Record) -> bool {
     a.kind != Kind::Setting
         || without_old_value(&a.text) == without_old_value(&b.text)
@@ -166,7 +166,7 @@ fn combine(records: &[(Record, usize)]) -> Option<Merged> {
     let mut record = all().max_by_key(|record| (record.rank, Reverse(record.start_ms)))?.clone();
     match record.kind {
         Kind::Problem => {
-            // What a member has only heard of ends late. It counts if the member with the problem has not seen the end.
+            // Second-hand records end late. Use their end only if the affected member has not seen the end.
             let best = || all().filter(|other| other.rank == record.rank);
             let last = best().max_by_key(|other| end_of(other)).filter(|last| !last.is_cut_short);
             let last = last.or_else(|| all().max_by_key(|other| end_of(other)))?;
@@ -183,8 +183,8 @@ fn combine(records: &[(Record, usize)]) -> Option<Merged> {
     Some(Merged { record, seen_by: records.iter().map(|(_, witness)| *witness).collect() })
 }
 
-/// A member knows why it was gone: it was stopped, has crashed or was frozen. This replaces the record in which the others have
-/// missed it, and can explain a change of the leader.
+/// Uses each member's own record of a stop, crash or freeze. Such a record replaces the others' record that the member
+/// was away, and can explain a change of the leader.
 fn explain_by_processes(merged: &mut Vec<Merged>) {
     let is_outage = |record: &Record| ["stopped", "crashed", "frozen"].contains(&record.id.as_str());
     let (mut outages, others): (Vec<_>, Vec<_>) = std::mem::take(merged)
@@ -197,7 +197,7 @@ fn explain_by_processes(merged: &mut Vec<Merged>) {
             && end_of(other) <= end_of(&outage.record).saturating_add(SLACK_MS)
     };
     for Merged { mut record, seen_by } in others {
-        // A crash explains no silence, because its time is not exact: the member may have been cut off before.
+        // A crash does not explain a silent leader: its time is not exact, so the member may have been cut off before.
         if record.kind == Kind::Leader {
             let cause = outages.iter().filter(|outage| covers(outage, &record)).find_map(|outage| {
                 match (outage.record.id.as_str(), record.id.as_str()) {
@@ -235,7 +235,7 @@ fn describe(Merged { record, mut seen_by }: Merged, members: &[Witness]) -> Inci
     if let Some((_, cause_severity, cause)) = CAUSES.iter().find(|cause| kind == Kind::Leader && cause.0 == id) {
         (severity, text) = (*cause_severity, format!("{text}: {cause}"));
     }
-    // Each time may have been about another member or client.
+    // Each occurrence may have been about another member or client.
     if count > 1 && text.contains(": ") {
         text += " (details of the last time)";
     }

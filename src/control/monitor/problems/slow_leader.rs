@@ -35,7 +35,7 @@ struct Cause {
 const CAUSES: [Cause; 3] = [
     Cause { name: "a sync of its log", delay_ms: |speed| speed.log_ms, delay_ms_min: 50, observations: 6 },
     Cause { name: "a write to its store", delay_ms: |speed| speed.store_ms, delay_ms_min: 1000, observations: 6 },
-    // Round trips are measured only every 4 s, so their reports are twice as old.
+    // Round trips are measured only every 4 s, so their reports can be twice as old as those of the other delays.
     Cause { name: "a round trip to a quorum", delay_ms: |speed| speed.network_ms, delay_ms_min: 50, observations: 10 },
 ];
 

@@ -45,8 +45,8 @@ impl Environment<Core> for Effects {
             }
             Effect::SaveIdentity { old, new } => {
                 let identity = self.identity.clone();
-                // No effect waits for the blocking work of another job, because its evidence would grow old meanwhile. Each
-                // job waits for its own, so the number of threads is limited.
+                // Use a new worker, because this effect could become outdated while it waits behind another job. Each
+                // effect waits for its own job, so the number of threads is limited.
                 Worker::default().run(move || identity.learn(|now| (*now == old).then_some(new))).await;
                 Message::IdentitySaved
             }
@@ -85,7 +85,7 @@ impl Effects {
     /// Returns false if there is no valid request.
     async fn accept_recovery_request(&self, last_index: u64) -> io::Result<bool> {
         let (dir, member_id) = (self.member_dir.clone(), self.node.replica.settings().member_id);
-        // The stop of the member does not wait for this thread, so it must change nothing.
+        // This thread must only read, because a stopping member does not wait for it.
         let read = move || recovery_file::is_requested(&dir, member_id, last_index);
         if !jobs::run_on_thread("recovery-check", read).await? {
             return Ok(false);

@@ -130,8 +130,8 @@ impl GrantedRanges {
         range.end.cmp_key(key).is_gt().then_some(&range.gap_start)
     }
 
-    /// Returns the last range for whose start `is_before` is true. It must be true for the first ranges, and false for
-    /// the rest.
+    /// Returns the last range whose start satisfies `is_before`. As in a binary search, `is_before` must be true up to
+    /// some range, and false after it.
     fn last_before(&self, is_before: impl Fn(&[u8]) -> bool) -> Option<&GrantedRange> {
         let count = self.0.partition_point(|range| is_before(&range.start));
         self.0[..count].last()

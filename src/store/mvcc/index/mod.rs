@@ -92,8 +92,7 @@ impl Index {
         self.root.last_key(span(range)?)
     }
 
-    /// Imagines that the rows of all keys are stored one after another, in the order of the keys. Returns the key whose
-    /// rows contain the byte at `position`.
+    /// Returns the key whose rows contain the byte at `position`. Positions count the bytes of all rows, in key order.
     pub(crate) fn key_at_byte(&self, position: u64) -> Option<Vec<u8>> {
         self.root.key_at_byte(position)
     }
@@ -116,7 +115,7 @@ impl Index {
                 }
             }
             if found.len() == found_before {
-                // An empty key is in no range, but a damaged file could have one.
+                // Skip the position, or the loop would not end. A damaged file can cause this with an empty key.
                 positions.next();
             }
         }

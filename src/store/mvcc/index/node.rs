@@ -164,7 +164,7 @@ impl SubTree {
         Self { node: Arc::new(node), sum }
     }
 
-    /// Returns the size of the keys in the leaf that has the key at `position`, as it is stored and in full.
+    /// Finds the leaf with the key at `position`. Returns the size of its keys with and without prefix compression.
     pub(crate) fn sample_key_bytes(&self, mut position: usize) -> (usize, usize) {
         match &*self.node {
             Node::Leaf(leaf) => (leaf.keys.stored_bytes(), leaf.keys.byte_len()),

@@ -39,9 +39,9 @@ pub(crate) fn encode_keys_request(id: u64, request: &v2::Request) -> Vec<u8> {
     v2::Request { id, ..request.clone() }.encode_to_vec()
 }
 
-/// Encodes a request in the v2 format if the member with the `oldest_release` needs it. Returns `None` if this member can
-/// read the current format, or if the request has no v2 format. Members that run etcd 3.7 cannot read v2 requests: their
-/// process ends.
+/// Encodes a request in the v2 format if the member with the `oldest_release` needs it. Returns `None` if that member
+/// can read the current format, or if the request has no v2 format. Members that run etcd 3.7 cannot read v2 requests:
+/// their process ends.
 pub(crate) fn encode_for_old_members(logged: &LoggedRequest, oldest_release: Version) -> Option<Vec<u8>> {
     if oldest_release >= Version::RELEASE_3_5 {
         return None;

@@ -58,7 +58,7 @@ impl FjallStorage {
                 break;
             }
         }
-        // The iterators of the trees do not hold the snapshot, unlike those of fjall.
+        // Iterate over the LSM trees directly, because fjall's own iterators would keep the snapshot open.
         let key = self.key.tree.range::<&[u8], _>(first_key.., snapshot.seqno(), None);
         let rest = self.rest.tree.range::<&[u8], _>(.., snapshot.seqno(), None);
         Ok(AllRows { meta, last_key, key, rest, deleted_rows, _store: self })

@@ -50,7 +50,7 @@ impl FjallStorage {
     }
 
     /// Merges new tables of `Bucket::Key` that overlap, and rewrites all of its tables if this frees much disk space.
-    /// Call this function about once per second, from a thread for slow work. Does not block reads and commits.
+    /// Call this function every few seconds, from a thread for slow work. Does not block reads and commits.
     pub(crate) fn reclaim_space(&self) -> Result<(), Error> {
         self.check_not_failed()?;
         let mut state = self.lock_reclaim_state()?;

@@ -10,7 +10,7 @@
 //! After each sync by this module, the file `synced` records the length of the durable part of the journal. If the
 //! complete batches of a journal end before this length, the disk has lost synced data, and the store is not opened.
 //! Complete batches after this length must be kept: fjall may have flushed one of the store's two keyspaces since the
-//! sync. Without these batches, only the other keyspace would lose rows.
+//! sync. Without these batches, one keyspace would have their rows and the other would not.
 //!
 //! fjall deletes a journal when the tables contain all of its rows. If a journal is missing although the tables lack
 //! some of its rows, data was lost. To detect this, the file `synced` also records the oldest journal and its newest
