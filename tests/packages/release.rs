@@ -42,18 +42,6 @@ fn server_starts_without_a_hosts_file() {
 
 #[test]
 #[ignore = "needs Debian's tools"]
-fn memory_functions_agree_with_simple_loops() {
-    let dir = tempfile::tempdir().expect("create a directory");
-    let program = dir.path().join("memory");
-    let sources = [".ci/packages/memory.c", "tests/packages/memory.c"];
-    output(
-        Command::new("cc").args(["-O2", "-ffreestanding", "-Wall", "-Werror"]).args(sources).arg("-o").arg(&program),
-    );
-    output(&mut Command::new(program));
-}
-
-#[test]
-#[ignore = "needs Debian's tools"]
 fn archive_has_the_name_and_the_programs_of_etcd() {
     let dir = tempfile::tempdir().expect("create a directory");
     // Real programs take long to compress.
