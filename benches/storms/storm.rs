@@ -133,9 +133,9 @@ pub async fn start(storm: Storm, endpoints: Vec<String>, sizes: Sizes, disk: Opt
         }
         Storm::Watches => greedy.watch(&endpoints, sizes).await,
         Storm::Puts => {
-            // The HTTP/2 library ends a connection on which very many responses arrive at once.
             for endpoint in endpoints.iter().cycle().take(PUT_CONNECTIONS) {
-                let client = Client::from_channel(connect(endpoint, GREEDY_ADDRESS).await);
+                // With an adaptive window, the HTTP/2 library would end the connection if many responses arrive at once.
+                let client = Client::from_channel(endpoint_from(endpoint, GREEDY_ADDRESS).connect_lazy());
                 greedy.repeat(puts(client, sizes.puts / PUT_CONNECTIONS, 100, greedy.refused.clone()));
             }
         }
@@ -172,9 +172,16 @@ pub async fn load_keys(server: &Server, keys: usize) {
 
 /// Connects from a local address, by which the server recognises the client.
 pub async fn connect(endpoint: &str, address: Ipv4Addr) -> Channel {
+    endpoint_from(endpoint, address)
+        .http2_adaptive_window(true)
+        .connect()
+        .await
+        .expect("the server accepts connections")
+}
+
+fn endpoint_from(endpoint: &str, address: Ipv4Addr) -> Endpoint {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("the address is valid");
-    let endpoint = endpoint.local_address(Some(address.into())).tcp_nodelay(true).http2_adaptive_window(true);
-    endpoint.connect().await.expect("the server accepts connections")
+    endpoint.local_address(Some(address.into())).tcp_nodelay(true)
 }
 
 /// Lists all keys. The response is not decoded, so the client needs little CPU time. Returns 1.

@@ -22,6 +22,12 @@ use crate::names;
 #[cfg(feature = "tls")]
 pub use crate::tls::Connector;
 
+/// HTTP/2 flow control: how many bytes a member may send on a stream before the caller has read them.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// The same for a connection. The HTTP/2 library allows about one unread small message for each 500 bytes of this window,
+/// and closes the connection beyond that. So an adaptive window, which starts small, would fail at 150 responses at once.
+const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
+
 #[cfg(not(feature = "tls"))]
 const NO_TLS: &str = "TLS needs the feature `tls`";
 
@@ -96,7 +102,8 @@ pub(super) fn channel(text: &str, options: &Options) -> Result<Channel, String> 
     if let Some((interval, timeout)) = options.pings {
         endpoint = endpoint.http2_keep_alive_interval(interval.max(PING_INTERVAL_MIN)).keep_alive_timeout(timeout);
     }
-    Ok(endpoint.http2_adaptive_window(true).connect_with_connector_lazy(Dialer {
+    endpoint = endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES);
+    Ok(endpoint.initial_connection_window_size(CONNECTION_WINDOW_BYTES).connect_with_connector_lazy(Dialer {
         address,
         tls,
         connect_timeout: options.connect_timeout,

@@ -245,6 +245,40 @@ fn cve_2026_84304_tiny_frames_take_little_memory() {
     }
 }
 
+/// The protection against tiny frames must not hit a Go client that renews many leases at once.
+#[test]
+fn a_burst_of_small_messages_is_answered() {
+    const RENEWALS: usize = 15_000;
+    const WINDOW: [u8; 4] = (1_u32 << 30).to_be_bytes();
+    const SETTINGS_INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
+    let server = start(&[]);
+    let mut connection = Connection::open(server.client_port);
+    // The client may use the larger windows of the server after it has received them.
+    while connection.next(0).expect("a frame").kind != frames::WINDOW_UPDATE {}
+    let burst = [
+        encode_frame(frames::SETTINGS, frames::ACK, 0, &[]),
+        encode_frame(frames::SETTINGS, 0, 0, &[&SETTINGS_INITIAL_WINDOW_SIZE[..], &WINDOW].concat()),
+        encode_frame(frames::WINDOW_UPDATE, 0, 0, &WINDOW),
+        encode_frame(HEADERS, END_HEADERS, 1, &frames::encode_call("/etcdserverpb.Lease/LeaseKeepAlive")),
+        // Each message renews lease 7.
+        encode_frame(DATA, 0, 1, &[0, 0, 0, 0, 2, 8, 7]).repeat(RENEWALS),
+        encode_frame(DATA, END_STREAM, 1, &[]),
+    ];
+    connection.send(&burst.concat()).expect("the server reads");
+    let mut responses = Vec::new();
+    loop {
+        let frame = connection.next(1).expect("the server responds");
+        assert_ne!(frame.kind, frames::GOAWAY, "{}", String::from_utf8_lossy(&frame.payload));
+        match frame.kind {
+            DATA => responses.extend(frame.payload),
+            HEADERS if frame.flags & END_STREAM != 0 => break,
+            _ => {}
+        }
+    }
+    // All responses are equal, and shorter than 256 bytes.
+    assert_eq!(responses.len(), RENEWALS * (5 + usize::from(responses[4])));
+}
+
 #[test]
 fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_each_port() {
     let authority = Authority::generate();

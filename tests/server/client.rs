@@ -305,6 +305,25 @@ async fn errors_have_a_variant_and_the_text_of_the_server() {
 }
 
 #[tokio::test]
+async fn a_watch_that_is_not_read_leaves_the_connection_open() {
+    const PUTS: usize = 500;
+    let server = Server::start(&common::server_under_test(), &["--unsafe-no-fsync"]);
+    let client = Client::new([server.endpoint()]).expect("the endpoint is valid");
+    let mut watch = client.watch_responses("k".into());
+    expect_in_time("the watch", watch.opened()).await.expect("the watch begins");
+    for _ in 0..PUTS {
+        client.put("k", "").await.expect("the put succeeds");
+    }
+    let mut events = 0;
+    while events < PUTS {
+        events += expect_in_time("an event", watch.next()).await.expect("a response").events.len();
+    }
+    let streams = "grpc_server_started_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",\
+                   grpc_type=\"bidi_stream\"}";
+    assert_eq!(server.metric(streams), Some(1.0), "the watch has lost its connection");
+}
+
+#[tokio::test]
 async fn a_call_ends_after_its_timeout() {
     let [closed] = free_ports();
     let client = Client::new([format!("127.0.0.1:{closed}")]).expect("the endpoint is valid");

@@ -30,7 +30,7 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// The largest frame that the HTTP/2 library accepts. This is the default of SETTINGS_MAX_FRAME_SIZE, which the server
 /// does not change.
-const FRAME_BYTES_MAX: usize = 16 << 10;
+pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 /// Maximum length of an `:authority` that is overwritten. Host names and socket paths are shorter than this limit.

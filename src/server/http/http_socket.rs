@@ -4,9 +4,9 @@
 //! separate buffer. Without them, it copies the frames into one buffer, which is much cheaper for responses of a few
 //! hundred bytes.
 //!
-//! The socket also replaces invalid authorities, closes connections whose client pings too often, detects clients that
-//! disconnect while they wait for a response, and counts the memory of the HTTP library for the client: calls in
-//! progress, and requests that have arrived only in part.
+//! The socket also replaces invalid authorities, joins small frames, closes connections whose client pings too often,
+//! detects clients that disconnect while they wait for a response, and counts the memory of the HTTP library for the
+//! client: calls in progress, and requests that have arrived only in part.
 
 use std::{
     io,
@@ -24,7 +24,7 @@ use tokio::{
     task::coop,
 };
 
-use super::{authority::AuthorityFilter, connection::Connection, pings::PingLimiter};
+use super::{authority::AuthorityFilter, connection::Connection, data_frames, pings::PingLimiter};
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
@@ -151,6 +151,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
         let filled_before = buf.filled().len();
         ready!(self.poll_receive(cx, buf))?;
         let received = buf.filled().len() - filled_before;
+        if let Some(start) = self.pings.first_frame_start(&buf.filled()[filled_before..]).map(|at| filled_before + at) {
+            let length = data_frames::join(&mut buf.filled_mut()[start..]);
+            buf.set_filled(start + length);
+        }
         if !self.pings.inspect_received(&buf.filled()[filled_before..], Instant::now) {
             buf.set_filled(filled_before);
             self.close(cx);

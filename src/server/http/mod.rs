@@ -3,6 +3,7 @@
 pub(crate) mod allow_lists;
 mod authority;
 pub(crate) mod connection;
+mod data_frames;
 mod http_socket;
 pub(crate) mod listener;
 mod pings;

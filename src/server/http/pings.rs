@@ -12,7 +12,7 @@ use std::{
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) const FRAME_HEAD_BYTES: usize = 9;
 // Types of HTTP/2 frames.
-const DATA: u8 = 0;
+pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
@@ -36,7 +36,7 @@ struct FrameHead {
 }
 
 /// Finds the frame headers in a byte stream, which may arrive in chunks of any size.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct FrameParser {
     head: [u8; FRAME_HEAD_BYTES],
     received_head_bytes: usize,
@@ -107,6 +107,15 @@ impl PingLimiter {
     /// Number of calls whose response has not been sent completely.
     pub(crate) fn open_calls(&self) -> usize {
         self.open_streams.len()
+    }
+
+    /// Returns the position of the first frame that starts in `received`, the next bytes from an HTTP/2 client.
+    pub(crate) fn first_frame_start(&self, received: &[u8]) -> Option<usize> {
+        let (mut parser, mut rest) = (self.incoming.clone(), received);
+        if parser.received_head_bytes > 0 {
+            parser.next(&mut rest)?;
+        }
+        (self.is_http2() && parser.payload_left < rest.len()).then(|| received.len() - rest.len() + parser.payload_left)
     }
 
     /// Inspects bytes from the client. Returns false if the client has sent too many pings.
@@ -214,6 +223,20 @@ mod tests {
 
         fn receives(&mut self, kind: u8, flags: u8, stream: u32) {
             frame(kind, flags, stream, 100).chunks(11).for_each(|piece| self.0.inspect_sent(piece));
+        }
+    }
+
+    #[test]
+    fn the_first_frame_is_found_wherever_a_read_ends() {
+        let first = frame(DATA, 0, 1, 20);
+        let bytes = [first.clone(), frame(DATA, 0, 1, 3)].concat();
+        assert_eq!(PingLimiter::new(MIN_INTERVAL).first_frame_start(&bytes), None, "the protocol is not known yet");
+        assert_eq!(Client::new().0.first_frame_start(&bytes), Some(0));
+        for end in 1..=first.len() {
+            let mut client = Client::new();
+            assert!(client.sends(&bytes[..end]));
+            assert_eq!(client.0.first_frame_start(&bytes[end..]), Some(first.len() - end));
+            assert_eq!(client.0.first_frame_start(&first[end..]), None);
         }
     }
 
