@@ -3,8 +3,10 @@
 //! At the gate `proposals`, owners take turns. After the gate, raft, the log and the applier work in arrival order, so
 //! each admitted proposal delays all later ones. The window is therefore small, and grows only while that adds little
 //! latency, for example if proposals wait for a slow disk or for distant members. While only one owner sends requests,
-//! the window starts larger, because large batches need less CPU time. The prefixes that take turns within an owner,
-//! such as the resources of Kubernetes, count as owners here.
+//! the window starts larger, because large batches need less CPU time.
+//!
+//! The prefixes of one owner also take turns at the gate, but do not make the window small. Kubernetes always uses several
+//! of them, so it would never get large batches.
 
 use std::{
     sync::{
@@ -57,7 +59,7 @@ impl ProposalWindow {
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
     pub(crate) fn note_request(&self, caller: &Caller) {
-        if let Some(owner) = caller.limited_owner().map(|owner| owner.id() ^ caller.prefix)
+        if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
             && self.last_owner.load(Relaxed) != owner
         {
             self.last_owner.store(owner, Relaxed);
