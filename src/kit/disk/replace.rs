@@ -42,9 +42,14 @@ impl<'a> Replacement<'a> {
         Ok(Self { disk, path, temporary, file, written_bytes: 0, is_renamed: false })
     }
 
+    /// Syncs the bytes that were written so far.
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.file.sync().map(drop)
+    }
+
     /// Replaces the file durably.
     pub fn finish(mut self) -> io::Result<()> {
-        self.file.sync()?;
+        self.sync()?;
         self.rename()?;
         sync_parent(self.disk, self.path)
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{KeyRange, Revision, error::Error, index::Index, store::newest_compaction, view::View};
-use crate::storage::{self, Bucket, RowVisitor, Snapshot, Storage};
+use crate::storage::{self, Bucket, RowReader, SlowScan, Storage};
 
 /// A hash of the key space, as the API call `HashKV` reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,10 +46,10 @@ impl CompactionHashes {
 
 /// Computes the hash of a compaction. The store keeps this hash for later requests. The hash covers all rows written
 /// since the previous compaction, even those that this compaction removes, and the older rows that this compaction
-/// keeps. The job has its own storage snapshot, because some of these rows will be deleted soon.
+/// keeps. The job reads the rows as they were at its creation, because some of them will be deleted soon.
 pub struct CompactionHashJob {
     pub(super) index: Index,
-    pub(super) rows: Box<dyn Snapshot>,
+    pub(super) rows: SlowScan,
     /// Revisions of the rows that earlier compactions have removed from the index, but that are still in `rows`.
     pub(super) removed_earlier: Vec<Revision>,
     /// The revision of the compaction.
@@ -67,13 +67,14 @@ impl CompactionHashJob {
     pub fn run(self, mut after_row: impl FnMut()) -> Result<HashKv, Error> {
         let mut obsolete_revisions =
             self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
+        // This copy of the index keeps all nodes in memory that the clean-up replaces.
+        drop(self.index);
         if !self.removed_earlier.is_empty() {
             obsolete_revisions.extend(self.removed_earlier);
             obsolete_revisions.sort_unstable();
         }
         let mut obsolete_revisions = obsolete_revisions.into_iter().peekable();
-        let scan = |visit: RowVisitor<'_>| self.rows.scan(Bucket::Key, &[], &[], visit);
-        let hash = hash_rows(scan, self.compaction_revision, |rev, _| {
+        let hash = hash_rows(self.rows, self.compaction_revision, |rev, _| {
             after_row();
             while obsolete_revisions.next_if(|revision| *revision < rev).is_some() {}
             obsolete_revisions.peek() != Some(&rev)
@@ -158,7 +159,7 @@ fn piece_bytes() -> usize {
 fn scan_in_pieces(
     storage: &dyn Storage,
     after_piece: &mut dyn FnMut(),
-    visit: RowVisitor<'_>,
+    visit: RowReader<'_>,
 ) -> Result<(), storage::Error> {
     let mut next_piece = Some(Vec::new());
     while let Some(from) = next_piece.take() {
@@ -169,7 +170,7 @@ fn scan_in_pieces(
                 return false;
             }
             bytes += value.len() + 1024;
-            visit(key, value)
+            visit(key, &value)
         })?;
         after_piece();
     }
@@ -178,7 +179,7 @@ fn scan_in_pieces(
 
 /// Hashes all rows up to `hash_revision`. Skips a row if `is_included(revision, is_tombstone)` returns false.
 fn hash_rows(
-    scan: impl FnOnce(RowVisitor<'_>) -> Result<(), storage::Error>,
+    scan: impl FnOnce(RowReader<'_>) -> Result<(), storage::Error>,
     hash_revision: i64,
     mut is_included: impl FnMut(Revision, bool) -> bool,
 ) -> Result<u32, Error> {
@@ -196,7 +197,7 @@ fn hash_rows(
             return true;
         }
         hash = crc32c::crc32c_append(hash, key);
-        hash = crc32c::crc32c_append(hash, &value);
+        hash = crc32c::crc32c_append(hash, value);
         true
     })?;
     if damaged {

@@ -384,7 +384,7 @@ impl Store {
         let removed_earlier = self.obsolete_rows.iter().map(|(revision, ..)| *revision).collect();
         Some(CompactionHashJob {
             index: self.index.clone(),
-            rows: self.storage.snapshot(),
+            rows: self.storage.slow_key_scan(),
             removed_earlier,
             compaction_revision,
             previous_compaction_revision,

@@ -180,7 +180,7 @@ fn deleted_row_is_gone(store: &impl Storage) {
 fn snapshot_does_not_change(store: &impl Storage) {
     for bucket in [Bucket::Key, Bucket::Cluster] {
         let before = read_rows(store, bucket, b"", b"");
-        let snapshot = store.snapshot();
+        let (snapshot, key_scan) = (store.snapshot(), store.slow_key_scan());
         let mut batch = WriteBatch::default();
         batch.put(bucket, &b"name"[..], &b"changed"[..]);
         batch.put(bucket, &b"later"[..], &b"row"[..]);
@@ -188,6 +188,11 @@ fn snapshot_does_not_change(store: &impl Storage) {
         let mut seen = Vec::new();
         snapshot.scan(bucket, b"", b"", &mut row_collector(&mut seen)).unwrap();
         assert_eq!(seen, before);
+        if bucket == Bucket::Key {
+            seen.clear();
+            key_scan(&mut |key, value| row_collector(&mut seen)(key, Bytes::copy_from_slice(value))).unwrap();
+            assert_eq!(seen, before);
+        }
         assert_eq!(store.get(bucket, b"name").unwrap().unwrap(), "changed");
     }
 }

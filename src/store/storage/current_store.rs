@@ -8,7 +8,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 
-use super::{Bucket, Error, FjallStorage, RowVisitor, Snapshot, Storage, WriteBatch};
+use super::{Bucket, Error, FjallStorage, RowVisitor, SlowScan, Snapshot, Storage, WriteBatch};
 
 /// Forwards each call to the current store. After a replacement, readers that still use an older `mvcc::View` read its
 /// rows from the new store. This works because the rows of `Bucket::Key` never change and are equal on all members.
@@ -80,6 +80,16 @@ impl<S: Storage> Storage for CurrentStore<S> {
     fn snapshot(&self) -> Box<dyn Snapshot> {
         let store = self.load();
         Box::new(OwnedSnapshot { rows: store.snapshot(), _store: store })
+    }
+
+    fn slow_key_scan(&self) -> SlowScan {
+        let store = self.load();
+        let scan = store.slow_key_scan();
+        Box::new(move |visit| {
+            // Keeps the files of the store, even if another store replaces it.
+            let _store = store;
+            scan(visit)
+        })
     }
 
     fn save_index(&self, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {

@@ -38,10 +38,11 @@ use ::fjall::{
 use actd_kit::disk::{RealDisk, Replacement};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use paced_writer::PacedWriter;
 use reclaim::ReclaimState;
 use roaring::RoaringTreemap;
 
-use super::{Bucket, Error, REMEDY, RowVisitor, Snapshot, Storage, WriteBatch, cache::ValueCache};
+use super::{Bucket, Error, REMEDY, RowVisitor, SlowScan, Snapshot, Storage, WriteBatch, cache::ValueCache};
 use crate::storage::fjall::{
     deleted_rows::DeletedRows,
     files::{
@@ -56,6 +57,7 @@ mod bulk;
 pub(crate) mod deleted_rows;
 pub(crate) mod files;
 pub(crate) mod merge;
+mod paced_writer;
 mod reclaim;
 #[cfg(test)]
 mod trim_tests;
@@ -347,6 +349,12 @@ impl FjallStorage {
         Ok(lock)
     }
 
+    /// Returns the deleted rows and a snapshot of the engine, both from the same moment between two commits.
+    fn committed_state(&self) -> (Arc<DeletedRows>, ::fjall::Snapshot) {
+        let _lock = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        (self.deleted_rows.load_full(), self.db.snapshot())
+    }
+
     /// Writes dummy rows, so that the engine has something to flush.
     fn commit_dummy_rows(&self, rows: &[(&Keyspace, &[u8])]) -> Result<(), Error> {
         let mut batch =
@@ -473,20 +481,20 @@ impl Storage for FjallStorage {
     }
 
     fn snapshot(&self) -> Box<dyn Snapshot> {
-        let _lock = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        Box::new(FjallSnapshot {
-            deleted_rows: self.deleted_rows.load_full(),
-            snapshot: self.db.snapshot(),
-            key: self.key.clone(),
-            rest: self.rest.clone(),
-        })
+        let (deleted_rows, snapshot) = self.committed_state();
+        Box::new(FjallSnapshot { deleted_rows, snapshot, key: self.key.clone(), rest: self.rest.clone() })
+    }
+
+    fn slow_key_scan(&self) -> SlowScan {
+        let (deleted_rows, snapshot) = self.committed_state();
+        self.key_scan(&snapshot, deleted_rows, &[])
     }
 
     fn save_index(&self, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
         let index_file = self.index_file.lock().unwrap_or_else(PoisonError::into_inner);
         let new = index_file.with_extension("new");
         let mut replacement = Replacement::begin(&RealDisk, &index_file, &new)?;
-        write(&mut replacement)?;
+        write(&mut PacedWriter::new(&mut replacement, &self.merge_control.commits))?;
         replacement.finish_without_sync()
     }
 

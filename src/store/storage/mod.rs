@@ -138,6 +138,10 @@ impl WriteBatch {
 
 /// A function that is called with the key and value of each row in a scan. It returns false to stop the scan.
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
+/// Like [`RowVisitor`], but cannot keep the value, so the value need not be copied.
+pub type RowReader<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
+/// The result of [`Storage::slow_key_scan`].
+pub type SlowScan = Box<dyn FnOnce(RowReader<'_>) -> Result<(), Error> + Send>;
 
 /// Writes a row with this key and value.
 pub type RowWriter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), Error>;
@@ -166,6 +170,13 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns a snapshot of all current rows. These rows stay on disk while the snapshot exists, even if they are
     /// deleted. So drop the snapshot soon.
     fn snapshot(&self) -> Box<dyn Snapshot>;
+
+    /// Returns a scan of the current rows of `Bucket::Key`. Like a snapshot, it does not see later commits. Unlike a
+    /// snapshot, it does not keep them in memory, so it may be read slowly.
+    fn slow_key_scan(&self) -> SlowScan {
+        let snapshot = self.snapshot();
+        Box::new(move |visit| snapshot.scan(Bucket::Key, &[], &[], &mut |key, value| visit(key, &value)))
+    }
 
     /// Saves the key index, to make the next start faster. `write` writes the index to its argument. By default, this
     /// function does nothing.

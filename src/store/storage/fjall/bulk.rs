@@ -1,16 +1,13 @@
 //! Reads and writes all rows of a store at once, for snapshots and for stores from other members.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use ::fjall::{AbstractTree, Readable};
 use bytes::Bytes;
 use lsm_tree::{Guard, IterGuardImpl};
 
 use super::{
-    super::{Bucket, Error, RowWriter},
+    super::{Bucket, Error, RowWriter, SlowScan},
     FjallStorage, KEY_DUMMY, bucket_prefix, scan,
 };
 use crate::storage::fjall::{deleted_rows::DeletedRows, files::is_damage};
@@ -26,9 +23,8 @@ pub struct AllRows {
     pub meta: BTreeMap<Vec<u8>, Bytes>,
     /// The highest key in `Bucket::Key`.
     pub last_key: Option<Bytes>,
-    key: Rows,
+    key: SlowScan,
     rest: Rows,
-    deleted_rows: Arc<DeletedRows>,
     /// Keeps the files of the store, even if another store replaces it.
     _store: Arc<FjallStorage>,
 }
@@ -42,9 +38,7 @@ fn read_failed(error: impl Into<::fjall::Error>) -> Error {
 impl FjallStorage {
     /// Returns all rows, except for the rows of `Bucket::Key` whose key is below `first_key`.
     pub fn all_rows(self: Arc<Self>, first_key: &[u8]) -> Result<AllRows, Error> {
-        let lock = self.commit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (deleted_rows, snapshot) = (self.deleted_rows.load_full(), self.db.snapshot());
-        drop(lock);
+        let (deleted_rows, snapshot) = self.committed_state();
         let mut meta = BTreeMap::new();
         scan(&snapshot, &deleted_rows, &self.rest, Bucket::Meta, &[], &[], &mut |key, value| {
             meta.insert(key.to_vec(), value);
@@ -58,10 +52,23 @@ impl FjallStorage {
                 break;
             }
         }
-        // Iterate over the LSM trees directly, because fjall's own iterators would keep the snapshot open.
-        let key = self.key.tree.range::<&[u8], _>(first_key.., snapshot.seqno(), None);
+        let key = self.key_scan(&snapshot, deleted_rows, first_key);
         let rest = self.rest.tree.range::<&[u8], _>(.., snapshot.seqno(), None);
-        Ok(AllRows { meta, last_key, key, rest, deleted_rows, _store: self })
+        Ok(AllRows { meta, last_key, key, rest, _store: self })
+    }
+
+    /// Iterates over the LSM tree directly, because fjall's own iterators would keep the snapshot open.
+    pub(super) fn key_scan(&self, at: &::fjall::Snapshot, deleted_rows: Arc<DeletedRows>, from: &[u8]) -> SlowScan {
+        let rows = self.key.tree.range::<&[u8], _>(from.., at.seqno(), None);
+        Box::new(move |visit| {
+            for row in rows {
+                let (key, value) = row.into_inner().map_err(read_failed)?;
+                if *key != *KEY_DUMMY && !deleted_rows.contains(&key) && !visit(&key, &value) {
+                    break;
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Fills `Bucket::Key` of a new store. `fill` passes the rows in ascending order to its argument. They are written
@@ -87,12 +94,11 @@ impl AllRows {
                 visit(bucket, &key[1..], &value)?;
             }
         }
-        for row in self.key {
-            let (key, value) = row.into_inner().map_err(read_failed)?;
-            if *key != *KEY_DUMMY && !self.deleted_rows.contains(&key) {
-                visit(Bucket::Key, &key, &value)?;
-            }
-        }
-        Ok(())
+        let mut result = Ok(());
+        (self.key)(&mut |key, value| {
+            result = visit(Bucket::Key, key, value);
+            result.is_ok()
+        })?;
+        result
     }
 }

@@ -33,6 +33,8 @@ const LAST_LEVEL: u8 = 6;
 /// While other threads commit, a merge pauses for this time after each millisecond of work. So it uses a tenth of a
 /// core.
 const PAUSE: Duration = Duration::from_millis(9);
+/// Maximum sum of these pauses. Kubernetes compacts every five minutes, and the store would grow if merges took longer.
+const PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
 /// A merge syncs its output each time it has written this many bytes.
 const SYNC_BYTES: usize = 1 << 20;
 
@@ -112,7 +114,7 @@ impl Factory for PacedMergeFactory {
             first_new_table: tables.into_iter().map(|(number, _)| number + 1).max().unwrap_or(0),
             removable_rows: self.0.removable_rows.load_full(),
             control: self.0.clone(),
-            pacer: PAUSES_FOR_COMMITS.get().then(|| Pacer::new(PAUSE, Duration::MAX)),
+            pacer: PAUSES_FOR_COMMITS.get().then(|| Pacer::new(PAUSE, PAUSE_TOTAL_MAX)),
             unsynced_bytes: 0,
             synced_bytes: BTreeMap::new(),
         })

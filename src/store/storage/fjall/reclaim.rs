@@ -283,6 +283,38 @@ mod tests {
     }
 
     #[test]
+    fn a_slow_scan_outlives_the_removal_of_its_rows() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
+        let row_key = |n: u8| [&u64::from(n).to_be_bytes()[..], b"_", &[0; 8]].concat();
+        let delete = |n| {
+            let mut batch = WriteBatch::default();
+            batch.delete(Bucket::Key, row_key(n));
+            store.commit(batch).unwrap();
+        };
+        for n in 1..=4 {
+            let mut batch = WriteBatch::default();
+            batch.put(Bucket::Key, row_key(n), vec![n]);
+            store.commit(batch).unwrap();
+            // The last row stays in the memtable.
+            (n == 3).then(|| store.flush_key_memtable());
+        }
+        delete(1);
+        let scan = store.slow_key_scan();
+        assert_eq!(store.db.supervisor.snapshot_tracker.open_snapshots(), 0, "a snapshot would keep new writes");
+        [2, 4].into_iter().for_each(delete);
+        store.defragment().unwrap();
+        assert_eq!(store.deleted_rows.load().len(), 0, "the merge must have removed the rows");
+        let mut values = Vec::new();
+        scan(&mut |_, value| {
+            values.push(value[0]);
+            true
+        })
+        .unwrap();
+        assert_eq!(values, [2, 3, 4]);
+    }
+
+    #[test]
     fn defragmentation_frees_the_space_of_deleted_rows() {
         let dir = tempfile::tempdir().unwrap();
         let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
