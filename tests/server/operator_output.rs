@@ -221,3 +221,14 @@ fn full_log_file_is_rotated_and_compressed() {
     assert!(text == old, "{} of {} bytes", text.len(), old.len());
     drop(server);
 }
+
+#[tokio::test]
+async fn a_slow_request_is_logged_unless_the_warning_is_disabled() {
+    for (threshold, is_slow) in [("1ns", true), ("1h", false), ("0", false)] {
+        let flag = format!("--warning-apply-duration={threshold}");
+        let server = Server::start(&common::server_under_test(), &[&flag]);
+        common::Client::connect(&server).await.set("k", "v").await;
+        assert_eq!(server.metric("etcd_server_slow_apply_total") > Some(0.0), is_slow, "{flag}");
+        assert_eq!(server.log().contains("apply request took too long"), is_slow, "{flag}");
+    }
+}

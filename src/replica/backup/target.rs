@@ -31,7 +31,7 @@ const PART_BYTES: usize = 16 << 20;
 const PIECE_BYTES: u64 = 4 << 20;
 const PIECES_IN_FLIGHT: usize = 16;
 /// The clocks of members may differ by this number of seconds.
-const CLOCK_DIFFERENCE_MAX: u64 = 60;
+const CLOCK_MARGIN_SECONDS: u64 = 60;
 /// An incomplete upload is deleted if its file has not changed for this time.
 const INCOMPLETE_UPLOAD_AGE_MAX: Duration = Duration::from_secs(3600);
 
@@ -139,14 +139,14 @@ impl Target {
     /// may be older than its changes.
     pub fn changes_since(&self, series: SeriesId, second: u64) -> Result<Vec<Object>, Error> {
         let dirs = self.change_dirs(series)?;
-        let start = dirs.iter().rposition(|(first, _)| first + CLOCK_DIFFERENCE_MAX <= second).unwrap_or(0);
+        let start = dirs.iter().rposition(|(first, _)| first + CLOCK_MARGIN_SECONDS <= second).unwrap_or(0);
         Ok(dirs[start..].iter().map(|(_, dir)| self.list(dir)).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Returns the newest changes of a series, without listing all of them.
     pub fn newest_changes(&self, series: SeriesId) -> Result<Option<Object>, Error> {
         // A directory in the future comes from a wrong clock, and may have older changes than the others.
-        let latest = current_second() + CLOCK_DIFFERENCE_MAX;
+        let latest = current_second() + CLOCK_MARGIN_SECONDS;
         for (_, dir) in self.change_dirs(series)?.iter().rev().filter(|(first, _)| *first <= latest) {
             if let Some(newest) = self.list(dir)?.into_iter().max_by_key(Object::order) {
                 return Ok(Some(newest));
@@ -345,4 +345,24 @@ pub fn without_credentials(text: &str) -> String {
     let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);
     let words = text.split_whitespace().map(|word| word.split('?').next().unwrap_or_default());
     hide_in_urls(&words.chain(code).collect::<Vec<_>>().join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_found_by_their_second() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::new(&BackupUrl::Directory(dir.path().to_owned()), None).unwrap();
+        let series = SeriesId::default();
+        // Each object has a directory of its own. As texts, their names would have another order.
+        for to_second in [700, 1_300, 1_900] {
+            target.upload(&Object { series, to_second, ..Object::default() }.name()).finish().unwrap();
+        }
+        let since = |second| Vec::from_iter(target.changes_since(series, second).unwrap().iter().map(|o| o.to_second));
+        assert_eq!(since(1_300), [1_300, 1_900]);
+        assert_eq!(since(1_210), [700, 1_300, 1_900], "a clock may have been a little behind");
+        assert_eq!(target.newest_changes(series).unwrap().map(|newest| newest.to_second), Some(1_900));
+    }
 }

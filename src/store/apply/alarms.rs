@@ -64,3 +64,16 @@ impl Alarms {
         self.0.is_empty()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarms_are_listed_by_type() {
+        let (none, no_space, corrupt) = (AlarmType::None as i32, AlarmType::Nospace as i32, AlarmType::Corrupt as i32);
+        let alarms = Alarms(Arc::new([(1, no_space), (2, corrupt)].into()));
+        let members = |kind| Vec::from_iter(alarms.list(kind).iter().map(|alarm| alarm.member_id));
+        assert_eq!([none, no_space, corrupt].map(members), [vec![1, 2], vec![1], vec![2]]);
+    }
+}

@@ -247,6 +247,7 @@ fn chunks_contain_the_same_keys_as_the_whole_range() {
     ] {
         let whole = db.range(&req).unwrap();
         let mut cursor = RangeCursor::new(&db.store.view(), &*db.storage, &req).unwrap();
+        assert_eq!((cursor.count(), cursor.more()), (whole.count, whole.more), "{req:?}");
         let mut kvs = Vec::new();
         let last = loop {
             let chunk = cursor.next_chunk(&db.store.view(), &*db.storage, 64, 1 << 20).unwrap();

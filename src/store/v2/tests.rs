@@ -70,6 +70,14 @@ fn directory_listing_contains_only_direct_children() {
 }
 
 #[test]
+fn directories_that_are_created_for_a_key_get_its_index() {
+    let mut keys = TestStore::new();
+    keys.apply("PUT", "/a/b", "value=1").unwrap();
+    let directory = keys.store.get(&Path::new("/a")).unwrap();
+    assert_eq!((directory.created, directory.modified), (keys.store.index(), keys.store.index()));
+}
+
+#[test]
 fn deleting_a_directory_removes_its_content_and_nothing_else() {
     let mut keys = TestStore::new();
     for path in ["/a/b/c", "/a/_hidden", "/ab", "/a-b"] {

@@ -65,6 +65,12 @@ fn the_member_overrides_the_cluster_which_overrides_the_file() {
 }
 
 #[test]
+fn a_reset_leaves_other_gates_alone() {
+    let limits = set(&member("a"), "2", json!({}), NOW);
+    assert_eq!(in_force(&change(&limits, json!({ "kind": "gate", "name": "reads", "reset": true }), NOW)), Some(2));
+}
+
+#[test]
 fn a_higher_source_for_all_instances_overrides_one_for_a_single_actor() {
     let batch = |name| Setting::new(Kind::Actor, name, "batch");
     let file = Limits { file: vec![(batch("peer-1"), "1".to_owned())], ..member("a") };

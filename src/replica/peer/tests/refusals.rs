@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use actd_client::pb::raftpb::MessageType;
+use actd_store::cluster::identity::Identity;
 use prost::Message as _;
 
 use super::support::*;
-use crate::peer::{MemberConnections, codec};
+use crate::peer::{MemberConnections, client::REPLACEMENTS_PATH, codec, identity};
 
 const VERSION_HEADERS: &str = "X-Server-From: 2\r\nX-Server-Version: 3.7.1\r\nX-Min-Cluster-Version: 3.0.0\r\n";
 const TOO_LONG_MESSAGE_ERROR: &str = "failed to decode raft message (rafthttp: error limit exceeded)\n";
@@ -96,6 +97,31 @@ fn refusals_have_the_same_status_and_text_as_in_etcd() {
             }
         }
         assert_eq!(a.events.messages.lock().unwrap().len(), 2, "only accepted messages are passed to raft");
+    });
+}
+
+#[test]
+fn a_member_with_another_identity_may_only_ask_for_replacements() {
+    run_test(async {
+        let a = TestNode::start(1).await;
+        let of_cluster = |random| Identity { random, ..Identity::default() };
+        a.transport.shared.identity.store(of_cluster(1).into());
+        for (random, path, status) in [(1, "/members", 200), (2, "/members", 412), (2, REPLACEMENTS_PATH, 200)] {
+            let value = identity::to_header(&of_cluster(random));
+            let headers = format!("{CLUSTER_HEADER}{}: {}\r\n", identity::HEADER, value.to_str().unwrap());
+            let answer = send_request(&a.url, &format!("GET {path}"), &headers, b"").await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{path} {headers}: {answer}");
+        }
+    });
+}
+
+#[test]
+fn only_the_secret_of_a_member_is_accepted() {
+    run_test(async {
+        let ((a, b), stranger) = (connected_pair().await, TestNode::start(3).await);
+        let accepts = |node: &TestNode| a.transport.is_secret_of_member(node.transport.own_secret().as_bytes());
+        wait_until("node a knows the process of node b", || accepts(&b)).await;
+        assert!(!accepts(&stranger));
     });
 }
 
