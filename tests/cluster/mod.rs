@@ -409,11 +409,7 @@ fn a_new_member_gets_a_snapshot() {
             load.reset_longest_write_pause();
             let (began, before) = (Instant::now(), load.acknowledged_writes());
             let new = cluster.add(leader, false).await;
-            let deadline = Instant::now() + members::TIMEOUT;
-            while !cluster.members[new].log().contains("received a database snapshot") {
-                assert!(Instant::now() < deadline, "timed out waiting for the snapshot");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            eventually_async(async || cluster.members[new].log().contains("received a database snapshot")).await;
             let (writes_meanwhile, write_pause) = (load.acknowledged_writes() - before, load.longest_write_pause());
             assert!(writes_meanwhile > 0, "no write succeeded while the snapshot was sent");
             load.connect_to_members(&cluster);

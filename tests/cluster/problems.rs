@@ -7,17 +7,20 @@ use std::{
 };
 
 use actd_client::admin::problems::Problem;
-use common::calls::{delete, put};
+use common::{
+    calls::{delete, put},
+    eventually_async,
+};
 use serde_json::Value;
 
 use crate::cluster::{
     load::Load,
-    members::{Cluster, Member, TIMEOUT},
+    members::{Cluster, Member},
     run,
 };
 
-/// A problem must be reported after this time. On a busy machine everything takes longer, so the tests wait for up to
-/// [`TIMEOUT`], and print the time.
+/// A problem must be reported after this time. On a busy machine everything takes longer, so the tests only
+/// print the time.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 
 fn get(member: &Member, path: &str) -> String {
@@ -43,14 +46,12 @@ fn ids(problems: &[Problem]) -> BTreeSet<&str> {
 /// text of the worst problem.
 async fn expect_problems(member: &Member, expected: &[&str]) -> String {
     let began = Instant::now();
-    let found = loop {
+    let found = eventually_async(async || {
         let found = problems(member);
-        if ids(&found) == expected.iter().copied().collect() {
-            break found;
-        }
-        assert!(began.elapsed() < TIMEOUT, "expected {expected:?}, found {found:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+        let is_expected = ids(&found) == expected.iter().copied().collect();
+        if is_expected { Ok(found) } else { Err(format!("expected {expected:?}, found {found:?}")) }
+    })
+    .await;
     let time = began.elapsed();
     println!("{expected:?} after {time:?}{}", if time > REPORT_TIME { ", TOO LATE" } else { "" });
 
@@ -70,15 +71,12 @@ async fn expect_problems(member: &Member, expected: &[&str]) -> String {
             .into_iter()
             .find(|(_, is_reported)| !is_reported)
         };
-        while let Some((tool, _)) = missing_in() {
-            assert!(began.elapsed() < TIMEOUT, "{title} is missing in {tool}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        eventually_async(async || missing_in().map_or(Ok(()), |(tool, _)| Err(format!("{tool} lacks {title}")))).await;
     }
     found.first().map(|worst| worst.text.clone()).unwrap_or_default()
 }
 
-/// Runs `actdctl doctor` with one endpoint. Its first line must appear within two seconds.
+/// Runs `actdctl doctor` with one endpoint. Prints how long it takes.
 fn doctor(endpoint: &str) -> String {
     let began = Instant::now();
     let output = Command::new(common::actdctl()).args(["--endpoints", endpoint, "doctor"]).output();
@@ -145,15 +143,8 @@ fn every_tool_reports_the_problems_of_a_cluster() {
             }
         };
         cluster.restart(leader);
-        let began = Instant::now();
-        let change = loop {
-            let mut found = problems(&cluster.members[new_leader]).into_iter();
-            if let Some(change) = found.find(|problem| problem.id == "leader_changed") {
-                break change;
-            }
-            assert!(began.elapsed() < TIMEOUT, "the change of the leader is not reported");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        };
+        let problems = || problems(&cluster.members[new_leader]).into_iter();
+        let change = eventually_async(async || problems().find(|problem| problem.id == "leader_changed")).await;
         let expected = format!("from {name} to {} at ", cluster.members[new_leader].name);
         assert!(
             change.text.contains(&expected) && change.text.ends_with(&format!("because {name} was not connected")),

@@ -61,11 +61,11 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
         }
         site.members[0].start();
         let began = Instant::now();
-        while !site.members.iter().all(|member| reports(member, "different_revisions")) {
+        eventually_async(async || {
             assert!(!site.members[0].has_ended(), "the only member with the data has ended");
-            assert!(began.elapsed() < Duration::from_secs(15), "the different revisions are not reported");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            site.members.iter().all(|member| reports(member, "different_revisions"))
+        })
+        .await;
         println!("all members report the different revisions after {:?}", began.elapsed());
         site.wait_for_doctor(1, "m0 is 3 ahead of m1").await;
         // The comparison of hashes notices the difference, too, but must not suspect the member with the data.

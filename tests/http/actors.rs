@@ -141,11 +141,8 @@ fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
             assert_eq!(server.run_to_end().code(), Some(2), "{}: {}", row.kind, server.stderr_tail());
         } else {
             server.restart();
-            let deadline = Instant::now() + TIMEOUT;
-            while server.metric(&format!("actd_actor_restarts_total{{actor=\"{}\"}}", row.kind)) != Some(1.0) {
-                assert!(Instant::now() < deadline, "{} is not restarted", row.kind);
-                common::pause();
-            }
+            let restarts = format!("actd_actor_restarts_total{{actor=\"{}\"}}", row.kind);
+            eventually(&format!("{restarts} is 1"), || server.metric(&restarts) == Some(1.0));
         }
         assert!(server.log().contains(&format!("a simulated panic in the actor {}", row.kind)), "{}", server.log());
     }
@@ -287,16 +284,10 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
         .spawn()
         .expect("the program starts");
     let wait_for = |path: &str, setting: &str, value: u64| {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        eventually(&format!("{setting} of {path} is {value}"), || {
             let found = common::http_get(client, path).and_then(|text| serde_json::from_str::<Value>(&text).ok());
-            let found = found.map(|found| found["settings"][setting].clone());
-            if found == Some(json!(value)) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{setting} of {path} is {found:?}, not {value}");
-            common::pause();
-        }
+            found.is_some_and(|found| found["settings"][setting] == value)
+        });
     };
     wait_for("/actors/wal", "batch", 5);
     wait_for("/gates/proposals", "slots", 50);
@@ -353,19 +344,15 @@ fn a_sighup_during_the_start_does_not_end_the_server() {
 
 /// Waits until `/actors`, `/metrics` and the web page report `actor` as the bottleneck.
 async fn wait_for_bottleneck(server: &Server, browser: Option<&Browser>, actor: &str) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually_async(async || {
         let found = get(server, "/actors")["bottleneck"]["actor"].clone();
-        if found == json!(actor) {
-            assert_eq!(server.metric(&format!("actd_bottleneck{{actor=\"{actor}\"}}")), Some(1.0));
-            if let Some(browser) = browser {
-                browser.open(&format!("{}/dashboard", server.endpoint()));
-                browser.wait_for(&format!("document.querySelector('#status b')?.innerText === '{actor}'"));
-            }
-            return;
-        }
-        assert!(Instant::now() < deadline, "the bottleneck is {found}, not {actor}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        (found == actor).then_some(()).ok_or_else(|| format!("the bottleneck is {found}, not {actor}"))
+    })
+    .await;
+    assert_eq!(server.metric(&format!("actd_bottleneck{{actor=\"{actor}\"}}")), Some(1.0));
+    if let Some(browser) = browser {
+        browser.open(&format!("{}/dashboard", server.endpoint()));
+        browser.wait_for(&format!("document.querySelector('#status b')?.innerText === '{actor}'"));
     }
 }
 

@@ -1,15 +1,11 @@
 //! Tests the endpoint `/history`: its content under load, and after restarts.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fs};
 
-use common::{Client, Server, calls::block_on};
+use common::{Client, Server, calls::block_on, eventually, eventually_async};
 use serde_json::{Value, json};
 
-use crate::http::actors::{TIMEOUT, get, patch, put, send, start, start_puts};
+use crate::http::actors::{get, patch, put, send, start, start_puts};
 
 /// Returns the points of the last hour by time. Each point is a map from the names of the values to the values.
 fn points(server: &Server) -> BTreeMap<i64, Value> {
@@ -43,28 +39,19 @@ fn the_history_shows_a_bottleneck_and_survives_restarts() {
         // Requests wait for the applier, until it counts as the bottleneck of the whole period.
         patch(&server, "/actors/apply", &json!({ "state": "paused" }));
         let mut puts = start_puts(&client);
-        let deadline = Instant::now() + TIMEOUT;
-        while get(&server, "/actors")["bottleneck"]["waiting"].as_f64().is_none_or(|waiting| waiting < 5.0) {
-            assert!(Instant::now() < deadline, "no work waits");
-            // The puts run on this thread, too.
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        eventually_async(async || get(&server, "/actors")["bottleneck"]["waiting"].as_f64() >= Some(5.0)).await;
         patch(&server, "/actors/apply", &json!({ "state": "running" }));
         while puts.join_next().await.is_some() {}
     });
     let file = server.data_dir().join("member/history");
     let is_saved = || fs::read(&file).expect("the file exists")[16..].iter().any(|byte| *byte != 0);
-    let deadline = Instant::now() + TIMEOUT;
-    let before = loop {
+    let before = eventually("the bottleneck and the slow writes are saved", || {
         let points = points(&server);
         // If a period ends while the applier is paused, the slow writes belong to the next one.
         let has_slow_writes = points.values().any(|point| point["write_p99_seconds"].as_f64() >= Some(0.01));
-        if is_saved() && has_slow_writes && points.values().any(|point| point["bottleneck"] == "apply") {
-            break points;
-        }
-        assert!(Instant::now() < deadline, "{points:#?}\n{}", server.stderr_tail());
-        common::pause();
-    };
+        let has_bottleneck = points.values().any(|point| point["bottleneck"] == "apply");
+        if is_saved() && has_slow_writes && has_bottleneck { Ok(points) } else { Err(points) }
+    });
     println!("{before:#?}");
     let largest = |name: &str| before.values().filter_map(|point| point[name].as_f64()).fold(0.0, f64::max);
     let minimums = [

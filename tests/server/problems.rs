@@ -1,10 +1,7 @@
 //! Problems of a single member: a slow disk, a full store, refused clients, and certificates. `tests/cluster/problems.rs`
 //! has those of a cluster.
 
-use std::{
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::process::Command;
 
 use actd_client::{
     admin::problems::Problem,
@@ -19,26 +16,18 @@ use common::{
 use serde_json::Value;
 use time::OffsetDateTime;
 
-const TIMEOUT: Duration = Duration::from_secs(40);
-
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
 }
 
 /// Waits until `is_expected` returns true for the problems that the server reports. Returns these problems.
 fn wait_for_problems(server: &Server, what: &str, is_expected: impl Fn(&[Problem]) -> bool) -> Vec<Problem> {
-    let began = Instant::now();
-    loop {
+    common::eventually(what, || {
         let report = common::http_get(server.client_port, "/actors").unwrap_or_default();
         let report: Value = serde_json::from_str(&report).unwrap_or_default();
         let found: Vec<Problem> = serde_json::from_value(report["problems"].clone()).unwrap_or_default();
-        if is_expected(&found) {
-            println!("{what} after {:?}", began.elapsed());
-            return found;
-        }
-        assert!(began.elapsed() < TIMEOUT, "expected {what}, found {found:#?}");
-        common::pause();
-    }
+        if is_expected(&found) { Ok(found) } else { Err(found) }
+    })
 }
 
 /// Waits until the server reports this problem, and returns its text.

@@ -1,19 +1,13 @@
 //! Tests TLS on the client port and between members, with certificates that each test generates, and with the real
 //! etcdctl.
 
-use std::{
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{path::Path, process::Command};
 
 use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest};
 use common::{Client, Server, tls::Authority};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioExecutor;
 use tonic::codegen::Service;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs etcdctl over TLS. Returns its output, or its error.
 fn etcdctl(etcdctl: &Path, server: &Server, tls_flags: &[String], command: &str) -> Result<String, String> {
@@ -91,12 +85,7 @@ fn clients_are_identified_by_their_certificate() {
         etcdctl(&ctl, &server, &tls_flags, command)
     };
     assert!(run("", "get a").is_err(), "a client without a certificate must be refused");
-    let log_contains = |text: &str| server.log().contains(text);
-    let deadline = Instant::now() + TIMEOUT;
-    while !log_contains("rejected connection on client endpoint") {
-        assert!(Instant::now() < deadline, "the log has no rejection:\n{}", server.stderr_tail());
-        std::thread::yield_now();
-    }
+    common::eventually("the rejection is logged", || server.log().contains("rejected connection on client endpoint"));
     for command in ["user add root --no-password", "user grant-role root root", "user add alice --no-password"] {
         run("root", command).unwrap_or_else(|e| panic!("{command}: {e}"));
     }

@@ -1,4 +1,5 @@
-//! Compares the v2 API with that of etcd 3.4, and uses it with `curl` as in etcd's documentation.
+//! Compares the v2 API with that of etcd 3.4, and uses it with `curl` as in etcd's documentation. `DIFF_SEED` and
+//! `DIFF_REQUESTS` choose the random requests.
 
 use std::{
     collections::BTreeMap,

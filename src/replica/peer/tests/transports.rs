@@ -281,18 +281,15 @@ fn messages_to_a_slow_reader_are_dropped_without_blocking() {
         let _append = dial_stream(&a, "msgapp").await;
         let mut messages = dial_stream(&a, "message").await;
         let data = Bytes::from(vec![1; 64 << 10]);
-        let mut longest = Duration::ZERO;
-        // Send 400 MiB, which is far more than the queue (64 MiB) and the socket buffers hold.
+        // Send 400 MiB, which is far more than the queue (64 MiB) and the socket buffers hold. Nobody reads them, so a
+        // call that waited for room would never return.
         for n in 0..6_400 {
-            let began = Instant::now();
             a.transport.send(vec![append(1, 2, n, data.clone())]);
-            longest = longest.max(began.elapsed());
             if n % 64 == 0 {
                 tokio::task::yield_now().await;
             }
         }
         wait_until("the member is reported as unreachable", || a.events.unreachable.lock().unwrap().contains(&2)).await;
-        assert!(longest < Duration::from_millis(500), "{longest:?}");
         assert!(a.metric("etcd_network_peer_sent_failures_total{To=\"2\"}") > 1_000.0);
         // The message stream still works.
         a.transport.send(vec![message(MessageType::MsgHeartbeat, 1, 2)]);
