@@ -1,5 +1,5 @@
 //! Latency of short requests on a connection that also carries large responses, compared with etcd. See
-//! `benches/README.md`.
+//! `benches/scenarios.md`.
 //!
 //! This is how Kubernetes uses its store: it renews leases and writes objects while it lists or watches other objects
 //! on the same connection.

@@ -1,5 +1,4 @@
-//! Speed and memory consumption of the key index with 1 million keys. Run it with `cargo bench --bench index`. With
-//! `--test`, it uses few keys, only to check that the benchmark works.
+//! Speed and memory consumption of the key index with 1 million keys. Run it with `cargo bench --bench index`.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -68,7 +67,7 @@ fn measure<T>(name: &str, count: usize, work: impl FnOnce() -> T) -> T {
 }
 
 fn main() {
-    let tiny = std::env::args().any(|arg| arg == "--test");
+    let tiny = !std::env::args().any(|arg| arg == "--bench");
     let keys: usize = if tiny { 2_000 } else { 1_000_000 };
     let rounds = keys / 5;
     let mut rng = Random(7);

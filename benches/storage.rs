@@ -14,7 +14,9 @@ use bytes::Bytes;
 const VALUE_BYTES: usize = 300;
 
 fn main() {
-    let rows = std::env::var("BENCH_ROWS").ok().and_then(|rows| rows.parse().ok()).unwrap_or(1_000_000u64);
+    // `cargo test --benches` does not pass `--bench`, and needs only a short check.
+    let usual_rows: u64 = if std::env::args().any(|arg| arg == "--bench") { 1_000_000 } else { 5_000 };
+    let rows = std::env::var("BENCH_ROWS").ok().and_then(|rows| rows.parse().ok()).unwrap_or(usual_rows);
     let mut options = Options::default();
     if let Some(mib) = std::env::var("BENCH_MEMTABLE_MIB").ok().and_then(|mib| mib.parse::<u64>().ok()) {
         options.memtable_bytes = mib << 20;

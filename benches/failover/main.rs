@@ -1,5 +1,5 @@
 //! What clients notice when the leader fails, and whether a healthy leader stays, compared with etcd. See
-//! `benches/README.md`.
+//! `benches/scenarios.md`.
 
 mod cluster;
 mod faults;

@@ -19,7 +19,7 @@ use common::{
     Client, Server,
     calls::{Op, compare, conditional_txn, delete, get, get_range, put, range_of, records, unconditional_txn},
 };
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 use tokio_stream::StreamExt;
 use tonic::Status;
 
@@ -28,6 +28,8 @@ use crate::keys::{self, EVENTS, LEASES, PODS};
 const PUTS_PER_TXN: usize = 100;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limit for the requests of each kind that are in flight, as in an API server. Waiting for it counts as latency.
+const IN_FLIGHT_MAX: usize = 2_000;
 const PAGE_KEYS: i64 = 500;
 
 #[derive(Clone, Copy)]
@@ -154,14 +156,17 @@ impl Load {
         request: fn(Arc<Self>, usize) -> F,
     ) {
         let (start, mut requests) = (Instant::now(), JoinSet::new());
+        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
         for n in 0.. {
             let scheduled = start + Duration::from_secs_f64(n as f64 / rate as f64);
             if scheduled > Instant::now() {
                 tokio::time::sleep_until(scheduled.into()).await;
             }
             let (load, request) = (self.clone(), request(self.clone(), n));
+            let permit = in_flight.clone().acquire_owned().await;
             requests.spawn(async move {
                 request.await;
+                drop(permit);
                 latencies(&mut load.record.lock().expect("no client panics")).push(scheduled.elapsed());
             });
             while let Some(ended) = requests.try_join_next() {

@@ -1,4 +1,4 @@
-//! The store of a very large Kubernetes cluster: ten million keys, and the habits of an API server. See `benches/README.md`.
+//! The store of a very large Kubernetes cluster: ten million keys, and the habits of an API server. See `benches/scenarios.md`.
 
 #[path = "../comparison/mod.rs"]
 mod comparison;

@@ -1,5 +1,5 @@
 //! Shows how one server behaves with very much data, many revisions, streams or leases, while a new member joins,
-//! and with a continuous backup. See `benches/README.md`.
+//! and with a continuous backup. See `benches/scenarios.md`.
 
 mod backup;
 #[allow(dead_code)]

@@ -1,4 +1,4 @@
-//! How much a few greedy clients slow down the others, compared with etcd. See `benches/README.md`.
+//! How much a few greedy clients slow down the others, compared with etcd. See `benches/scenarios.md`.
 
 #[path = "../comparison/mod.rs"]
 mod comparison;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use crate::{
     client::Connections,
     cluster::{Cluster, start_each},
-    load::{settle, sleep},
+    load::{Measurement, alternate, closed_loop, cpu_micros, settle, sleep},
     options::Options,
+    requests::{self, Operation},
     streams::Watchers,
 };
 
@@ -48,4 +49,23 @@ pub fn memory(options: &Options) -> Vec<Vec<f64>> {
         before.iter().map(|bytes| bytes / f64::from(1 << 20)).collect(),
         per_stream.map(|bytes| bytes / 1024.0).collect(),
     ]
+}
+
+/// CPU time per put of 100 clients beside many idle watch streams, divided by that of a server without them.
+pub fn put_beside_streams(options: &Options) -> Vec<Vec<f64>> {
+    const CLIENTS: usize = 100;
+    let calls = requests::calls(options.keys, options.value_bytes, &[Operation::Put]);
+    let [without, with] = [0, options.stream_count(IDLE_STREAMS)].map(|streams| {
+        let clusters = start_each(options, 1);
+        let connections = Connections::open_each(&clusters, CLIENTS);
+        for connections in &connections {
+            Watchers::open(connections, streams, 1, |stream| format!("/idle/{stream}"));
+        }
+        cpu_micros(&alternate(options, &clusters, |server_index| {
+            Measurement::of(&clusters[server_index], || {
+                closed_loop(&connections[server_index], CLIENTS, &calls, || sleep(options.args.round_time))
+            })
+        }))
+    });
+    vec![with.iter().zip(without).map(|(with, without)| with / without).collect()]
 }

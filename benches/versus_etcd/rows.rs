@@ -90,6 +90,7 @@ pub const SECTIONS: &[Section] = &[
         rows: &[row("watch event: 100 watchers/stream", "CPU µs", Ratio(0.15))],
         measure: |options| streams::watch_cpu(options, 1_000, 100),
     },
+    Section { rows: &[row("put beside idle streams", "× without", AtMost(1.1))], measure: idle::put_beside_streams },
     Section {
         rows: &[row("benchmark: lease-keepalive", "CPU µs", Ratio(0.40))],
         measure: benchmark_tool::lease_keepalive,
