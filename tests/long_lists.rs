@@ -1,6 +1,6 @@
 //! Tests range responses that are too large to keep in memory at once. The server reads the records in pieces while it
 //! sends the response, and limits the memory that all these responses use together. The client receives the same
-//! messages as from etcd.
+//! messages as from etcd. `LONG_LISTS_MIB` sets the size of the concurrent lists.
 
 use std::time::{Duration, Instant};
 

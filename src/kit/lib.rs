@@ -1,9 +1,11 @@
-//! The building blocks of all parts of actd. This crate knows nothing about keys, raft or flags.
+//! The building blocks of all parts of actd. It has no code for keys, raft or flags.
 //!
-//! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here.
+//! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here. A new actor
+//!   needs a row in [`actor::placement`].
 //! - [`disk`]: the file system behind a trait, a simulated disk, and the atomic replacement of a file.
 //! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.
-//! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own metrics.
+//! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
+//!   metrics, but those of the log writer are in the server's `telemetry::metrics`.
 //! - [`go`]: durations, URLs and numbers in the formats that etcd inherits from Go.
 //! - [`sim`]: switches and hooks for the simulation. They do nothing in a release.
 

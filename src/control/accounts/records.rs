@@ -1,7 +1,7 @@
 //! A bounded queue for authors, refusals and audit lines. Adding a record takes no lock and wakes nobody.
 //!
-//! Records do not pass the inbox. They are meant to wait, so they are no sign of load, and a smaller inbox must not remove
-//! writes from the audit log.
+//! Records bypass the actor's inbox, for two reasons. They wait until the actor collects a batch, which would look like
+//! load there. And an operator can lower the limit of an inbox, which must not drop audit lines.
 
 use std::sync::{
     Arc,

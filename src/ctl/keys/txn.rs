@@ -138,6 +138,7 @@ async fn parse_request(line: &[u8]) -> Result<RequestOp, Exit> {
     let invalid = || bad_input(format!("invalid txn request: {text}"));
     let mut words = split_words(line).ok_or_else(invalid)?;
     if words.len() < 2 {
+        // etcdctl says "compare" here, although this line is not a comparison.
         return Err(bad_input(format!("invalid txn compare request: {text}")));
     }
     let name = String::from_utf8_lossy(&words.remove(0)).into_owned();

@@ -72,7 +72,7 @@ pub struct PeerMetrics {
     pub process_id: Mutex<Option<String>>,
     /// Whether the member reports in its probes that its peer URLs do not lead to it.
     pub wrong_address: WrongAddress,
-    /// The hints for the member. Has the prefixes that the member has announced.
+    /// Hints that wait to be sent to the member, so that its watchers get early progress notifications (`watch::hints`).
     pub hints: HintQueue,
     /// Grows while a snapshot for the member is prepared or sent.
     pub snapshot_steps: AtomicU64,

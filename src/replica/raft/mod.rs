@@ -23,6 +23,7 @@
 //! | `silence` | counts how long the other members have not responded to this leader, or have stored nothing |
 //! | `election`, `silence_timeout` | notices early that the leader is gone, and orders the candidates |
 //! | `transfer` | transfers of the leadership |
+//! | `leader_changes` | finds out why the leader has changed |
 //! | `snapshots` | snapshots that are being sent to other members |
 //! | `log` | the recent log entries in memory, from which raft-rs reads |
 //! | `lost_entries` | notices that this member or the leader has lost entries |

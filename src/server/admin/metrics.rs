@@ -280,8 +280,8 @@ fn update_owner_metrics(readings: &Readings, node: &Node) {
     }
 }
 
-/// Returns a client's text as the value of a label. The exporter takes a backslash before a quote or another backslash as an
-/// escape, so two different texts could become the same series.
+/// Doubles the backslashes in a label value that a client has chosen. The exporter treats some backslashes as escapes, so
+/// two different values could otherwise become the same series.
 fn label(text: &str) -> String {
     text.replace('\\', r"\\")
 }

@@ -2,7 +2,8 @@
 //! sets, and whether it has an effect.
 //!
 //! The environment variable of a flag is derived from its name. Its key in a configuration file is the name of the
-//! flag, unless the row sets another key. Rules between flags are in `validate.rs`.
+//! flag, unless the row sets another key. Rules between flags are in `validate.rs`. `tests/config/flags.rs` lists the
+//! flags that etcd does not have.
 
 use actd_kit::{
     go::{

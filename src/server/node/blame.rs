@@ -23,7 +23,7 @@ use super::{Caller, Error, Replica};
 
 /// Timeout for asking another member about authors.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The search for changes begins with this number of revisions.
+/// The search for changes first covers this many of the newest revisions. It widens until it has found enough.
 const FIRST_SEARCH: i64 = 10_000;
 /// Number of stored bytes whose authors are looked up to find writers. The standard error of a share is below 2.5 %.
 const SAMPLED_BYTES: u64 = 400;

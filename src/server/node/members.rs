@@ -43,7 +43,7 @@ const IN_SYNC_TENTHS: u128 = 9;
 /// Timeout for asking another member about its state.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The members of the cluster, and their releases.
+/// Operations on the member list and the cluster version.
 pub struct Membership {
     pub(super) replica: Arc<Replica>,
     /// Lets one member join at a time. Otherwise two could both pass the check of the learner limit. If their log

@@ -51,9 +51,9 @@ pub struct Children {
     pub other_bytes: u64,
 }
 
-/// The part of the keys to which a key belongs.
+/// A set of keys whose size is reported as one item.
 enum Part {
-    /// The key alone.
+    /// A single key, without the longer keys that begin with it.
     Key,
     /// All keys that begin with the same bytes. The value is the length of this common prefix.
     Prefix(usize),

@@ -1,7 +1,5 @@
 //! The types that a replicated request uses on its way to raft, to the applier, and back to the caller.
 //!
-//! [`kinds`] lists all requests, and [`log_format`] turns them into log entries and back.
-//!
 //! `node` creates a [`Ticket`] for each proposal. `raft` writes the request into the log. When the entry is committed,
 //! raft passes it with its ticket to the applier as [`CommittedEntry`], and the applier answers the caller. If raft
 //! cannot commit the request, it answers the caller itself.
