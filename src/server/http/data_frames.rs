@@ -5,7 +5,8 @@
 //! its leases at once. So a client with 10,000 leases would lose its connection, and then its leases.
 //!
 //! Frame boundaries within a stream have no meaning for gRPC or HTTP. Only neighbours that have arrived in one read are
-//! joined, so nothing waits here, and the library's limit still protects the server from all other small frames.
+//! joined, so nothing waits here, and the library's limit still protects the server from all other small frames. Two
+//! streams whose frames alternate can still reach that limit.
 
 use super::{
     authority::FRAME_BYTES_MAX,

@@ -12,18 +12,21 @@ use actd_client::{
     },
 };
 use actd_kit::actor::spawn_task;
+use futures_util::{Stream, StreamExt};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
     time::timeout,
 };
-use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{cache::Cache, grpc::Proxy, kv::write_and_invalidate};
 
 /// Timeout for renewals. Without it, requests would accumulate while the cluster is not available.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit for the renewals of one stream that are in flight. One at a time would be too slow for a client with many
+/// leases, because each takes a round trip to the cluster.
+const STREAM_RENEWALS_MAX: usize = 256;
 
 type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
@@ -72,6 +75,25 @@ async fn renew_lease(client: &Client, id: i64) -> RenewalResult {
     }
 }
 
+/// Passes the requests of one client's stream to the actor. Returns the responses in the order of the requests.
+fn renew_all(
+    requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
+    renewals: mpsc::Sender<Renewal>,
+    client: Client,
+    token: Vec<u8>,
+) -> impl Stream<Item = RenewalResult> {
+    let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
+        let (renewals, client, token) = (renewals.clone(), client.clone(), token.clone());
+        async move {
+            let (reply, answer) = oneshot::channel();
+            // If the actor has ended, this drops `reply`.
+            let _ = renewals.send(Renewal { client, token, id: request?.id, reply }).await;
+            answer.await.map_err(|_| Status::unavailable("the proxy is stopping"))?
+        }
+    };
+    requests.map(renew).buffered(STREAM_RENEWALS_MAX)
+}
+
 #[tonic::async_trait]
 impl Lease for Proxy {
     type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = RenewalResult> + Send>>;
@@ -95,23 +117,7 @@ impl Lease for Proxy {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let (client, token) = self.client_for(&request);
-        let (renewals, mut requests) = (self.renewals.clone(), request.into_inner());
-        let (responses, receiver) = mpsc::channel(16);
-        tokio::spawn(async move {
-            while let Ok(Some(LeaseKeepAliveRequest { id })) = requests.message().await {
-                let (reply, answer) = oneshot::channel();
-                let renewal = Renewal { client: client.clone(), token: token.clone(), id, reply };
-                if renewals.send(renewal).await.is_err() {
-                    return;
-                }
-                let Ok(renewed) = answer.await else { return };
-                let is_last = renewed.is_err();
-                if responses.send(renewed).await.is_err() || is_last {
-                    return;
-                }
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        Ok(Response::new(Box::pin(renew_all(request.into_inner(), self.renewals.clone(), client, token))))
     }
 
     async fn lease_time_to_live(
@@ -126,5 +132,27 @@ impl Lease for Proxy {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         Ok(Response::new(self.client_for(&request).0.lease_leases(request.into_inner()).await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, stream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_renewals_of_a_stream_do_not_wait_for_each_other() {
+        let (renewals, mut inbox) = mpsc::channel(10);
+        let requests = stream::iter([1, 2, 3]).map(|id| Ok(LeaseKeepAliveRequest { id }));
+        let responses = renew_all(requests, renewals, Client::new(["127.0.0.1:1"]).unwrap(), Vec::new());
+        let mut ids = Box::pin(responses.map(|response| response.unwrap().id).collect::<Vec<_>>());
+        assert!((&mut ids).now_or_never().is_none());
+        let in_flight: Vec<_> = std::iter::from_fn(|| inbox.try_recv().ok()).collect();
+        assert_eq!(in_flight.len(), 3);
+        for Renewal { id, reply, .. } in in_flight.into_iter().rev() {
+            reply.send(Ok(LeaseKeepAliveResponse { id, ..Default::default() })).unwrap();
+        }
+        assert_eq!(ids.await, [1, 2, 3]);
     }
 }
