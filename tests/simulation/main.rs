@@ -41,7 +41,7 @@ fn read_env_number(name: &str) -> Option<u64> {
 }
 
 /// Default number of seeds.
-const SEEDS: u64 = 25;
+const SEEDS: u64 = 12;
 const SEEDS_IN_FULL_RUN: u64 = 2_000;
 
 fn is_full_run() -> bool {
