@@ -136,7 +136,10 @@ fn package_is_reproducible_and_complete() {
 
     let control = run(Command::new("dpkg-deb").arg("--field").arg(&package));
     assert!(control.contains("\nProvides: etcd-server (= 3.7.1), etcd-client (= 3.7.1)\n"), "{control}");
-    assert!(control.contains("\nDepends: adduser, libc6 (>= 2."), "{control}");
+    // `.ci/check-release` runs this test with the static program of a release.
+    let needs_glibc = run(Command::new("readelf").arg("--dynamic").arg(built().join("actd"))).contains("libc.so.6");
+    let depends = if needs_glibc { "\nDepends: adduser, libc6 (>= 2." } else { "\nDepends: adduser\n" };
+    assert!(control.contains(depends), "{control}");
 
     let root = dir.path().join("root");
     unpack(&package, &root);
