@@ -12,9 +12,7 @@
 //! slow disk delays nothing either.
 
 use std::{
-    env,
     future::Future,
-    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -75,7 +73,7 @@ impl Scene {
     pub fn start(protection: Protection, flags: &[&str]) -> Self {
         let alone = wait_until_alone();
         let authority = Authority::generate();
-        let mut server = Server::prepare_in(&data_parent(), &common::server_under_test(), &[]);
+        let mut server = Server::prepare_in(&common::memory_dir_for(1 << 30), &common::server_under_test(), &[]);
         if protection == Protection::TlsAndUsers {
             authority.sign("server");
             server.accept_tls(&authority.server_flags("server"));
@@ -163,13 +161,6 @@ impl Scene {
 /// Waits until no other scene exists. No new one begins until the returned guard is dropped.
 pub fn wait_until_alone() -> MutexGuard<'static, ()> {
     ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns a directory in memory if there is one with enough room. In containers, it often has only 64 MiB.
-pub fn data_parent() -> PathBuf {
-    let memory = Path::new("/dev/shm");
-    let has_room = rustix::fs::statvfs(memory).is_ok_and(|disk| disk.f_bavail * disk.f_frsize > 1 << 30);
-    if has_room && tempfile::tempdir_in(memory).is_ok() { memory.to_owned() } else { env::temp_dir() }
 }
 
 fn endpoint(server: &Server, protection: Protection) -> String {

@@ -1,4 +1,7 @@
-//! Large values from many clients at once.
+//! Large values from many clients at once. They must not delay heartbeats.
+//!
+//! The members write about 1 GB within seconds. On a shared disk, one write of the leader can then take longer than the
+//! election timeout, and it hands over, as it should. So the data is in memory, and `.ci/test-all` runs this test alone.
 
 use actd_client::pb::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;
@@ -9,10 +12,10 @@ const CLIENTS: usize = 64;
 const VALUE_BYTES: usize = 1_000_000;
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs an idle machine"]
 fn large_values_cause_no_election() {
     run(|| async {
-        let cluster = Cluster::start(3, &[]).await;
+        let cluster = Cluster::start_in(common::memory_dir_for(2 << 30), 3, &[]).await;
         let leader_and_term = cluster.wait_for_agreement().await;
         let mut clients = JoinSet::new();
         for i in 0..CLIENTS {

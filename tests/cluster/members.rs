@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -49,18 +49,20 @@ pub struct Cluster {
     pub flags: Vec<String>,
     /// Program of new members.
     pub program: PathBuf,
+    /// Contains the directories of the members.
+    parent_dir: PathBuf,
     last_member_number: usize,
 }
 
 impl Member {
-    pub fn new(name: String, network: &Network, program: PathBuf, flags: Vec<String>) -> Self {
+    pub fn new(name: String, parent_dir: &Path, network: &Network, program: PathBuf, flags: Vec<String>) -> Self {
         let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a free port");
         relay.set_nonblocking(true).expect("configure the socket");
         let relay_port = relay.local_addr().expect("a bound socket").port();
         let [client_port, peer_port] = common::free_ports();
         let (id_sender, id) = watch::channel(0);
         let relay = network.relay(relay, id, peer_port);
-        let dir = tempfile::Builder::new().prefix("member-").tempdir().expect("create a directory");
+        let dir = tempfile::Builder::new().prefix("member-").tempdir_in(parent_dir).expect("create a directory");
         Self {
             name,
             id: 0,
@@ -252,9 +254,14 @@ impl Drop for Member {
 impl Cluster {
     /// Starts a new cluster of `n` members and waits until all of them serve.
     pub async fn start(n: usize, flags: &[&str]) -> Self {
+        Self::start_in(std::env::temp_dir(), n, flags).await
+    }
+
+    /// Like `start`, but with the data in this directory.
+    pub async fn start_in(parent_dir: PathBuf, n: usize, flags: &[&str]) -> Self {
         // If the test's process stalls, the relay silences the leader. With this flag, that takes a second instead of 400 ms.
         let flags = &[&["--heartbeat-interval=100"], flags].concat();
-        Self::start_program(common::server_under_test(), n, flags).await
+        Self::start_programs_in(parent_dir, &vec![common::server_under_test(); n], flags).await
     }
 
     /// Like `start`, but with this program instead of actd.
@@ -264,10 +271,20 @@ impl Cluster {
 
     /// Starts a new cluster with one member for each program.
     pub async fn start_programs(programs: &[PathBuf], flags: &[&str]) -> Self {
+        Self::start_programs_in(std::env::temp_dir(), programs, flags).await
+    }
+
+    async fn start_programs_in(parent_dir: PathBuf, programs: &[PathBuf], flags: &[&str]) -> Self {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let program = PathBuf::new();
-        let mut cluster =
-            Self { members: Vec::new(), network: Network::default(), flags, program, last_member_number: 0 };
+        let mut cluster = Self {
+            members: Vec::new(),
+            network: Network::default(),
+            flags,
+            program,
+            parent_dir,
+            last_member_number: 0,
+        };
         for program in programs {
             cluster.program.clone_from(program);
             cluster.add_stopped_member();
@@ -290,7 +307,7 @@ impl Cluster {
     fn add_stopped_member(&mut self) -> usize {
         self.last_member_number += 1;
         let name = format!("m{}", self.last_member_number);
-        self.members.push(Member::new(name, &self.network, self.program.clone(), self.flags.clone()));
+        self.members.push(Member::new(name, &self.parent_dir, &self.network, self.program.clone(), self.flags.clone()));
         self.members.len() - 1
     }
 

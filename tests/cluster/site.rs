@@ -30,7 +30,7 @@ impl Site {
     /// Prepares `count` members, of which the first `founders` are in the `--initial-cluster` of all. Starts none.
     pub fn prepare(count: usize, founders: usize, flags: &[&str]) -> Self {
         let network = Network::default();
-        let new = |i| Member::new(format!("m{i}"), &network, program(), Vec::new());
+        let new = |i| Member::new(format!("m{i}"), &std::env::temp_dir(), &network, program(), Vec::new());
         let mut members: Vec<Member> = (0..count).map(new).collect();
         let initial: Vec<String> = members[..founders].iter().map(Member::name_and_url).collect();
         for (i, member) in members.iter_mut().enumerate() {

@@ -94,8 +94,14 @@ pub fn servers_to_compare() -> Vec<PathBuf> {
 
 /// Returns a directory in memory if there is one, for servers whose syncs must not wait for the disk of other tests.
 pub fn memory_dir() -> PathBuf {
-    let shared_memory = Path::new("/dev/shm");
-    if shared_memory.is_dir() { shared_memory.to_owned() } else { env::temp_dir() }
+    memory_dir_for(0)
+}
+
+/// Like [`memory_dir`], for much data. In containers, the directory in memory often has only 64 MiB.
+pub fn memory_dir_for(bytes: u64) -> PathBuf {
+    let memory = Path::new("/dev/shm");
+    let has_room = rustix::fs::statvfs(memory).is_ok_and(|disk| disk.f_bavail * disk.f_frsize > bytes);
+    if has_room && tempfile::tempdir_in(memory).is_ok() { memory.to_owned() } else { env::temp_dir() }
 }
 
 /// A server process with its own directory and ports. Dropping it kills the process.

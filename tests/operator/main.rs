@@ -85,8 +85,7 @@ impl Report {
 
 fn run_seed(seed: u64, bug: Option<Bug>) -> Report {
     // Files in memory are several times as fast.
-    let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|disk| disk.f_bavail * disk.f_frsize > 4 << 30);
-    let dir = if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() }.unwrap();
+    let dir = tempfile::tempdir_in(common::memory_dir_for(4 << 30)).unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", "run_in_this_process", "--ignored", "--nocapture"]);
     child.env("SIM_SEED", seed.to_string()).env("SIM_BUG", format!("{bug:?}")).env("SIM_DIR", dir.path());
