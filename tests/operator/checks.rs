@@ -27,6 +27,8 @@ use crate::{
     world::{TICK, World, identity, secs},
 };
 
+/// Must happen in a long run.
+pub const SNAPSHOT_CONTINUED: &str = "a snapshot has continued in its middle, and has arrived";
 /// A member must have said what it waits for after this time.
 const REPORT_TIME: Duration = Duration::from_secs(25);
 /// A restored second may lack the writes of this time before it (`backup::timeline::ROUND_GAP_MAX`).
@@ -112,6 +114,22 @@ impl World {
             };
             assert!(is_reported, "m{} waits without saying for what", machine.id.machine);
             self.seen.insert("a member says what it waits for");
+        }
+    }
+
+    /// The network changes no byte. So a wrong checksum means that a transfer has continued at a wrong position. Raft would
+    /// hide this by sending another snapshot.
+    pub fn check_snapshots(&mut self) {
+        let is_damaged = lock(&LINES).iter().any(|line| line.text.contains("changed during transmission"));
+        assert!(!is_damaged, "a snapshot has arrived damaged");
+        let mut has_continued = BTreeSet::new();
+        for Line { machine, text, .. } in lock(&LINES).iter() {
+            if text.starts_with("continuing a database snapshot") && !text.contains("position=0 ") {
+                has_continued.insert(*machine);
+            } else if text.contains("a database snapshot") && has_continued.remove(machine) && text.starts_with("sent")
+            {
+                self.seen.insert(SNAPSHOT_CONTINUED);
+            }
         }
     }
 

@@ -165,6 +165,7 @@ fn no_seed_breaks_a_guarantee() {
     println!("{count} seeds: {seen:#?}");
     assert!(failures.is_empty(), "{failures:#?}");
     let required = operator::ACTIONS.iter().map(|(name, _)| name).chain(REQUIRED_LOG_TEXTS);
+    let required = required.chain([&checks::SNAPSHOT_CONTINUED]);
     let missing: Vec<_> = required.filter(|text| !seen.contains_key(**text)).collect();
     assert!(count < LONG_RUN_SEEDS || missing.is_empty(), "this has never happened: {missing:?}");
 }

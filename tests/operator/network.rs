@@ -11,6 +11,7 @@ use std::{
 
 use actd_kit::sim;
 use bytes::Bytes;
+use rand::{RngExt, rngs::StdRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::{process::ProcessId, system_calls::now};
@@ -24,6 +25,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     sending: Vec::new(),
     links: BTreeMap::new(),
     delay: Duration::ZERO,
+    snapshot_resets: None,
 });
 
 pub fn network() -> MutexGuard<'static, Network> {
@@ -42,6 +44,8 @@ pub struct Network {
     /// The faults between two machines, by sender and receiver.
     pub links: BTreeMap<(usize, usize), Link>,
     pub delay: Duration,
+    /// If set, chooses which connections with a snapshot break, and where. Other faults rarely hit such a short transfer.
+    pub snapshot_resets: Option<StdRng>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -84,6 +88,20 @@ impl Network {
             }
         }
         backlogs
+    }
+
+    /// Sends what a process has written, unless the connection breaks in the middle of it.
+    fn write(&mut self, index: usize, bytes: &[u8]) {
+        let is_snapshot = bytes.starts_with(b"POST /raft/snapshot/records");
+        let rng = self.snapshot_resets.as_mut().filter(|_| is_snapshot);
+        // A small snapshot is written at once. Its last kilobytes are the data, after the raft message.
+        let lost_bytes = rng.and_then(|rng| rng.random_ratio(2, 3).then(|| rng.random_range(1..bytes.len().min(3000))));
+        self.send(index, Bytes::copy_from_slice(&bytes[..bytes.len() - lost_bytes.unwrap_or(0)]));
+        if lost_bytes.is_some() {
+            [index, index ^ 1].into_iter().for_each(|pipe| self.send(pipe, Bytes::new()));
+            // The receiver could ignore a request that arrives together with the end of its connection.
+            self.pipes[index].in_flight.back_mut().expect("the end is on its way").0 += Duration::from_millis(100);
+        }
     }
 
     fn send(&mut self, index: usize, bytes: Bytes) {
@@ -191,7 +209,7 @@ impl AsyncWrite for Socket {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         if !bytes.is_empty() {
-            network.send(self.0, Bytes::copy_from_slice(bytes));
+            network.write(self.0, bytes);
         }
         Poll::Ready(Ok(bytes.len()))
     }

@@ -8,7 +8,7 @@ use actd_client::{
 };
 use actd_server::node::Caller;
 use actd_store::cluster::repair::Recovery;
-use rand::{RngExt, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use crate::{
     bucket::{self, bucket},
@@ -64,6 +64,7 @@ pub fn first_action(seed: u64) -> &'static Action {
 
 impl World {
     pub fn run(&mut self, seed: u64) {
+        network().snapshot_resets = Some(StdRng::seed_from_u64(seed));
         self.set_up(first_action(seed).0);
         let (mut actions_left, mut outcome) = (self.rng.random_range(1..=3), Outcome::Done);
         for attempt in 0..20 {
@@ -89,6 +90,7 @@ impl World {
             }
         }
         self.check_nothing_is_lost();
+        self.check_snapshots();
         self.check_backup();
     }
 

@@ -172,6 +172,7 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
+    use actd_control::accounts::owners::Owners;
     use futures_util::FutureExt;
 
     use super::*;
@@ -196,6 +197,24 @@ mod tests {
         let (_, max) = storm(&mut window, true, 500, 100);
         assert!(max <= 40 && window.bytes() == SHARED_BYTES, "{max}");
         assert!(storm(&mut window, false, 500, 100).0 >= ALONE_SLOTS_MIN, "the other owners are gone");
+    }
+
+    #[test]
+    fn several_owners_make_the_window_small_but_several_prefixes_do_not() {
+        let owners = Owners::new(Vec::new());
+        let slots_after = |requests: [(&str, u64); 2]| {
+            let gate = Gate::new("test", PROPOSALS_MAX, usize::MAX);
+            let window = ProposalWindow::new(gate.clone());
+            for (owner, prefix) in requests.repeat(2) {
+                let mut caller = Caller::client(1);
+                (caller.owner, caller.prefix) = (Some(owners.by_name(owner)), prefix);
+                window.note_request(&caller);
+            }
+            window.adapt();
+            gate.window().0
+        };
+        assert_eq!(slots_after([("a", 1), ("a", 2)]), ALONE_SLOTS_MIN);
+        assert_eq!(slots_after([("a", 1), ("b", 1)]), SHARED_SLOTS_MIN);
     }
 
     #[test]
