@@ -350,7 +350,9 @@ pub(crate) fn node(
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
-    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone());
+    let view = handles.view.clone();
+    let live_bytes = Box::new(move || view.load().kv.sizes.in_use);
+    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone(), live_bytes);
     let wiring = node::Wiring {
         apply,
         hubs,

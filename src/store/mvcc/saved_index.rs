@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(key_count_if_first_row_is_missing(&db), 2, "only the newer rows are read");
         db.save_index();
         db.compact(4);
-        assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the clean-up has not finished");
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2, "the clean-up has not finished");
         db.save_index();
         db.finish_clean_up();
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index was not saved during the clean-up");
@@ -271,6 +271,33 @@ mod tests {
             let after = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap().view();
             assert_eq!((after.revision, after.sizes), (before.revision, before.sizes), "at {compact_revision}");
             assert_eq!(index_content(&after.index), index_content(&before.index), "at {compact_revision}");
+        }
+    }
+
+    #[test]
+    fn clean_up_goes_on_with_the_saved_index() {
+        for steps in 0..8 {
+            let mut db = TestStore::new();
+            ["a", "b", "a", "c", "b", "d", "c", "d"].into_iter().for_each(|key| _ = db.put(key, "1"));
+            let (revision, _) = (db.put("e", "1"), db.delete("a", ""));
+            db.save_index();
+            db.put("b", "2");
+            db.compact(4);
+            db.finish_clean_up();
+            db.compact(revision);
+            for _ in 0..steps {
+                db.store.delete_obsolete_rows(1);
+                db.commit();
+            }
+            db.store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
+            db.store.view().index.for_each(&mut |_, history| {
+                let is_stored = |row: Row| db.storage.get(Bucket::Key, &row.revision.to_row_key(row.tombstone));
+                assert!(history.rows_up_to(i64::MAX).all(|row| is_stored(row).unwrap().is_some()), "{history:?}");
+            });
+            db.finish_clean_up();
+            let (saved, built) = (db.store.view(), Store::open(db.storage.clone(), &mut db.leases).unwrap().view());
+            assert_eq!((saved.revision, saved.sizes), (built.revision, built.sizes), "after {steps} steps");
+            assert_eq!(index_content(&saved.index), index_content(&built.index), "after {steps} steps");
         }
     }
 

@@ -200,9 +200,15 @@ impl Store {
         let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
-        // Ignore the saved index if a clean-up is unfinished: it lacks the obsolete rows that are left to delete.
-        let saved = load_saved_index(&*storage, index, compact_revision)?.filter(|_| scheduled <= finished);
-        let loaded = load_rows(&*storage, saved)?;
+        let saved = load_saved_index(&*storage, index, compact_revision, finished.unwrap_or(-1))?;
+        let may_have_deleted_rows = saved.is_some() && scheduled > finished;
+        let mut loaded = load_rows(&*storage, saved)?;
+        // The clean-up may have deleted any of the obsolete rows in the saved index, so readers must not find them there.
+        // It deletes all of them now, some for the second time, which does no harm.
+        let mut obsolete_rows = Vec::new();
+        if may_have_deleted_rows {
+            loaded.index.remove_obsolete_rows(compact_revision, &[], usize::MAX, &mut obsolete_rows);
+        }
         for (key, lease) in &loaded.lease_by_key {
             if leases.exists(*lease) {
                 leases.attach(*lease, key);
@@ -225,7 +231,7 @@ impl Store {
             compact_revision,
             sizes: loaded.sizes,
             clean_up: (scheduled > finished).then(|| CleanUp::new(compact_revision + simulated_offset)),
-            obsolete_rows: BTreeSet::new(),
+            obsolete_rows: obsolete_rows.into_iter().collect(),
             hashes: CompactionHashes::default(),
             hash_job: None,
             batch: WriteBatch::default(),
@@ -623,13 +629,14 @@ fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<Loaded
     failed.map_or_else(|| Ok(loader.finish()), Err)
 }
 
-/// Loads the saved index. Returns `None` if it is missing or damaged, or if it does not match the rows. It does not
-/// match if the compact revision is above the revision of the index, or if the store lacks the newest rows of the
-/// index, for example after a power loss.
+/// Loads the saved index, without the rows that are obsolete at `cleaned_revision`, the newest compaction whose clean-up
+/// has finished. Returns `None` if the index is missing or damaged, or if it does not match the rows. It does not match
+/// if the compact revision is above the revision of the index, or if a power loss has undone writes that it contains.
 fn load_saved_index(
     storage: &dyn Storage,
     index: Option<SavedIndex>,
     compact_revision: i64,
+    cleaned_revision: i64,
 ) -> Result<Option<LoadedState>, Error> {
     // Always remove the saved index from storage, because it may not match the rows that are written from now on.
     let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
@@ -642,11 +649,15 @@ fn load_saved_index(
         false
     })?;
     // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
-    if !has_newest_rows || !(saved_compact_revision..=state.newest_revision).contains(&compact_revision) {
+    if !has_newest_rows || compact_revision > state.newest_revision {
         return Ok(None);
     }
-    if compact_revision > saved_compact_revision {
-        state.remove_obsolete_rows(compact_revision);
+    // A power loss may have undone the end of a clean-up. The index then lacks rows that are left to delete.
+    if saved_compact_revision > cleaned_revision {
+        return Ok(None);
+    }
+    if cleaned_revision > saved_compact_revision {
+        state.remove_obsolete_rows(cleaned_revision);
     }
     Ok(Some(state))
 }

@@ -12,6 +12,8 @@ use super::CurrentStore;
 /// Interval at which the actor checks whether many rows were deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+type LiveBytes = Box<dyn Fn() -> u64 + Send + Sync>;
+
 /// Sends requests to the actor.
 pub struct Defragmenter(Sender<Message, ()>);
 
@@ -35,9 +37,14 @@ impl Defragmenter {
         (Self(sender), inbox)
     }
 
-    pub fn start(actor_threads: &mut ActorThreads, storage: Arc<CurrentStore>) -> io::Result<Self> {
+    /// `live_bytes` returns the size of all rows that are not deleted.
+    pub fn start(
+        actor_threads: &mut ActorThreads,
+        storage: Arc<CurrentStore>,
+        live_bytes: LiveBytes,
+    ) -> io::Result<Self> {
         let (defragmenter, inbox) = Self::new();
-        actor_threads.start(inbox, (storage, Worker::with_thread("defragmenter")?), Core::default);
+        actor_threads.start(inbox, (storage, live_bytes, Worker::with_thread("defragmenter")?), Core::default);
         Ok(defragmenter)
     }
 
@@ -87,14 +94,14 @@ impl Actor for Core {
     }
 }
 
-impl Environment<Core> for (Arc<CurrentStore>, Worker) {
+impl Environment<Core> for (Arc<CurrentStore>, LiveBytes, Worker) {
     async fn run(&self, effect: Effect) -> Message {
-        let (store, worker) = (self.0.load(), &self.1);
+        let (store, live_bytes, worker) = (self.0.load(), self.1(), &self.2);
         let job = move || match effect {
             Effect::Defragment => store.defragment().map(drop).unwrap_or_else(|e| {
                 tracing::warn!("defragmentation failed: {e}; no disk space was freed, start it again later");
             }),
-            Effect::ReclaimSpace => store.reclaim_space().map(drop).unwrap_or_else(|e| {
+            Effect::ReclaimSpace => store.reclaim_space(live_bytes).map(drop).unwrap_or_else(|e| {
                 tracing::debug!("cannot free the disk space of deleted rows: {e}");
             }),
         };

@@ -9,7 +9,7 @@
 //!
 //! The store has two keyspaces, `key` and `rest`. They share one journal, which keeps the order of batches. `key`
 //! contains `Bucket::Key`: new keys are always larger than old ones, so its tables do not overlap, and the engine
-//! rarely has to rewrite them. `rest` contains all other buckets; the first byte of a key identifies the bucket.
+//! rarely has to rewrite them (`levels.rs`). `rest` contains all other buckets; the first byte of a key identifies the bucket.
 //!
 //! A commit passes the data to the operating system. [`Storage::sync`] makes it durable without blocking commits. After
 //! a power loss, the store contains all batches up to some point, and never only a part of a batch (`journal.rs`).
@@ -26,7 +26,6 @@ use std::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -56,9 +55,13 @@ use crate::storage::fjall::{
 mod bulk;
 pub(crate) mod deleted_rows;
 pub(crate) mod files;
+mod levels;
 pub(crate) mod merge;
+mod new_tables;
 mod paced_writer;
 mod reclaim;
+#[cfg(test)]
+mod reclaim_tests;
 #[cfg(test)]
 mod trim_tests;
 
@@ -72,9 +75,9 @@ pub(super) const INDEX_FILE: &str = "index";
 /// Maximum length of a key. fjall stores the length in 16 bits, and one byte of the key identifies the bucket.
 const KEY_BYTES_MAX: usize = u16::MAX as usize - 1;
 
-/// Keys of the dummy rows in the keyspaces `rest` and `key`. These rows belong to no bucket. They are written before a
-/// flush, because the engine does not flush an empty memtable.
+/// Key of a row that belongs to no bucket. It is written before a flush, because the engine does not flush an empty memtable.
 const REST_DUMMY: &[u8] = &[0];
+/// Older stores have such a row in the keyspace `key`, too.
 const KEY_DUMMY: &[u8] = &[0, 0];
 /// Size at which a memtable of the keyspace `rest` is full.
 const REST_MEMTABLE_BYTES: u64 = 8 << 20;
@@ -280,16 +283,12 @@ impl FjallStorage {
 
     /// Writes the memtable of a keyspace to a table, and waits until this is done.
     fn flush(&self, keyspace: &Keyspace, timeout: Duration) -> Result<(), Error> {
-        let start = Instant::now();
         self.free_memtables();
         self.begin_flush(keyspace)?;
-        while keyspace.tree.sealed_memtable_count() > 0 {
-            if start.elapsed() > timeout {
-                return Err(Error::Fatal(format!("a flush takes longer than {timeout:?}")));
-            }
-            thread::park_timeout(Duration::from_millis(10));
+        match reclaim::wait_until(timeout, || keyspace.tree.sealed_memtable_count() == 0) {
+            true => Ok(()),
+            false => Err(Error::Fatal(format!("a flush takes longer than {timeout:?}"))),
         }
-        Ok(())
     }
 
     /// Writes all rows to tables, unless this takes too long for a server that stops.
@@ -355,11 +354,10 @@ impl FjallStorage {
         (self.deleted_rows.load_full(), self.db.snapshot())
     }
 
-    /// Writes dummy rows, so that the engine has something to flush.
-    fn commit_dummy_rows(&self, rows: &[(&Keyspace, &[u8])]) -> Result<(), Error> {
-        let mut batch =
-            OwnedWriteBatch::with_capacity(self.db.clone(), rows.len()).durability(Some(PersistMode::Buffer));
-        rows.iter().for_each(|(keyspace, key)| batch.insert(keyspace, *key, &b""[..]));
+    /// Writes a dummy row, so that the engine has something to flush in the keyspace `rest`.
+    fn commit_dummy_row(&self) -> Result<(), Error> {
+        let mut batch = OwnedWriteBatch::with_capacity(self.db.clone(), 1).durability(Some(PersistMode::Buffer));
+        batch.insert(&self.rest, REST_DUMMY, &b""[..]);
         drop(self.commit_to_engine(batch)?);
         self.committed_batches.fetch_add(1, Ordering::Release);
         Ok(())
@@ -413,6 +411,7 @@ impl FjallStorage {
         drop(lock);
         self.add_blocked_time(start.elapsed(), rows, bytes);
         self.merge_control.commits.fetch_add(1, Ordering::Relaxed);
+        self.merge_control.committed_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.merge_control.deletions.fetch_add(newly_deleted_rows.len(), Ordering::Relaxed);
         Ok(key_rows)
     }
@@ -458,8 +457,7 @@ impl Storage for FjallStorage {
         let mut syncer = self.syncer.lock().map_err(|_| Error::Fatal("an earlier sync panicked".into()))?;
         self.check_not_failed()?;
         let committed = self.committed_batches.load(Ordering::Acquire);
-        let merge_removes_rows = self.merge_control.removes_rows.load(Ordering::Acquire);
-        syncer.sync(committed, merge_removes_rows).map_err(|e| self.record_failure(e))
+        syncer.sync(committed).map_err(|e| self.record_failure(e))
     }
 
     fn free_memory(&self, is_idle: bool) -> Result<(), Error> {
@@ -474,7 +472,7 @@ impl Storage for FjallStorage {
             && self.has_flushed_while_idle.swap(false, Ordering::Relaxed)
         {
             // The engine frees a flushed memtable only when the next flush begins, and it flushes only new rows.
-            self.commit_dummy_rows(&[(&self.rest, REST_DUMMY)])?;
+            self.commit_dummy_row()?;
             self.begin_flush(&self.rest)?;
         }
         Ok(())
@@ -642,6 +640,7 @@ fn open_engine(
         let key = db.keyspace("key", || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(options.memtable_bytes)
+                .compaction_strategy(Arc::new(levels::engine_strategy()))
                 // Filters are not needed. Tables do not overlap, so their key ranges already show which table can
                 // contain a key.
                 .filter_policy(FilterPolicy::disabled())
@@ -857,7 +856,7 @@ mod tests {
         while memtable.strong_count() > 0 {
             assert!(Instant::now() < deadline, "the flushed memtable stays in memory");
             store.free_memory(true).unwrap();
-            thread::yield_now();
+            std::thread::yield_now();
         }
     }
 

@@ -12,10 +12,10 @@
 //!   (`storage::fjall::files::journal::trim`). Each journal is replaced by a rename. If the disk is full, the journals
 //!   stay as they are.
 //! - **Disk space.** A compaction does not write a tombstone for each deleted row, but adds the row to a compact set
-//!   (`storage::fjall::deleted_rows`). Reads skip the rows in this set, and the next merge of all tables removes them
-//!   from the disk. A background thread starts a merge if many rows were deleted (`storage::fjall::merge`). The merge
-//!   pauses while there are writes, and needs as much free space as the store occupies. A defragmentation always
-//!   merges.
+//!   (`storage::fjall::deleted_rows`). Reads skip the rows in this set, and a merge of their tables removes them
+//!   from the disk (`storage::fjall::reclaim`). A background thread merges the tables in which many rows are deleted,
+//!   which are usually only the newest ones. A merge needs as much free space as these tables occupy. While there are
+//!   writes, it pauses, and takes up to ten times as long. A defragmentation merges all tables.
 //! - **Damaged or lost data.** The member does not start, and the error names the file and the remedy. The start checks
 //!   that all files of the store exist (`storage::fjall::files`), because the engine would replace some of them by
 //!   empty ones. It also compares the applied index and the revision with those at the last sync, which are in

@@ -10,7 +10,7 @@ use super::{
     super::{Bucket, Error, RowWriter, SlowScan},
     FjallStorage, KEY_DUMMY, bucket_prefix, scan,
 };
-use crate::storage::fjall::{deleted_rows::DeletedRows, files::is_damage};
+use crate::storage::fjall::{deleted_rows::DeletedRows, files::is_damage, new_tables::NewTables};
 
 type Rows = Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>;
 
@@ -76,8 +76,14 @@ impl FjallStorage {
     /// newer than its journal counts as damaged.
     pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
         let failed = |e| Error::Fatal(format!("cannot write a table: {e}"));
+        let mut output = NewTables::new(self.key.path().join("tables"));
         let mut tables = self.key.start_ingestion().map_err(failed)?;
-        let result = fill(&mut |key, value| tables.write(key, value).map_err(failed))?;
+        let result = fill(&mut |key, value| {
+            if output.add_row(key.len() + value.len()) {
+                output.begin_sync();
+            }
+            tables.write(key, value).map_err(failed)
+        })?;
         tables.finish().map_err(failed)?;
         Ok(result)
     }

@@ -2,13 +2,17 @@
 //!
 //! After a compaction of revisions, millions of rows may have to be deleted. The engine would write a tombstone for
 //! each of them. The set [`DeletedRows`] is much smaller than these tombstones: it needs only about one bit per row if
-//! most of the neighbouring rows are deleted, too. Reads skip the rows in this set. The next merge of all tables
+//! most of the neighbouring rows are deleted, too. Reads skip the rows in this set. A merge of their tables
 //! removes these rows from the disk.
 //!
-//! On disk, each batch that deletes rows adds a list of them to the keyspace `rest`. The lists are deleted after a
-//! merge of all tables.
+//! On disk, each batch that deletes rows adds a list of them to the keyspace `rest`. After a merge, one list with
+//! the remaining rows replaces them.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{
+    io,
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
 
 use imbl::OrdMap;
 use roaring::{RoaringBitmap, RoaringTreemap};
@@ -17,6 +21,8 @@ use roaring::{RoaringBitmap, RoaringTreemap};
 pub(super) const LIST_PREFIX: u8 = 0xf0;
 /// The set consists of parts. Rows whose numbers differ only in the lowest `PART_BITS` bits are in the same part.
 const PART_BITS: u32 = 20;
+/// The number of a row has its main revision in these lowest bits, and its sub revision above them.
+const MAIN_BITS: u32 = 48;
 
 /// The set of deleted rows. A clone shares its content with the original, so cloning is cheap.
 #[derive(Clone, Default)]
@@ -33,7 +39,7 @@ pub(super) fn row_number(key: &[u8]) -> Option<u64> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let (main, sub) = (u64::from_be_bytes(*main), u64::from_be_bytes(*sub));
-    (main < 1 << 48 && sub < 1 << 16 && matches!(mark, b"" | b"t")).then_some(sub << 48 | main)
+    (main < 1 << MAIN_BITS && sub < 1 << 16 && matches!(mark, b"" | b"t")).then_some(sub << MAIN_BITS | main)
 }
 
 /// Splits the number of a row into the key of its part and the position in this part.
@@ -41,10 +47,30 @@ fn split(number: u64) -> (u64, u32) {
     (number >> PART_BITS, (number & ((1 << PART_BITS) - 1)) as u32)
 }
 
+/// Returns the main revision of the first position in a part.
+fn first_revision(part_key: u64) -> u64 {
+    (part_key << PART_BITS) & ((1 << MAIN_BITS) - 1)
+}
+
+/// Returns the positions in a part whose main revision is in `revisions`, if there are any.
+fn positions(part_key: u64, revisions: &RangeInclusive<u64>) -> Option<RangeInclusive<u32>> {
+    let first = revisions.start().saturating_sub(first_revision(part_key));
+    let last = revisions.end().checked_sub(first_revision(part_key))?.min((1 << PART_BITS) - 1);
+    (first <= last).then_some(first as u32..=last as u32)
+}
+
 impl DeletedRows {
-    /// Returns the keys of all lists on disk.
-    pub(crate) fn list_keys(&self) -> impl Iterator<Item = [u8; 9]> {
-        self.lists.clone().map(Self::list_key)
+    /// Returns the writes that take the rows of `removed` out of the lists on disk: the last list gets all remaining
+    /// rows, and the others are deleted. Call [`Self::remove`] after the writes are committed.
+    pub(crate) fn shorten_lists(&self, removed: &Self) -> impl Iterator<Item = ([u8; 9], Option<Vec<u8>>)> {
+        let mut remaining = self.clone();
+        remaining.remove(removed);
+        let numbers = remaining
+            .parts
+            .iter()
+            .flat_map(|(key, part)| part.iter().map(move |position| key << PART_BITS | u64::from(position)));
+        let mut list = Some(self.new_list(&numbers.collect()).1);
+        self.lists.clone().rev().map(move |number| (Self::list_key(number), list.take()))
     }
 
     fn list_key(number: u64) -> [u8; 9] {
@@ -91,10 +117,11 @@ impl DeletedRows {
         }
     }
 
-    /// Removes the rows and lists of `merged`, an earlier clone of this set. These rows are not in the tables anymore.
+    /// Removes rows that are not in the tables anymore. `merged` is an earlier clone of this set, or a part of one.
+    /// Of its lists, only the last one stays, see [`Self::shorten_lists`].
     pub(crate) fn remove(&mut self, merged: &Self) {
         assert!(self.lists.start == merged.lists.start, "lists must be deleted in the order in which they were added");
-        self.lists.start = merged.lists.end;
+        self.lists.start = merged.lists.clone().next_back().unwrap_or(self.lists.start);
         for (key, merged_part) in &merged.parts {
             let Some(part) = self.parts.remove(key) else { continue };
             let remaining = &*part - &**merged_part;
@@ -103,6 +130,33 @@ impl DeletedRows {
                 self.parts.insert(*key, Arc::new(remaining));
             }
         }
+    }
+
+    /// Returns this set without the rows of some main revisions.
+    pub(crate) fn without(&self, revisions: &RangeInclusive<u64>) -> Self {
+        let mut rest = self.clone();
+        for (key, part) in &self.parts {
+            let Some(range) = positions(*key, revisions).filter(|range| part.range_cardinality(range.clone()) > 0)
+            else {
+                continue;
+            };
+            let mut part = RoaringBitmap::clone(part);
+            rest.len -= part.remove_range(range);
+            match part.is_empty() {
+                true => rest.parts.remove(key),
+                false => rest.parts.insert(*key, Arc::new(part)),
+            };
+        }
+        rest
+    }
+
+    /// Returns the number of rows in some main revisions.
+    pub(crate) fn count(&self, revisions: &RangeInclusive<u64>) -> u64 {
+        self.parts.iter().filter_map(|(key, part)| Some(part.range_cardinality(positions(*key, revisions)?))).sum()
+    }
+
+    pub(crate) fn newest_revision(&self) -> Option<u64> {
+        self.parts.iter().filter_map(|(key, part)| Some(first_revision(*key) + u64::from(part.max()?))).max()
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
@@ -164,9 +218,32 @@ mod tests {
             assert!(deleted.contains(&key(5, 0, b"t")) && !deleted.contains(&key(4, 0, b"")));
             assert!(!deleted.contains(&key(5, 1, b"")));
             deleted.remove(&merged);
-            assert!(deleted.list_keys().eq([stored_lists[2].0]));
+            assert_eq!(deleted.lists, 1..3);
             assert_eq!(deleted.len(), 7);
             assert!(deleted.contains(&key(MANY + 6, 0, b"")) && !deleted.contains(&key(MANY - 1, 0, b"")));
+        }
+    }
+
+    #[test]
+    fn rows_of_levels_that_were_not_merged_stay_in_the_lists() {
+        const PART: u64 = 1 << PART_BITS;
+        let mut deleted = DeletedRows::default();
+        deleted.add_list(&rows(PART - 5..PART + 5));
+        deleted.add_list(&[3, 3 * PART].map(|main| row_number(&key(main, 9, b"")).unwrap()).into_iter().collect());
+        assert_eq!(deleted.newest_revision(), Some(3 * PART));
+        for (revisions, count) in [(0..=2, 0), (0..=PART - 1, 6), (PART..=PART, 1), (PART + 4..=u64::MAX, 2)] {
+            assert_eq!((deleted.count(&revisions), deleted.without(&revisions).len()), (count, 12 - count));
+        }
+        let removed = deleted.without(&(0..=PART));
+        let writes: Vec<_> = deleted.shorten_lists(&removed).collect();
+        let [(last_key, Some(list)), (first_key, None)] = &writes[..] else { panic!("{writes:?}") };
+        assert_eq!([*first_key, *last_key], [0, 1].map(DeletedRows::list_key));
+        let mut loaded = DeletedRows::default();
+        loaded.load_list(last_key, list).unwrap();
+        deleted.remove(&removed);
+        for set in [deleted, loaded] {
+            assert_eq!((set.len(), set.count(&(0..=PART)), set.lists.clone()), (7, 7, 1..2));
+            assert!(set.contains(&key(3, 9, b"")));
         }
     }
 

@@ -1,8 +1,11 @@
-//! Frees the disk space of deleted rows: merges tables when enough of their rows are deleted.
+//! Frees the disk space of deleted rows: merges the [levels](super::levels) in which enough rows are deleted.
 //!
-//! A merge of all tables removes the rows in [`DeletedRows`]. The deletion of these rows must be durable before the
-//! merge starts. Otherwise a power loss could undo the deletion, but the rows would already be missing in the merged
-//! tables.
+//! A merge removes the rows in [`DeletedRows`]. Two rules keep this safe in a crash:
+//!
+//! * The deletion of these rows must be durable before the merge starts. Otherwise a power loss could undo the deletion,
+//!   but the rows would already be missing in the merged tables.
+//! * The rows of the newest revision stay in the tables, even if they are deleted. After a crash, the engine restores all
+//!   rows from the journals that are newer than those in the tables, so removed rows would return.
 
 use std::{
     sync::{Arc, MutexGuard, atomic::Ordering},
@@ -11,12 +14,25 @@ use std::{
 };
 
 use ::fjall::{AbstractTree, OwnedWriteBatch, PersistMode};
+use lsm_tree::{
+    Guard, SeqNo,
+    compaction::{MoveDown, PullDown},
+};
 
 use super::{
     super::{Error, Storage},
-    FLUSH_TIMEOUT, FjallStorage, KEY_DUMMY, REST_DUMMY,
+    FLUSH_TIMEOUT, FjallStorage,
+    deleted_rows::{self, DeletedRows},
+    levels::{self, LAST_LEVEL, Level, Step},
+    merge,
 };
-use crate::storage::fjall::{deleted_rows::DeletedRows, merge};
+
+/// The top level is full when it is as large as this many memtables.
+const LEVEL_MEMTABLES: u64 = 8;
+/// A level is rewritten if at least one of this many rows is deleted.
+const DELETED_PART: u64 = 8;
+/// Time limit for the flush that starts a new level. Other flushes wait meanwhile.
+const NEW_LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// If no rows were deleted for this time, the clean-up after a compaction of revisions is probably finished, and the
 /// tables can be merged. If the clean-up deletes more rows later, the only cost is one more merge.
@@ -24,7 +40,7 @@ fn merge_delay_after_deletion() -> Duration {
     actd_kit::limit!(Duration::from_secs(5), in_tests: Duration::ZERO)
 }
 
-/// A merge of all tables is refused if less disk space than this would stay free.
+/// A merge is refused if less disk space than this would stay free.
 const DISK_RESERVE_BYTES: u64 = 256 << 20;
 
 /// The state of [`FjallStorage::reclaim_space`] between two calls. Deletions are counted since the store was opened.
@@ -34,11 +50,25 @@ pub(super) struct ReclaimState {
     deletions_at_check: u64,
     /// Time at which a call has last noticed new deletions.
     last_deletion: Option<Instant>,
-    /// Number of deletions at the last merge of all tables. `None` if there was no such merge.
+    /// The newest revision in which a finished clean-up has deleted a row.
+    compacted_revision: u64,
+    /// Number of deletions at the last complete merge. `None` if there was no such merge.
     deletions_at_merge: Option<u64>,
-    /// The rows that the last merge of all tables has removed. `None` if the files of the replaced tables are already
-    /// deleted.
-    removed_rows: Option<Arc<DeletedRows>>,
+    /// The same for the last merge of all levels that had any deleted rows.
+    deletions_at_full_merge: Option<u64>,
+    /// The result of the last merge, until the files of the replaced tables are deleted.
+    merged: Option<Merged>,
+}
+
+struct Merged {
+    /// The rows that were deleted when the merge began.
+    deleted_rows: Arc<DeletedRows>,
+    /// Those of them that are not in the tables anymore.
+    removed_rows: DeletedRows,
+}
+
+fn has_many_deleted_rows(level: &Level, deleted_rows: &DeletedRows) -> bool {
+    deleted_rows.count(&level.revisions) * DELETED_PART >= level.rows
 }
 
 impl FjallStorage {
@@ -46,15 +76,16 @@ impl FjallStorage {
     /// block reads and commits.
     pub fn defragment(&self) -> Result<(), Error> {
         self.rest.major_compact().map_err(merge_error)?;
-        self.merge_all(&mut *self.lock_reclaim_state()?)
+        self.merge_levels(&mut *self.lock_reclaim_state()?, |_, _| true)
     }
 
-    /// Merges new tables of `Bucket::Key` that overlap, and rewrites all of its tables if this frees much disk space.
-    /// Call this function every few seconds, from a thread for slow work. Does not block reads and commits.
-    pub(crate) fn reclaim_space(&self) -> Result<(), Error> {
+    /// Keeps the tables of `Bucket::Key` in order, and rewrites some of them if this frees much disk space. Call this
+    /// function every few seconds, from a thread for slow work. Does not block reads and commits. `live_bytes` is the size of all rows that are not deleted.
+    pub(crate) fn reclaim_space(&self, live_bytes: u64) -> Result<(), Error> {
         self.check_not_failed()?;
         let mut state = self.lock_reclaim_state()?;
         merge::merge_new_tables(&self.key, self.oldest_snapshot_seqno()).map_err(merge_error)?;
+        self.start_level_if_due(state.compacted_revision)?;
         let deletions = self.merge_control.deletions.load(Ordering::Relaxed);
         if deletions != std::mem::replace(&mut state.deletions_at_check, deletions) {
             state.last_deletion = Some(Instant::now());
@@ -63,23 +94,80 @@ impl FjallStorage {
         if state.last_deletion.is_some_and(|time| time.elapsed() < merge_delay_after_deletion()) {
             return Ok(());
         }
-        if state.removed_rows.is_none() && state.deletions_at_merge != Some(deletions) && self.can_free_much_space() {
-            self.merge_all(&mut state)?;
+        if state.merged.is_none() && self.deleted_rows.load().len() > 0 {
+            let newest_deleted = self.deleted_rows.load().newest_revision();
+            state.compacted_revision = state.compacted_revision.max(newest_deleted.unwrap_or(0));
+            // The sizes of deleted rows are not known. So this is the only sign that a few of them are very large.
+            let is_much_too_large = self.key.disk_space() > live_bytes + live_bytes / 4 + self.level_bytes();
+            if state.deletions_at_merge != Some(deletions) && self.can_free_much_space() {
+                self.merge_levels(&mut state, has_many_deleted_rows)?;
+            } else if state.deletions_at_full_merge != Some(deletions) && is_much_too_large {
+                self.merge_levels(&mut state, |level, deleted_rows| deleted_rows.count(&level.revisions) > 0)?;
+                state.deletions_at_full_merge = Some(deletions);
+            }
         }
         self.delete_replaced_tables(&mut state)
     }
 
-    /// Whether a merge of all tables would free at least an eighth of the disk space that the store uses. Such a merge
-    /// frees the space of deleted rows and of all journals except the current one.
+    /// Whether a merge would free an eighth of the disk space that the store uses, or half as much as a full level has.
+    /// A merge frees the space of deleted rows and of all journals except the current one.
     fn can_free_much_space(&self) -> bool {
         /// The engine starts a new journal when the current one is larger than this.
         const CURRENT_JOURNAL_BYTES: u64 = 64 << 20;
-        let deleted_rows = self.deleted_rows.load().len();
-        let rows = (self.key.tree.approximate_len() as u64).max(1);
-        let (disk_bytes, table_bytes) = (self.disk_bytes(), self.table_bytes());
-        let freed_bytes =
-            disk_bytes.saturating_sub(table_bytes + CURRENT_JOURNAL_BYTES) + table_bytes / rows * deleted_rows;
-        deleted_rows > 0 && freed_bytes * 8 >= disk_bytes
+        let (deleted_rows, disk_bytes) = (self.deleted_rows.load(), self.disk_bytes());
+        let levels = levels::read(&self.key).into_iter().filter(|level| has_many_deleted_rows(level, &deleted_rows));
+        let row_bytes: u64 = levels.map(|level| level.bytes / level.rows * deleted_rows.count(&level.revisions)).sum();
+        let journal_bytes = disk_bytes.saturating_sub(self.table_bytes() + CURRENT_JOURNAL_BYTES);
+        (row_bytes + journal_bytes) * DELETED_PART >= disk_bytes || row_bytes * 2 >= self.level_bytes()
+    }
+
+    fn level_bytes(&self) -> u64 {
+        LEVEL_MEMTABLES * self.memtable_bytes
+    }
+
+    /// If the top level is full, flushes the memtable to a new level above it. If this fails because the engine is busy,
+    /// the next call tries again.
+    fn start_level_if_due(&self, compacted_revision: u64) -> Result<(), Error> {
+        let tree = &self.key.tree;
+        let older_levels = || levels::read(&self.key).into_iter().filter(|level| level.number > 0).collect::<Vec<_>>();
+        let move_level = |Step { from, to }| {
+            merge::merge(&self.key, MoveDown(from, to), self.oldest_snapshot_seqno()).map_err(merge_error)
+        };
+        if older_levels().first().is_none_or(|top| top.bytes < self.level_bytes()) || tree.active_memtable().is_empty()
+        {
+            return Ok(());
+        }
+        for _ in 0..LAST_LEVEL {
+            let Some(step) = levels::make_room(&older_levels(), compacted_revision) else { break };
+            move_level(step)?;
+        }
+        if older_levels().first().is_none_or(|top| top.number == 1) {
+            return Ok(());
+        }
+        // The engine's worker would move the new table to the old top level. It handles its queue in order: flush `key`,
+        // flush `rest`, move the table. So holding the flush lock of `rest` stops it before the move.
+        self.commit_dummy_row()?;
+        let _stops_the_worker = self.rest.tree.get_flush_lock();
+        if self.rest.tree.sealed_memtable_count() > 0 {
+            return Ok(());
+        }
+        let tables = tree.table_count();
+        {
+            // The order of these steps matters, see `begin_flush`.
+            let _flush_lock = tree.get_flush_lock();
+            for keyspace in [&self.key, &self.rest] {
+                keyspace.rotate_memtable().map_err(|e| Error::Fatal(format!("flush: {e}")))?;
+            }
+            self.sync()?;
+        }
+        wait_until(NEW_LEVEL_TIMEOUT, || tree.table_count() != tables);
+        let _no_new_tables = tree.get_flush_lock();
+        match &levels::read(&self.key)[..] {
+            [new, top, ..] if new.number == 0 && new.is_disjoint && top.number > 1 => {
+                move_level(Step { from: 0, to: top.number - 1 })
+            }
+            _ => Ok(()),
+        }
     }
 
     fn lock_reclaim_state(&self) -> Result<MutexGuard<'_, ReclaimState>, Error> {
@@ -92,43 +180,79 @@ impl FjallStorage {
         self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
-    fn merge_all(&self, state: &mut ReclaimState) -> Result<(), Error> {
-        let tree = &self.key.tree;
-        // The old tables stay on disk until the new ones are complete.
-        let free_bytes = rustix::fs::statvfs(self.key.path()).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
-        let needed_bytes = tree.disk_space() + DISK_RESERVE_BYTES;
-        if free_bytes < needed_bytes {
-            return Err(Error::Refused(format!("merging the tables needs {needed_bytes} bytes of free disk space")));
-        }
-        // The merge below replaces the current tables. This reference keeps their files until this function returns.
-        // Otherwise the engine would delete the files while it blocks commits.
-        let _old_tables = tree.current_version();
+    /// Rewrites the levels for which `is_wanted` returns true.
+    fn merge_levels(&self, state: &mut ReclaimState, is_wanted: fn(&Level, &DeletedRows) -> bool) -> Result<(), Error> {
+        let (tree, start) = (&self.key.tree, Instant::now());
         let deletions = self.merge_control.deletions.load(Ordering::Relaxed);
         let deleted_rows = self.deleted_rows.load_full();
-        self.merge_control.removes_rows.store(true, Ordering::Release);
+        // Without enough space, this function is called again and again. It must then not flush each time.
+        let levels = levels::read(&self.key);
+        let steps = levels::plan_merges(&levels, |level| is_wanted(level, &deleted_rows));
+        steps.first().map_or(Ok(()), |step| self.check_free_space(step.bytes(&levels)))?;
+        let newest_revision = self.newest_revision()?;
+        let removable_rows = Arc::new(deleted_rows.without(&(newest_revision..=u64::MAX)));
         // The merge removes rows only from tables, but some of the deleted rows may still be in the memtable. This
         // flush writes them to a table. It also syncs the journal, so that the deletion is durable.
         self.flush(&self.key, FLUSH_TIMEOUT)?;
-        self.merge_control.removable_rows.store(deleted_rows.clone());
+        self.merge_control.removable_rows.store(removable_rows.clone());
+        // Move the new table now. If the engine did this after the merge of the top level, that level would count as old.
+        merge::merge(&self.key, levels::engine_strategy(), self.oldest_snapshot_seqno()).map_err(merge_error)?;
         // A merge that the engine started earlier may still write the deleted rows to new tables. So wait for its end.
-        let engine_merges_ended = self.wait_for_engine_merges();
-        if merge::merge_all(&self.key, self.oldest_snapshot_seqno()).map_err(merge_error)? && engine_merges_ended {
-            state.deletions_at_merge = Some(deletions);
-            state.removed_rows = Some(deleted_rows);
+        if !wait_until(FLUSH_TIMEOUT, || self.db.active_compactions() == 0) {
+            return Err(Error::Refused("the storage engine is still busy with another merge".into()));
         }
-        self.delete_replaced_tables(state)
+        // This reference keeps the files of the replaced tables until this function returns. Otherwise the engine would
+        // delete the files while it blocks commits.
+        let old_tables = tree.current_version();
+        let newest_old_table = old_tables.iter_tables().map(|table| table.id()).max();
+        let is_old = |level: &Level| Some(level.oldest_table) <= newest_old_table;
+        let is_left = |level: &Level| is_old(level) && is_wanted(level, &removable_rows);
+        let (mut merged_bytes, mut has_space) = (0, Ok(()));
+        for number in 0..=LAST_LEVEL {
+            // Plan each step anew, because the engine moves tables meanwhile.
+            let levels = levels::read(&self.key);
+            let steps = levels::plan_merges(&levels, is_left);
+            let Some(step) = steps.into_iter().find(|step| step.from == number) else { continue };
+            has_space = self.check_free_space(step.bytes(&levels));
+            if has_space.is_err() {
+                break;
+            }
+            merge::merge(&self.key, PullDown(step.from, step.to), self.oldest_snapshot_seqno()).map_err(merge_error)?;
+            merged_bytes += step.bytes(&levels);
+        }
+        let old_levels: Vec<_> = levels::read(&self.key).into_iter().filter(is_old).collect();
+        if !old_levels.iter().any(is_left) {
+            state.deletions_at_merge = Some(deletions);
+        }
+        let removed_rows =
+            old_levels.iter().fold(DeletedRows::clone(&removable_rows), |rows, level| rows.without(&level.revisions));
+        let (rows, table_bytes, took) = (removed_rows.len(), tree.disk_space(), start.elapsed());
+        if rows > 0 {
+            tracing::info!(rows, merged_bytes, table_bytes, ?took, "removed deleted rows from the store's files");
+        }
+        state.merged = Some(Merged { deleted_rows, removed_rows });
+        self.delete_replaced_tables(state).and(has_space)
     }
 
-    /// Waits until the engine's worker merges no tables. Returns false if this takes too long.
-    fn wait_for_engine_merges(&self) -> bool {
-        let start = Instant::now();
-        while self.db.active_compactions() > 0 {
-            if start.elapsed() > FLUSH_TIMEOUT {
-                return false;
-            }
-            thread::park_timeout(Duration::from_millis(10));
+    /// Fails if the disk has no room for a copy of tables of this size. They stay until the new ones are complete.
+    fn check_free_space(&self, table_bytes: u64) -> Result<(), Error> {
+        let free_bytes = rustix::fs::statvfs(self.key.path()).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
+        let needed_bytes = table_bytes + DISK_RESERVE_BYTES;
+        if free_bytes < needed_bytes {
+            return Err(Error::Refused(format!("merging the tables needs {needed_bytes} bytes of free disk space")));
         }
-        true
+        Ok(())
+    }
+
+    /// Returns the main revision of the newest row in the engine, which may be a deleted one, or 0.
+    fn newest_revision(&self) -> Result<u64, Error> {
+        for row in self.key.tree.iter(SeqNo::MAX, None).rev() {
+            let key = row.key().map_err(|e| merge_error(e.into()))?;
+            if deleted_rows::row_number(&key).is_some() {
+                return Ok(levels::revision_of(&key));
+            }
+        }
+        Ok(0)
     }
 
     /// Makes the engine delete the files of tables that a merge has replaced, unless a snapshot may need them. By
@@ -138,196 +262,38 @@ impl FjallStorage {
         if self.db.supervisor.snapshot_tracker.open_snapshots() > 0 {
             return Ok(());
         }
-        let Some(removed_rows) = state.removed_rows.take() else { return Ok(()) };
-        // After a crash, the engine restores a row from the journals only if it is newer than all rows in the tables.
-        // The merge may have removed the newest rows from the tables, and the engine must not restore them. So write a
-        // newer row. It must not be a tombstone, because a merge would remove it.
-        self.commit_dummy_rows(&[(&self.rest, REST_DUMMY), (&self.key, KEY_DUMMY)])?;
-        self.flush(&self.key, FLUSH_TIMEOUT)?;
+        let Some(Merged { deleted_rows, removed_rows }) = state.merged.take() else { return Ok(()) };
+        self.commit_dummy_row()?;
         self.flush(&self.rest, FLUSH_TIMEOUT)?;
-        self.merge_control.removes_rows.store(false, Ordering::Release);
-        // From now on, the engine does not restore the removed rows from the journals after a crash. So delete the
-        // lists of these rows.
-        let mut list_batch = OwnedWriteBatch::with_capacity(self.db.clone(), 0).durability(Some(PersistMode::Buffer));
-        removed_rows.list_keys().for_each(|key| list_batch.remove(&self.rest, key));
-        if !list_batch.is_empty() {
-            let lock = self.commit_to_engine(list_batch)?;
-            self.update_deleted_rows(&lock, |all| all.remove(&removed_rows));
-            self.committed_batches.fetch_add(1, Ordering::Release);
+        if removed_rows.len() == 0 {
+            return Ok(());
         }
+        let mut batch = OwnedWriteBatch::with_capacity(self.db.clone(), 0).durability(Some(PersistMode::Buffer));
+        for (key, list) in deleted_rows.shorten_lists(&removed_rows) {
+            match list {
+                Some(list) => batch.insert(&self.rest, key, list),
+                None => batch.remove(&self.rest, key),
+            }
+        }
+        let lock = self.commit_to_engine(batch)?;
+        self.update_deleted_rows(&lock, |all| all.remove(&removed_rows));
+        self.committed_batches.fetch_add(1, Ordering::Release);
         Ok(())
     }
 }
 
-fn merge_error(error: ::fjall::Error) -> Error {
-    Error::Fatal(format!("cannot merge tables: {error}"))
+/// Returns false if `condition` is still false after `timeout`.
+pub(super) fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !condition() {
+        if start.elapsed() > timeout {
+            return false;
+        }
+        thread::park_timeout(Duration::from_millis(10));
+    }
+    true
 }
 
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-    use super::{
-        super::{
-            super::{Bucket, Snapshot, WriteBatch},
-            Options,
-            tests::{commit, last_batch, test_options},
-        },
-        *,
-    };
-
-    /// Returns the total size of the table files that exist on disk.
-    fn table_file_bytes(store: &FjallStorage) -> u64 {
-        let files = std::fs::read_dir(store.key.path().join("tables")).unwrap();
-        files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
-    }
-
-    #[test]
-    fn space_of_deleted_rows_is_freed() {
-        const ROWS: u64 = 400;
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("s");
-        let options = Options { memtable_bytes: 1 << 20, ..test_options() };
-        let store = FjallStorage::create(&path, &options).unwrap();
-        let row_key = |n: u64| [&n.to_be_bytes()[..], b"_", &[0; 8]].concat();
-        // The engine cannot compress random values.
-        let mut random = StdRng::seed_from_u64(1);
-        for n in 0..ROWS {
-            let mut value = vec![0; 20_000];
-            random.fill(&mut value[..]);
-            let mut batch = WriteBatch::default();
-            batch.put(Bucket::Key, row_key(n), value);
-            store.commit(batch).unwrap();
-        }
-        store.flush(&store.key, FLUSH_TIMEOUT).unwrap();
-        let before = table_file_bytes(&store);
-        let snapshot = store.snapshot();
-        let is_deleted = |n: &u64| !n.is_multiple_of(4);
-        let mut batch = WriteBatch::default();
-        (0..ROWS).filter(is_deleted).for_each(|n| batch.delete(Bucket::Key, row_key(n)));
-        store.commit(batch).unwrap();
-        let read = |snapshot: &dyn Snapshot| {
-            let mut rows = Vec::new();
-            let mut visit = |key: &[u8], value: Bytes| {
-                rows.push(u64::from_be_bytes(*key.first_chunk().unwrap()));
-                value.len() == 20_000
-            };
-            snapshot.scan(Bucket::Key, b"", b"", &mut visit).unwrap();
-            rows
-        };
-        let check_rows = |store: &FjallStorage| {
-            assert!(read(&*store.snapshot()).into_iter().eq((0..ROWS).filter(|n| !is_deleted(n))));
-            for n in 0..ROWS {
-                let row = store.get(Bucket::Key, &row_key(n)).unwrap();
-                assert_eq!(row.is_none(), is_deleted(&n), "row {n}");
-            }
-        };
-        check_rows(&store);
-
-        // The first call only notices the deletions, because more of them may follow.
-        store.reclaim_space().unwrap();
-        assert!(table_file_bytes(&store) >= before);
-        store.reclaim_space().unwrap();
-        assert_eq!(read(&*snapshot).len() as u64, ROWS, "a snapshot must not change");
-        check_rows(&store);
-        drop(snapshot);
-        // The deletions survive a restart. After a second restart, the set of deleted rows is empty.
-        drop(store);
-        for deleted_rows in [300, 0] {
-            let store = FjallStorage::open(&path, &options).unwrap();
-            assert_eq!(store.deleted_rows.load().len(), deleted_rows);
-            check_rows(&store);
-            store.reclaim_space().unwrap();
-            check_rows(&store);
-            let after = table_file_bytes(&store);
-            assert!(after < before / 3, "{after} of {before} bytes");
-        }
-    }
-
-    /// When a store is opened, the engine restores a row from the journals if it is newer than all rows in the tables.
-    /// It must not restore deleted rows.
-    #[test]
-    fn deleted_rows_stay_deleted_after_a_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("s");
-        let store = FjallStorage::create(&path, &test_options()).unwrap();
-        let row_key = |n: u64| [&n.to_be_bytes()[..], b"_", &[0; 8]].concat();
-        let commit = |change: &dyn Fn(&mut WriteBatch)| {
-            let mut batch = WriteBatch::default();
-            change(&mut batch);
-            store.commit(batch).unwrap();
-        };
-        for n in [1, 2] {
-            commit(&|batch| batch.put(Bucket::Key, row_key(n), vec![n as u8]));
-        }
-        commit(&|batch| batch.delete(Bucket::Key, row_key(1)));
-        store.defragment().unwrap();
-        assert_eq!(store.deleted_rows.load().len(), 0, "the merge must have removed the row");
-        // The next merge removes the newest row from the tables. While the snapshot exists, the row stays in the set of
-        // deleted rows.
-        let snapshot = store.snapshot();
-        commit(&|batch| batch.delete(Bucket::Key, row_key(2)));
-        store.defragment().unwrap();
-        assert_eq!(store.deleted_rows.load().len(), 1);
-        drop(snapshot);
-        drop(store);
-        let store = FjallStorage::open(&path, &test_options()).unwrap();
-        let mut rows = Vec::new();
-        let mut visit = |key: &[u8], _| {
-            rows.push(key.to_vec());
-            true
-        };
-        store.scan(Bucket::Key, b"", b"", &mut visit).unwrap();
-        assert_eq!(rows, [[0; 0]; 0]);
-    }
-
-    #[test]
-    fn a_slow_scan_outlives_the_removal_of_its_rows() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
-        let row_key = |n: u8| [&u64::from(n).to_be_bytes()[..], b"_", &[0; 8]].concat();
-        let delete = |n| {
-            let mut batch = WriteBatch::default();
-            batch.delete(Bucket::Key, row_key(n));
-            store.commit(batch).unwrap();
-        };
-        for n in 1..=4 {
-            let mut batch = WriteBatch::default();
-            batch.put(Bucket::Key, row_key(n), vec![n]);
-            store.commit(batch).unwrap();
-            // The last row stays in the memtable.
-            (n == 3).then(|| store.flush_key_memtable());
-        }
-        delete(1);
-        let scan = store.slow_key_scan();
-        assert_eq!(store.db.supervisor.snapshot_tracker.open_snapshots(), 0, "a snapshot would keep new writes");
-        [2, 4].into_iter().for_each(delete);
-        store.defragment().unwrap();
-        assert_eq!(store.deleted_rows.load().len(), 0, "the merge must have removed the rows");
-        let mut values = Vec::new();
-        scan(&mut |_, value| {
-            values.push(value[0]);
-            true
-        })
-        .unwrap();
-        assert_eq!(values, [2, 3, 4]);
-    }
-
-    #[test]
-    fn defragmentation_frees_the_space_of_deleted_rows() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
-        commit(&store, 1..=30);
-        store.key.rotate_memtable_and_wait().unwrap();
-        let mut batch = WriteBatch::default();
-        (11..=30).for_each(|n| batch.delete(Bucket::Key, vec![n]));
-        batch.put(Bucket::Meta, &b"n"[..], vec![10]);
-        store.commit(batch).unwrap();
-        store.key.rotate_memtable_and_wait().unwrap();
-        let before = store.key.disk_space();
-        store.defragment().unwrap();
-        assert_eq!(last_batch(&store), 10);
-        assert!(store.key.disk_space() < before, "{} of {before} bytes", store.key.disk_space());
-    }
+fn merge_error(error: ::fjall::Error) -> Error {
+    Error::Fatal(format!("cannot merge tables: {error}"))
 }

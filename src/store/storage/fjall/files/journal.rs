@@ -524,9 +524,8 @@ impl JournalSyncer {
     }
 
     /// Makes all committed batches durable. `committed` is the number of batches that were committed since the store
-    /// was opened. Returns an error if the journals contain fewer batches. If `merge_removes_rows` is true, a merge may
-    /// have removed the newest rows of `Bucket::Key` from the tables, so the next start does not expect them there.
-    pub(in crate::storage) fn sync(&mut self, committed: u64, merge_removes_rows: bool) -> Result<(), Error> {
+    /// was opened. Returns an error if the journals contain fewer batches.
+    pub(in crate::storage) fn sync(&mut self, committed: u64) -> Result<(), Error> {
         self.scan_new_batches()?;
         // If the next journal exists, fjall has already completed and synced the current one.
         while path(&self.rows_dir, self.journal + 1).exists() || self.is_journal_deleted() {
@@ -543,10 +542,7 @@ impl JournalSyncer {
             self.completed.pop_front();
         }
         let current = NeededJournal { id: self.journal, newest_rows: self.scanned.newest_rows };
-        let mut oldest = *self.completed.front().unwrap_or(&current);
-        if merge_removes_rows {
-            oldest.newest_rows[0] = None;
-        }
+        let oldest = *self.completed.front().unwrap_or(&current);
         let synced = SyncPoint { journal: self.journal, length: self.scanned.end };
         let record = SyncRecord { synced, oldest: Some(oldest) };
         if record == self.recorded {
