@@ -43,6 +43,8 @@ pub struct Pacer {
     pause: Duration,
     /// Total time for which the work may still pause.
     pause_left: Duration,
+    /// A pause takes at most this share of `pause_left`.
+    share_max: f64,
     /// The number of writes at the last check.
     writes: u64,
     /// End of the last pause, or the start of the work.
@@ -52,9 +54,14 @@ pub struct Pacer {
 impl Pacer {
     const WORK_TIME: Duration = Duration::from_millis(1);
 
-    /// `pause` is the duration of each pause, and `total_max` limits the sum of all pauses.
+    /// A shorter pause is not worth a system call.
+    const PAUSE_MIN: Duration = Duration::from_micros(100);
+
+    /// `pause` is the duration of each pause, and `total_max` limits the sum of all pauses. When half of that is used, the
+    /// pauses get shorter and shorter, so that the work does not suddenly take a whole core.
     pub fn new(pause: Duration, total_max: Duration) -> Self {
-        Self { pause, pause_left: total_max, writes: 0, work_began: Instant::now() }
+        let share_max = (2.0 * pause.div_duration_f64(total_max)).min(1.0);
+        Self { pause, pause_left: total_max, share_max, writes: 0, work_began: Instant::now() }
     }
 
     /// Pauses if a pause is due. Call this function often, for example for each row. The result of `write_count` must
@@ -64,11 +71,10 @@ impl Pacer {
             return;
         }
         let writes = write_count();
-        if writes != std::mem::replace(&mut self.writes, writes)
-            && let Some(left) = self.pause_left.checked_sub(self.pause)
-        {
-            self.pause_left = left;
-            thread::park_timeout(self.pause);
+        let pause = self.pause.min(self.pause_left.mul_f64(self.share_max));
+        if writes != std::mem::replace(&mut self.writes, writes) && pause >= Self::PAUSE_MIN {
+            self.pause_left -= pause;
+            thread::park_timeout(pause);
         }
         self.work_began = Instant::now();
     }
@@ -185,15 +191,16 @@ mod tests {
     #[test]
     fn long_work_pauses_only_for_writes_and_within_its_limit() {
         let ms = Duration::from_millis;
-        let (mut writes, mut pacer) = (0, Pacer::new(ms(2), ms(5)));
+        let (mut writes, mut pacer) = (0, Pacer::new(ms(2), ms(8)));
         let mut step = |is_writing: bool| {
             while pacer.work_began.elapsed() < Pacer::WORK_TIME {
                 std::hint::spin_loop();
             }
             writes += u64::from(is_writing);
             pacer.step(|| writes);
-            pacer.pause_left
+            pacer.pause_left.as_micros()
         };
-        assert_eq!([false, true, false, true, true].map(&mut step), [ms(5), ms(3), ms(3), ms(1), ms(1)]);
+        assert_eq!([false, true, false, true].map(&mut step), [8_000, 6_000, 6_000, 4_000]);
+        assert_eq!([true; 6].map(&mut step), [2_000, 1_000, 500, 250, 125, 125]);
     }
 }

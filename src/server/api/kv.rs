@@ -16,7 +16,13 @@ use actd_store::{
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::{Handler, headers, long_response, prefixes::LongRead, service, status::to_status};
+use super::{
+    Handler, headers,
+    long_response::{self, SHORT_READ, short_read_timer},
+    prefixes::LongRead,
+    service,
+    status::to_status,
+};
 use crate::node::{
     Caller, Replica,
     load::{self, KeyUse},
@@ -79,7 +85,7 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     let read = |view: &View| match request.range_end.is_empty() {
         // A single row is always read on this thread, even if the row is large.
         true => range::range(&view.kv, &**replica.storage(), &request),
-        false => range::range_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request),
+        false => range::range_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request),
     };
     let short_read = replica.read(view.clone(), read);
     if short_read
@@ -190,7 +196,7 @@ async fn read_only_txn(
         (response, lookups)
     };
     let read = |view: &View| {
-        txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), long_response::SHORT_READ, &request)
+        txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request)
     };
     let result = match replica.read(view.clone(), read) {
         Err(mvcc::Error::TooLong) => {

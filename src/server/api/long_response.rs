@@ -1,6 +1,6 @@
 //! Sends long responses. Their rows are read on the runtime's blocking threads, called reader threads here, because the
 //! read would block the connection's thread. A slow client does not block others, and the memory for its response is
-//! limited.
+//! limited. A short response takes the same way if reading its rows turns out to be slow.
 //!
 //! A response is sent in one of two ways:
 //! * **In pieces**: ranges in key order without filters. The next rows are read when the client has received the
@@ -19,6 +19,7 @@
 //! is released when the piece has been sent, or after [`SEND_TIME_MAX`], because a slow client needs little time of the server.
 
 use std::{
+    cell::OnceCell,
     convert::Infallible,
     io::Write,
     sync::{Arc, Mutex, PoisonError},
@@ -54,6 +55,8 @@ use crate::node::{Caller, Replica};
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
 pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
+/// Time limit for such a read. With a large store, each row can wait for the disk, and 500 rows then take 50 ms or more.
+const SHORT_READ_TIME_MAX: Duration = Duration::from_millis(2);
 /// Maximum size of a piece of a response, if the gate `answer_pieces` has a permit for it. Otherwise the maximum is
 /// `SMALL_PIECE_BYTES`. A row that is larger than the limit is a piece of its own.
 const PIECE_BYTES: usize = 1 << 20;
@@ -117,6 +120,15 @@ pub(crate) fn replace_body(response: http::Response<Body>) -> http::Response<Bod
     match make_body {
         Some(make_body) => response.map(|_| make_body()),
         None => response,
+    }
+}
+
+/// Returns a function that tells whether a read must move to a reader thread. The time counts from its first call.
+pub(super) fn short_read_timer() -> impl Fn() -> bool {
+    let began = OnceCell::new();
+    move || {
+        let now = Instant::now();
+        now - *began.get_or_init(|| now) > SHORT_READ_TIME_MAX
     }
 }
 

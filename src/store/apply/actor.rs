@@ -72,7 +72,7 @@ const BUSY_CLEAN_UP_PAUSE: Duration = Duration::from_millis(3);
 const HASH_PAUSE: Duration = Duration::from_millis(9);
 /// Maximum sum of these pauses. The hash must be complete before the next compaction, which Kubernetes requests every
 /// five minutes. And until it is complete, the storage engine cannot free the disk space of old rows.
-const HASH_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
+const HASH_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(180);
 
 /// Limits how fast obsolete rows are deleted after a compaction, so that requests are not delayed.
 pub struct CleanUpSettings {

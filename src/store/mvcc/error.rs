@@ -20,7 +20,7 @@ pub enum Error {
     /// `Compacted`.
     #[error("mvcc: the view is outdated")]
     ViewOutdated,
-    /// The response would exceed the limits of the read, see [`ReadLimits`](super::range::ReadLimits).
+    /// The read takes too long, or its response would exceed its limits, see [`ReadLimits`](super::range::ReadLimits).
     #[error("mvcc: the response is too long")]
     TooLong,
     #[error(transparent)]

@@ -26,14 +26,16 @@ pub fn range(view: &View, storage: &dyn Storage, req: &RangeRequest) -> Result<R
     KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)).range(req)
 }
 
-/// Like [`range`], but fails with [`Error::TooLong`] if the response would exceed `limits`.
+/// Like [`range`], but fails with [`Error::TooLong`] if the response would exceed `limits`, or if `is_late` returns
+/// true. That function is called after every few rows that may have to be read from the disk.
 pub fn range_with_limits(
     view: &View,
     storage: &dyn Storage,
     limits: ReadLimits,
+    is_late: &dyn Fn() -> bool,
     req: &RangeRequest,
 ) -> Result<RangeResponse, Error> {
-    KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)).with_limits(limits).range(req)
+    KeySpaceState::for_view(view, &StorageRows::for_view(view, storage).until(is_late)).with_limits(limits).range(req)
 }
 
 /// Estimates the memory that the response of [`range`] needs. Uses only the index and reads no rows.
@@ -113,11 +115,26 @@ pub(super) trait RowReader {
 pub(super) struct StorageRows<'a> {
     storage: &'a dyn Storage,
     compact_revision: i64,
+    is_late: &'a dyn Fn() -> bool,
+    /// Number of separate reads and scans so far. Each of them may have waited for the disk.
+    seeks: Cell<usize>,
 }
 
 impl<'a> StorageRows<'a> {
     pub(crate) fn for_view(view: &View, storage: &'a dyn Storage) -> Self {
-        Self { storage, compact_revision: view.compact_revision }
+        Self { storage, compact_revision: view.compact_revision, is_late: &|| false, seeks: Cell::new(0) }
+    }
+
+    /// Lets reads fail with [`Error::TooLong`] once `is_late` returns true.
+    pub(crate) fn until(self, is_late: &'a dyn Fn() -> bool) -> Self {
+        Self { is_late, ..self }
+    }
+
+    fn begin_seek(&self) -> Result<(), Error> {
+        /// Reading the clock takes a tenth as long as reading a cached row.
+        const SEEKS_PER_CHECK: usize = 4;
+        self.seeks.set(self.seeks.get() + 1);
+        if self.seeks.get().is_multiple_of(SEEKS_PER_CHECK) && (self.is_late)() { Err(Error::TooLong) } else { Ok(()) }
     }
 }
 
@@ -147,6 +164,7 @@ fn is_scan_faster(revs: &[Revision]) -> bool {
 
 impl RowReader for StorageRows<'_> {
     fn row(&self, rev: Revision) -> Result<RawKeyValue, Error> {
+        self.begin_seek()?;
         record_at(self.storage, rev)?.ok_or_else(|| missing_row_error(self.storage, self.compact_revision, rev))
     }
 
@@ -169,6 +187,7 @@ impl StorageRows<'_> {
     /// Reads rows with one scan, until the next requested row is too far away. Returns the revisions that are left.
     fn scan<'r>(&self, revs: &'r [Revision], take: &mut dyn FnMut(RawKeyValue)) -> Result<&'r [Revision], Error> {
         let (Some(first), Some(last)) = (revs.first(), revs.last()) else { return Ok(revs) };
+        self.begin_seek()?;
         let (mut left, mut skipped, mut is_missing) = (revs, 0, false);
         self.storage.scan(Bucket::Key, &first.to_row_key(false), &last.to_row_key(true), &mut |row_key, value| {
             let (Some(wanted), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else { return false };

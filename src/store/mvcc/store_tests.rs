@@ -569,8 +569,8 @@ fn read_fails_if_it_exceeds_its_limits() {
         let limits = ReadLimits { keys, bytes };
         let once = txn(vec![], vec![op(req.clone())], vec![]);
         let twice = txn(vec![], vec![op(req.clone()), op(req.clone())], vec![]);
-        let in_txn = |txn| txn_read_only_with_limits(&view, &*db.storage, limits, txn);
-        match range_with_limits(&view, &*db.storage, limits, req) {
+        let in_txn = |txn| txn_read_only_with_limits(&view, &*db.storage, limits, &|| false, txn);
+        match range_with_limits(&view, &*db.storage, limits, &|| false, req) {
             Ok(found) => {
                 assert_eq!(found, read(&view, &*db.storage, req).unwrap());
                 assert!(in_txn(&once).is_ok());
@@ -596,7 +596,8 @@ fn read_fails_if_it_exceeds_its_limits() {
     assert!(fits(&keys_only, 4, 4 * row_bytes + 100) && !fits(&keys_only, 3, 4 * row_bytes + 100));
     assert!(fits(&count_only, 0, 0));
     let compare_only = txn(vec![compare("a", "\0", 0, Version(1))], vec![], vec![]);
-    let within = |keys| txn_read_only_with_limits(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, &compare_only);
+    let within =
+        |keys| txn_read_only_with_limits(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, &|| false, &compare_only);
     assert!(within(4).is_ok() && matches!(within(3), Err(Error::TooLong)));
     assert!(estimate_bytes(&view, &all) >= 4 * row_bytes && estimate_bytes(&view, &count_only) == 0);
 }
@@ -980,4 +981,22 @@ fn txn_reads_ranges_only_for_a_waiting_caller_and_up_to_a_size_limit() {
     assert!(unread.responses[1..].iter().all(|response| range_response(response).kvs.is_empty()));
     assert!(matches!(db.txn(ranges(300)), Err(Error::TooLong)));
     assert_eq!(db.store.revision(), 5, "the puts take effect in each case");
+}
+
+#[test]
+fn read_of_scattered_rows_ends_when_it_is_late() {
+    let mut db = TestStore::new();
+    for n in 0..20 {
+        db.put(&format!("scattered/{n}"), "");
+        (0..20).for_each(|_| _ = db.put("other", ""));
+    }
+    (0..100).for_each(|n| _ = db.put(&format!("together/{n}"), ""));
+    let (view, limits) = (db.store.view(), ReadLimits { keys: 1_000, bytes: 1 << 20 });
+    let read = |name: &str, is_late: bool| {
+        let req = range(&format!("{name}/"), &format!("{name}0"));
+        range_with_limits(&view, &*db.storage, limits, &|| is_late, &req).map(|response| response.kvs.len())
+    };
+    assert!(matches!(read("scattered", false), Ok(20)));
+    assert!(matches!(read("scattered", true), Err(Error::TooLong)));
+    assert!(matches!(read("together", true), Ok(100)), "one scan reads all of these rows");
 }

@@ -35,14 +35,16 @@ pub fn txn_read_only(view: &View, storage: &dyn Storage, req: &TxnRequest) -> Re
     execute_read_only(&KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)), req)
 }
 
-/// Like [`txn_read_only`], but fails with [`Error::TooLong`] if the response would exceed `limits`.
+/// Like [`txn_read_only`], but fails with [`Error::TooLong`] in the same cases as [`range::range_with_limits`].
 pub fn txn_read_only_with_limits(
     view: &View,
     storage: &dyn Storage,
     limits: ReadLimits,
+    is_late: &dyn Fn() -> bool,
     req: &TxnRequest,
 ) -> Result<(TxnResponse, u64), Error> {
-    execute_read_only(&KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)).with_limits(limits), req)
+    let rows = StorageRows::for_view(view, storage).until(is_late);
+    execute_read_only(&KeySpaceState::for_view(view, &rows).with_limits(limits), req)
 }
 
 /// Estimates the memory that the response of [`txn_read_only`] needs. Uses the branch with the larger response.
