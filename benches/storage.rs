@@ -145,7 +145,7 @@ fn measure_reopen(path: &Path, options: &Options, rows: u64) {
     assert!(store.get(Bucket::Key, &row_key(rows - 1)).expect("read").is_some());
     println!("open with {rows} rows: {:.0} ms", took.as_secs_f64() * 1e3);
     let start = Instant::now();
-    store.defragment().expect("defragment");
+    store.defragment(u64::MAX).expect("defragment");
     println!("defragmentation: {:.0} ms, disk {} MiB", start.elapsed().as_secs_f64() * 1e3, store.disk_bytes() >> 20);
 }
 

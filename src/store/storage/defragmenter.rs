@@ -98,7 +98,7 @@ impl Environment<Core> for (Arc<CurrentStore>, LiveBytes, Worker) {
     async fn run(&self, effect: Effect) -> Message {
         let (store, live_bytes, worker) = (self.0.load(), self.1(), &self.2);
         let job = move || match effect {
-            Effect::Defragment => store.defragment().map(drop).unwrap_or_else(|e| {
+            Effect::Defragment => store.defragment(live_bytes).map(drop).unwrap_or_else(|e| {
                 tracing::warn!("defragmentation failed: {e}; no disk space was freed, start it again later");
             }),
             Effect::ReclaimSpace => store.reclaim_space(live_bytes).map(drop).unwrap_or_else(|e| {

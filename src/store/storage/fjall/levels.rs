@@ -90,6 +90,20 @@ impl Step {
     }
 }
 
+/// Returns a move that joins two levels which [`plan_merges`] would join anyway. Each merge that is saved in this way
+/// would rewrite the result of the one before. `levels` must not contain level 0.
+pub(super) fn join_before_merges(levels: &[Level]) -> Option<Step> {
+    let is_joined = |i: usize| levels[..i].iter().any(|a| levels[i + 1..].iter().any(|b| a.overlaps(b)));
+    (1..levels.len().saturating_sub(1)).filter(|i| is_joined(*i)).find_map(|i| join(&levels[i..=i + 1]))
+}
+
+/// Returns the move that joins two neighbouring levels, if they need no merge. IMPORTANT: the first one must not be the
+/// top level, because the engine may add a table to that at any time, which can overlap with older ones.
+fn join(pair: &[Level]) -> Option<Step> {
+    let [newer, older] = pair else { return None };
+    (newer.is_disjoint && !newer.overlaps(older)).then_some(Step { from: newer.number, to: older.number })
+}
+
 /// Returns the merges that rewrite the `wanted` levels, and join the levels that overlap.
 pub(super) fn plan_merges(levels: &[Level], wanted: impl Fn(&Level) -> bool) -> Vec<Step> {
     let mut steps = Vec::<Step>::new();
@@ -118,11 +132,9 @@ pub(super) fn make_room(levels: &[Level], compacted: u64) -> Option<Step> {
     if let Some(to) = (2..=LAST_LEVEL).find(|number| !is_used(*number)) {
         return Some(Step { from: to - 1, to });
     }
-    // The top level is not joined, because the engine may add a table to it at any time that overlaps with older ones.
-    let pairs = levels[1..].windows(2).filter(|pair| !pair[0].overlaps(&pair[1]));
     let stays = |pair: &[Level]| pair[1].number == LAST_LEVEL && *pair[0].revisions.end() < compacted;
-    let pair = pairs.min_by_key(|pair| (!stays(pair), pair[0].bytes + pair[1].bytes))?;
-    Some(Step { from: pair[0].number, to: pair[1].number })
+    let joins = levels[1..].windows(2).filter_map(|pair| Some((pair, join(pair)?)));
+    joins.min_by_key(|(pair, step)| (!stays(pair), step.bytes(pair))).map(|(_, step)| step)
 }
 
 #[cfg(test)]
@@ -151,6 +163,8 @@ mod tests {
         assert_eq!(plan(&ordered[..1], &[0]), [(0, 6)]);
         let with_tombstones = levels([(0, 90..=99), (2, 75..=76), (3, 80..=89), (5, 70..=79), (6, 1..=69)]);
         assert_eq!(plan(&with_tombstones, &[]), [(2, 3), (3, 5)]);
+        assert_eq!(join_before_merges(&with_tombstones[1..]), Some(Step { from: 3, to: 5 }));
+        assert_eq!(join_before_merges(&ordered[1..]), None);
     }
 
     #[test]

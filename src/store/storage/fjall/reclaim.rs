@@ -73,10 +73,10 @@ fn has_many_deleted_rows(level: &Level, deleted_rows: &DeletedRows) -> bool {
 
 impl FjallStorage {
     /// Rewrites all tables to free the space of deleted and overwritten rows. This takes a long time, but does not
-    /// block reads and commits.
-    pub fn defragment(&self) -> Result<(), Error> {
+    /// block reads and commits. `live_bytes` is at least the size of all rows that are not deleted.
+    pub fn defragment(&self, live_bytes: u64) -> Result<(), Error> {
         self.rest.major_compact().map_err(merge_error)?;
-        self.merge_levels(&mut *self.lock_reclaim_state()?, |_, _| true)
+        self.merge_levels(&mut *self.lock_reclaim_state()?, live_bytes, |_, _| true)
     }
 
     /// Keeps the tables of `Bucket::Key` in order, and rewrites some of them if this frees much disk space. Call this
@@ -100,9 +100,11 @@ impl FjallStorage {
             // The sizes of deleted rows are not known. So this is the only sign that a few of them are very large.
             let is_much_too_large = self.key.disk_space() > live_bytes + live_bytes / 4 + self.level_bytes();
             if state.deletions_at_merge != Some(deletions) && self.can_free_much_space() {
-                self.merge_levels(&mut state, has_many_deleted_rows)?;
+                self.merge_levels(&mut state, live_bytes, has_many_deleted_rows)?;
             } else if state.deletions_at_full_merge != Some(deletions) && is_much_too_large {
-                self.merge_levels(&mut state, |level, deleted_rows| deleted_rows.count(&level.revisions) > 0)?;
+                self.merge_levels(&mut state, live_bytes, |level, deleted_rows| {
+                    deleted_rows.count(&level.revisions) > 0
+                })?;
                 state.deletions_at_full_merge = Some(deletions);
             }
         }
@@ -129,19 +131,13 @@ impl FjallStorage {
     /// the next call tries again.
     fn start_level_if_due(&self, compacted_revision: u64) -> Result<(), Error> {
         let tree = &self.key.tree;
-        let older_levels = || levels::read(&self.key).into_iter().filter(|level| level.number > 0).collect::<Vec<_>>();
-        let move_level = |Step { from, to }| {
-            merge::merge(&self.key, MoveDown(from, to), self.oldest_snapshot_seqno()).map_err(merge_error)
-        };
-        if older_levels().first().is_none_or(|top| top.bytes < self.level_bytes()) || tree.active_memtable().is_empty()
+        if self.older_levels().first().is_none_or(|top| top.bytes < self.level_bytes())
+            || tree.active_memtable().is_empty()
         {
             return Ok(());
         }
-        for _ in 0..LAST_LEVEL {
-            let Some(step) = levels::make_room(&older_levels(), compacted_revision) else { break };
-            move_level(step)?;
-        }
-        if older_levels().first().is_none_or(|top| top.number == 1) {
+        self.move_levels(|levels| levels::make_room(levels, compacted_revision))?;
+        if self.older_levels().first().is_none_or(|top| top.number == 1) {
             return Ok(());
         }
         // The engine's worker would move the new table to the old top level. It handles its queue in order: flush `key`,
@@ -164,7 +160,7 @@ impl FjallStorage {
         let _no_new_tables = tree.get_flush_lock();
         match &levels::read(&self.key)[..] {
             [new, top, ..] if new.number == 0 && new.is_disjoint && top.number > 1 => {
-                move_level(Step { from: 0, to: top.number - 1 })
+                self.move_level(Step { from: 0, to: top.number - 1 })
             }
             _ => Ok(()),
         }
@@ -180,15 +176,35 @@ impl FjallStorage {
         self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }
 
+    /// Returns all levels except level 0.
+    fn older_levels(&self) -> Vec<Level> {
+        levels::read(&self.key).into_iter().filter(|level| level.number > 0).collect()
+    }
+
+    /// Moves levels until `next_step` returns `None`. The number of tries is limited, because the engine ignores a move
+    /// while it merges that level.
+    fn move_levels(&self, next_step: impl Fn(&[Level]) -> Option<Step>) -> Result<(), Error> {
+        (0..LAST_LEVEL).map_while(|_| next_step(&self.older_levels())).try_for_each(|step| self.move_level(step))
+    }
+
+    fn move_level(&self, Step { from, to }: Step) -> Result<(), Error> {
+        merge::merge(&self.key, MoveDown(from, to), self.oldest_snapshot_seqno()).map_err(merge_error)
+    }
+
     /// Rewrites the levels for which `is_wanted` returns true.
-    fn merge_levels(&self, state: &mut ReclaimState, is_wanted: fn(&Level, &DeletedRows) -> bool) -> Result<(), Error> {
+    fn merge_levels(
+        &self,
+        state: &mut ReclaimState,
+        live_bytes: u64,
+        is_wanted: fn(&Level, &DeletedRows) -> bool,
+    ) -> Result<(), Error> {
         let (tree, start) = (&self.key.tree, Instant::now());
         let deletions = self.merge_control.deletions.load(Ordering::Relaxed);
         let deleted_rows = self.deleted_rows.load_full();
         // Without enough space, this function is called again and again. It must then not flush each time.
         let levels = levels::read(&self.key);
         let steps = levels::plan_merges(&levels, |level| is_wanted(level, &deleted_rows));
-        steps.first().map_or(Ok(()), |step| self.check_free_space(step.bytes(&levels)))?;
+        steps.first().map_or(Ok(()), |step| self.check_free_space(step.bytes(&levels), live_bytes))?;
         let newest_revision = self.newest_revision()?;
         let removable_rows = Arc::new(deleted_rows.without(&(newest_revision..=u64::MAX)));
         // The merge removes rows only from tables, but some of the deleted rows may still be in the memtable. This
@@ -210,10 +226,11 @@ impl FjallStorage {
         let (mut merged_bytes, mut has_space) = (0, Ok(()));
         for number in 0..=LAST_LEVEL {
             // Plan each step anew, because the engine moves tables meanwhile.
+            self.move_levels(levels::join_before_merges)?;
             let levels = levels::read(&self.key);
             let steps = levels::plan_merges(&levels, is_left);
             let Some(step) = steps.into_iter().find(|step| step.from == number) else { continue };
-            has_space = self.check_free_space(step.bytes(&levels));
+            has_space = self.check_free_space(step.bytes(&levels), live_bytes);
             if has_space.is_err() {
                 break;
             }
@@ -234,10 +251,10 @@ impl FjallStorage {
         self.delete_replaced_tables(state).and(has_space)
     }
 
-    /// Fails if the disk has no room for a copy of tables of this size. They stay until the new ones are complete.
-    fn check_free_space(&self, table_bytes: u64) -> Result<(), Error> {
+    /// Fails if the disk has no room for the result of merging tables of this size. They stay until it is complete.
+    fn check_free_space(&self, table_bytes: u64, live_bytes: u64) -> Result<(), Error> {
         let free_bytes = rustix::fs::statvfs(self.key.path()).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
-        let needed_bytes = table_bytes + DISK_RESERVE_BYTES;
+        let needed_bytes = table_bytes.min(live_bytes.saturating_add(live_bytes / 8)) + DISK_RESERVE_BYTES;
         if free_bytes < needed_bytes {
             return Err(Error::Refused(format!("merging the tables needs {needed_bytes} bytes of free disk space")));
         }

@@ -99,10 +99,10 @@ fn deleted_rows_stay_deleted_after_a_restart() {
         commit(&|batch| batch.put(Bucket::Key, row_key(n), vec![n as u8]));
     }
     commit(&|batch| batch.delete(Bucket::Key, row_key(1)));
-    store.defragment().unwrap();
+    store.defragment(u64::MAX).unwrap();
     assert_eq!(store.deleted_rows.load().len(), 0, "the merge must have removed the row");
     commit(&|batch| batch.delete(Bucket::Key, row_key(2)));
-    store.defragment().unwrap();
+    store.defragment(u64::MAX).unwrap();
     assert_eq!(store.deleted_rows.load().len(), 1, "the newest row must stay in the tables");
     drop(store);
     let store = FjallStorage::open(&path, &test_options()).unwrap();
@@ -136,7 +136,7 @@ fn a_slow_scan_outlives_the_removal_of_its_rows() {
     let scan = store.slow_key_scan();
     assert_eq!(store.db.supervisor.snapshot_tracker.open_snapshots(), 0, "a snapshot would keep new writes");
     [2, 4].into_iter().for_each(delete);
-    store.defragment().unwrap();
+    store.defragment(u64::MAX).unwrap();
     assert_eq!(store.deleted_rows.load().len(), 1, "the merge must have removed all but the newest row");
     let mut values = Vec::new();
     scan(&mut |_, value| {
@@ -159,7 +159,7 @@ fn defragmentation_frees_the_space_of_deleted_rows() {
     store.commit(batch).unwrap();
     store.key.rotate_memtable_and_wait().unwrap();
     let before = store.key.disk_space();
-    store.defragment().unwrap();
+    store.defragment(u64::MAX).unwrap();
     assert_eq!(last_batch(&store), 10);
     assert!(store.key.disk_space() < before, "{} of {before} bytes", store.key.disk_space());
 }
@@ -281,9 +281,25 @@ fn space_of_a_few_large_rows_is_freed() {
     small.store.commit(batch).unwrap();
     small.keys.insert(row_key(0));
     small.write(50, &[0, 1, 2]);
-    small.store.defragment().unwrap();
+    small.store.defragment(u64::MAX).unwrap();
     small.delete(|n| n == 0);
     assert!(small.store.key.disk_space() < 1 << 20);
+    small.check_rows();
+}
+
+#[test]
+fn tombstones_for_old_rows_cause_only_one_merge() {
+    let mut small = SmallStore::new(1);
+    small.write(1, &[0, 1 << 16]);
+    small.write(6 * SmallStore::LEVEL_ROWS, &[0]);
+    assert!(levels::read(&small.store.key).len() >= 4);
+    let newest_table = |store: &FjallStorage| store.key.tree.current_version().iter_tables().map(|t| t.id()).max();
+    small.store.flush(&small.store.key, FLUSH_TIMEOUT).unwrap();
+    let before = newest_table(&small.store).unwrap();
+    small.delete(|n| n == 1);
+    small.store.defragment(u64::MAX).unwrap();
+    // Each flush and each merge writes one table here. The tombstone may first be merged with the top level.
+    assert!(newest_table(&small.store).unwrap() - before <= 3);
     small.check_rows();
 }
 
@@ -301,7 +317,7 @@ fn no_row_is_lost_or_returns_whatever_is_merged() {
                     small.delete(|n| n >= first && random.random_bool(share));
                 }
                 8 => small = small.restart(),
-                _ => small.store.defragment().unwrap(),
+                _ => small.store.defragment(u64::MAX).unwrap(),
             }
             small.check_rows();
         }
