@@ -278,10 +278,10 @@ fn space_of_a_few_large_rows_is_freed() {
     small.random.fill(&mut value[..]);
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, row_key(0), value);
+    (1..=20).for_each(|n| batch.put(Bucket::Key, row_key(n), vec![1]));
     small.store.commit(batch).unwrap();
-    small.keys.insert(row_key(0));
-    small.write(50, &[0, 1, 2]);
-    small.store.defragment(u64::MAX).unwrap();
+    small.store.flush(&small.store.key, FLUSH_TIMEOUT).unwrap();
+    (small.keys, small.revision) = ((0..=20).map(row_key).collect(), 20);
     small.delete(|n| n == 0);
     assert!(small.store.key.disk_space() < 1 << 20);
     small.check_rows();
