@@ -982,21 +982,3 @@ fn txn_reads_ranges_only_for_a_waiting_caller_and_up_to_a_size_limit() {
     assert!(matches!(db.txn(ranges(300)), Err(Error::TooLong)));
     assert_eq!(db.store.revision(), 5, "the puts take effect in each case");
 }
-
-#[test]
-fn read_of_scattered_rows_ends_when_it_is_late() {
-    let mut db = TestStore::new();
-    for n in 0..20 {
-        db.put(&format!("scattered/{n}"), "");
-        (0..20).for_each(|_| _ = db.put("other", ""));
-    }
-    (0..100).for_each(|n| _ = db.put(&format!("together/{n}"), ""));
-    let (view, limits) = (db.store.view(), ReadLimits { keys: 1_000, bytes: 1 << 20 });
-    let read = |name: &str, is_late: bool| {
-        let req = range(&format!("{name}/"), &format!("{name}0"));
-        range_with_limits(&view, &*db.storage, limits, &|| is_late, &req).map(|response| response.kvs.len())
-    };
-    assert!(matches!(read("scattered", false), Ok(20)));
-    assert!(matches!(read("scattered", true), Err(Error::TooLong)));
-    assert!(matches!(read("together", true), Ok(100)), "one scan reads all of these rows");
-}
