@@ -21,7 +21,7 @@ use roaring::{RoaringBitmap, RoaringTreemap};
 pub(super) const LIST_PREFIX: u8 = 0xf0;
 /// The set consists of parts. Rows whose numbers differ only in the lowest `PART_BITS` bits are in the same part.
 const PART_BITS: u32 = 20;
-/// The number of a row has its main revision in these lowest bits, and its sub revision above them.
+/// The number of a row is `sub revision << MAIN_BITS | main revision`.
 const MAIN_BITS: u32 = 48;
 
 /// The set of deleted rows. A clone shares its content with the original, so cloning is cheap.

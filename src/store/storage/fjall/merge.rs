@@ -27,8 +27,8 @@ use super::{deleted_rows::DeletedRows, levels, new_tables::NewTables};
 /// While other threads commit, a merge pauses for this time after each millisecond of work. So it uses a tenth of a
 /// core.
 const PAUSE: Duration = Duration::from_millis(9);
-/// A merge pauses only while it has read this many times as much as was committed since its start. So the store grows
-/// by at most a quarter during a merge, if the machine is fast enough.
+/// A merge must read this many bytes for each byte that is committed meanwhile. When it falls behind, it stops pausing.
+/// So the store grows by at most a quarter during a merge, if the machine is fast enough.
 const LEAD_OVER_COMMITS: u64 = 4;
 
 thread_local! {

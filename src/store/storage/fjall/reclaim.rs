@@ -29,7 +29,7 @@ use super::{
 
 /// The top level is full when it is as large as this many memtables.
 const LEVEL_MEMTABLES: u64 = 8;
-/// A level is rewritten if at least one of this many rows is deleted.
+/// A level is rewritten when at least 1/`DELETED_PART` of its rows are deleted.
 const DELETED_PART: u64 = 8;
 /// Time limit for the flush that starts a new level. Other flushes wait meanwhile.
 const NEW_LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -149,7 +149,7 @@ impl FjallStorage {
         }
         let tables = tree.table_count();
         {
-            // The order of these steps matters, see `begin_flush`.
+            // The lock makes the worker wait for the sync, as in `begin_flush`.
             let _flush_lock = tree.get_flush_lock();
             for keyspace in [&self.key, &self.rest] {
                 keyspace.rotate_memtable().map_err(|e| Error::Fatal(format!("flush: {e}")))?;
