@@ -7,7 +7,7 @@ use actd_kit::actor::{
     self, Actor, Environment, Inbox, Sender, Turn, Worker, placement::ActorThreads, shell::Flow, turn::NO_TIMEOUT,
 };
 
-use super::CurrentStore;
+use super::{CurrentStore, Error};
 
 /// Interval at which the actor checks whether many rows were deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -98,11 +98,15 @@ impl Environment<Core> for (Arc<CurrentStore>, LiveBytes, Worker) {
     async fn run(&self, effect: Effect) -> Message {
         let (store, live_bytes, worker) = (self.0.load(), self.1(), &self.2);
         let job = move || match effect {
-            Effect::Defragment => store.defragment(live_bytes).map(drop).unwrap_or_else(|e| {
+            Effect::Defragment => store.defragment(live_bytes).unwrap_or_else(|e| {
                 tracing::warn!("defragmentation failed: {e}; no disk space was freed, start it again later");
             }),
-            Effect::ReclaimSpace => store.reclaim_space(live_bytes).map(drop).unwrap_or_else(|e| {
-                tracing::debug!("cannot free the disk space of deleted rows: {e}");
+            Effect::ReclaimSpace => store.reclaim_space(live_bytes).unwrap_or_else(|e| match e {
+                Error::Refused(_) => tracing::debug!("cannot free the disk space of deleted rows: {e}"),
+                _ => tracing::warn!(
+                    "cannot free the disk space of deleted rows: {e}; check the disk. \
+                     The files of a failed merge stay until the member restarts"
+                ),
             }),
         };
         worker.run(job).await;

@@ -252,7 +252,7 @@ impl FjallStorage {
     }
 
     /// Fails if the disk has no room for the result of merging tables of this size. They stay until it is complete.
-    fn check_free_space(&self, table_bytes: u64, live_bytes: u64) -> Result<(), Error> {
+    pub(super) fn check_free_space(&self, table_bytes: u64, live_bytes: u64) -> Result<(), Error> {
         let free_bytes = rustix::fs::statvfs(self.key.path()).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
         let needed_bytes = table_bytes.min(live_bytes.saturating_add(live_bytes / 8)) + DISK_RESERVE_BYTES;
         if free_bytes < needed_bytes {

@@ -83,6 +83,16 @@ fn space_of_deleted_rows_is_freed() {
     }
 }
 
+#[test]
+fn a_merge_needs_space_only_for_the_rows_that_stay() {
+    const MORE_THAN_ANY_DISK: u64 = 1 << 60;
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
+    assert!(store.check_free_space(MORE_THAN_ANY_DISK, 1000).is_ok(), "almost all rows are deleted");
+    assert!(store.check_free_space(1000, MORE_THAN_ANY_DISK).is_ok(), "most rows are in other tables");
+    assert!(store.check_free_space(MORE_THAN_ANY_DISK, MORE_THAN_ANY_DISK).is_err());
+}
+
 /// When a store is opened, the engine restores a row from the journals if it is newer than all rows in the tables.
 /// It must not restore deleted rows.
 #[test]
