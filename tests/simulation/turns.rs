@@ -183,6 +183,7 @@ impl World {
         while let Some(control) = process.wal_inbox.try_recv_control() {
             match control {
                 wal::Control::RecordSnapshot(record) => process.current_jobs.push(Job::Snapshot(record)),
+                wal::Control::Idle => {}
                 wal::Control::Stop(_) => {}
             }
         }

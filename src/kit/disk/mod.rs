@@ -4,16 +4,18 @@
 //! [`RealDisk`] uses the real file system. [`sim::SimDisk`] keeps its files in memory and can
 //! simulate the loss of unsynced data. Writes and syncs return their duration, so that the log itself needs no clock.
 
+mod deleted;
 mod replace;
 pub mod sim;
 
 use std::{
     fs, io,
-    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::Path,
     time::Duration,
 };
 
+pub use deleted::{DeletedFiles, OldFiles, shrink_if_deleted};
 pub use replace::{Replacement, replace_file, sync_parent};
 
 /// Mode of [`Disk::open`]. The file is always readable and writable.
@@ -50,6 +52,9 @@ pub trait Disk: Send + Sync {
 /// An open file. Dropping it releases its lock.
 pub trait File: Send {
     fn size(&self) -> io::Result<u64>;
+
+    /// Whether no directory contains the file anymore.
+    fn is_deleted(&self) -> bool;
 
     /// Reads bytes until the buffer is full or the file ends. Returns the number of bytes read.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize>;
@@ -142,6 +147,10 @@ impl Drop for RealFile {
 impl File for RealFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.0.metadata().is_ok_and(|file| file.nlink() == 0)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {

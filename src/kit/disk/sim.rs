@@ -440,6 +440,11 @@ impl File for SimFile {
         self.with_content(|content, _| content.bytes.len() as u64)
     }
 
+    fn is_deleted(&self) -> bool {
+        let has_file = |dir: &Inode| matches!(dir, Inode::Dir { names, .. } if names.values().any(|n| *n == self.node));
+        !self.disk.state().nodes.iter().any(has_file)
+    }
+
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         self.with_content(|content, _| {
             let start = (offset as usize).min(content.bytes.len());
@@ -620,6 +625,10 @@ struct SyncTrackingFile {
 impl File for SyncTrackingFile {
     fn size(&self) -> io::Result<u64> {
         self.file.size()
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.file.is_deleted()
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {

@@ -238,8 +238,12 @@ impl Actor for RaftActor {
             Control::Unreachable(id) => self.core.on_unreachable(id),
             Control::SnapshotSent { to, delivered } => self.core.on_snapshot_sent(to, delivered),
             Control::StoreSynced(synced) => self.truncate_log(synced),
-            Control::StoreIdle(synced) if self.core.should_truncate_log_while_idle() => self.truncate_log(synced),
-            Control::StoreIdle(_) => {}
+            Control::StoreIdle(synced) => {
+                if self.core.should_truncate_log_while_idle() {
+                    self.truncate_log(synced);
+                }
+                self.wiring.wal.control(wal::Control::Idle);
+            }
             Control::CompactLog(index) => self.core.compact_log(index),
             Control::TransferLeadership { to, cause } => {
                 self.leader_changes.on_transfer_requested(cause);

@@ -33,7 +33,7 @@ use std::{
 
 use actd_client::pb::{etcdserverpb::Metadata, raftpb, walpb};
 use actd_kit::{
-    disk::{Disk, File, OpenMode, RealDisk},
+    disk::{Disk, File, OpenMode, RealDisk, shrink_if_deleted},
     sim::{self, Bug},
 };
 use bytes::Bytes;
@@ -205,6 +205,8 @@ pub struct Wal {
     /// if the process restarted now.
     snapshot_indexes: VecDeque<u64>,
     written_bytes: u64,
+    /// The segment that was deleted last, and the value of `written_bytes` at which its next part is freed.
+    deleted_segment: Option<(Box<dyn File>, u64)>,
     poison_reason: Option<String>,
 }
 
@@ -255,6 +257,7 @@ impl Wal {
             highest_index: 0,
             snapshot_indexes: VecDeque::from([0]),
             written_bytes: 0,
+            deleted_segment: None,
             poison_reason: None,
             options: Options { dir: tmp_dir.clone(), ..options },
         };
@@ -331,6 +334,7 @@ impl Wal {
             highest_index: last_index.max(segments.back().map_or(0, |last| last.name.index.saturating_sub(1))),
             snapshot_indexes: VecDeque::from([recovered.snapshot.index()]),
             written_bytes: 0,
+            deleted_segment: None,
             poison_reason: None,
             segments,
             options,
@@ -398,17 +402,38 @@ impl Wal {
     pub fn purge(&mut self, below_index: u64, keep_files: usize) -> Result<usize> {
         self.check_not_poisoned()?;
         let bound = below_index.min(self.restart_snapshot_index());
-        let mut deleted = 0;
+        let (mut deleted, mut last_deleted) = (0, None);
         // If the second segment starts at index `bound` or below, the oldest segment contains only entries below
         // `bound` and can be deleted.
         while keep_files > 0 && self.segments.len() > keep_files.max(1) && self.segments[1].name.index <= bound {
             let path = self.path_of(&self.segments[0].name);
             // Deletes the oldest segment first, so that a crash leaves no gap.
             self.options.disk.remove_file(&path).map_err(Error::io("remove", &path))?;
-            self.segments.pop_front();
+            last_deleted = self.segments.pop_front();
             deleted += 1;
         }
+        if let Some(segment) = last_deleted.filter(|_| !self.options.unsafe_no_fsync) {
+            let synced = self.options.disk.sync_dir(&self.options.dir).map_err(Error::io("sync", &self.options.dir));
+            self.poison_on_error(synced)?;
+            self.deleted_segment = Some((segment.file, self.written_bytes));
+        }
         Ok(deleted)
+    }
+
+    fn free_deleted_segment(&mut self) {
+        self.deleted_segment = None;
+    }
+
+    /// Frees the space of the last deleted segment in small steps, twice as fast as the log grows. To free it at once can
+    /// block the disk for 70 ms.
+    fn shrink_deleted_segment(&mut self) {
+        let step_bytes = self.options.segment_bytes.div_ceil(64);
+        while let Some((file, due)) = self.deleted_segment.as_mut().filter(|(_, due)| *due <= self.written_bytes) {
+            *due += step_bytes.div_ceil(2);
+            if !shrink_if_deleted(&mut **file, step_bytes) {
+                self.free_deleted_segment();
+            }
+        }
     }
 
     /// Syncs all records and deletes the preallocated next segment. If a log is dropped without this call, it leaves
@@ -490,6 +515,7 @@ impl Wal {
         if sync {
             self.sync(&mut stats)?;
         }
+        self.shrink_deleted_segment();
         if is_full {
             self.start_segment(&mut stats)?;
         } else if !self.has_tried_preallocation && self.offset >= self.options.segment_bytes / 2 {

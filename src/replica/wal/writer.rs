@@ -59,6 +59,8 @@ pub enum WalNotice {
 pub enum Control {
     /// Writes a snapshot record and deletes the segments that are no longer needed.
     RecordSnapshot(walpb::Snapshot),
+    /// Writes have paused, so the space of deleted segments can be freed at once.
+    Idle,
     /// Syncs buffered records and stops the actor. Appends that are still queued are lost. This is safe, because raft
     /// has stopped, and it never acknowledges an append before the append is durable. The actor drops the channel when
     /// it has stopped.
@@ -145,7 +147,7 @@ impl Writer {
         if let Err(e) = self.wal.purge(record.index(), self.keep_files) {
             tracing::warn!("cannot delete old segments of the write-ahead log: {e}");
         }
-        Ok(())
+        self.wal.check_not_poisoned()
     }
 
     /// Writes and syncs the batch and all buffered records.
@@ -222,6 +224,10 @@ impl Actor for WalActor {
                     self.exit_on_error(e);
                 }
                 (self.notify_raft)(WalNotice::SnapshotRecorded(record.index()));
+                Flow::Continue
+            }
+            Control::Idle => {
+                self.writer.wal.free_deleted_segment();
                 Flow::Continue
             }
             Control::Stop(stopped_tx) => {

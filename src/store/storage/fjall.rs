@@ -34,7 +34,7 @@ use ::fjall::{
     UserKey, UserValue,
     config::{BlockSizePolicy, CompressionPolicy, FilterPolicy},
 };
-use actd_kit::disk::{RealDisk, Replacement};
+use actd_kit::disk::{OldFiles, RealDisk, Replacement};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use paced_writer::PacedWriter;
@@ -105,6 +105,13 @@ pub struct Options {
     /// If the completed journals reach this size, fjall writes memtables to disk so that it can delete them. So this
     /// setting limits the disk usage and the startup time. fjall accepts no less than 64 MiB.
     pub journal_bytes: u64,
+}
+
+impl Options {
+    /// The part of `open_tables` for the tables that a merge has replaced.
+    fn open_replaced_tables(&self) -> usize {
+        self.open_tables / 8
+    }
 }
 
 impl Default for Options {
@@ -215,7 +222,7 @@ impl FjallStorage {
             committed_batches: AtomicU64::new(0),
             memtable_bytes: options.memtable_bytes,
             merge_control,
-            reclaim_state: Mutex::default(),
+            reclaim_state: Mutex::new(ReclaimState::new(options.open_replaced_tables())),
             deleted_rows: ArcSwap::from_pointee(deleted_rows),
             memtables: Mutex::default(),
             has_flushed_while_idle: AtomicBool::default(),
@@ -464,6 +471,9 @@ impl Storage for FjallStorage {
 
     fn free_memory(&self, is_idle: bool) -> Result<(), Error> {
         self.free_memtables();
+        // Commits can wait for this lock, so it is released first.
+        let journals = self.syncer.lock().unwrap_or_else(PoisonError::into_inner).old_journals.take_deleted();
+        journals.free();
         if !is_idle {
             return Ok(());
         }
@@ -495,7 +505,9 @@ impl Storage for FjallStorage {
         let new = index_file.with_extension("new");
         let mut replacement = Replacement::begin(&RealDisk, &index_file, &new)?;
         write(&mut PacedWriter::new(&mut replacement, &self.merge_control.commits))?;
-        replacement.finish_without_sync()
+        let mut old_index = OldFiles::new(1);
+        old_index.open(&index_file);
+        replacement.finish_without_sync().map(|()| old_index.take_deleted().free())
     }
 
     fn take_saved_index(&self) -> Option<Box<dyn Read>> {
@@ -626,7 +638,7 @@ fn open_engine(
     let open = || {
         let db = Database::builder(rows_dir)
             .cache_size(options.block_cache_bytes)
-            .max_cached_files(Some(options.open_tables))
+            .max_cached_files(Some(options.open_tables - options.open_replaced_tables()))
             .max_journaling_size(options.journal_bytes)
             // `journal.rs` can read only uncompressed records. Compression would save little space, because values are
             // small.

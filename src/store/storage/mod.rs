@@ -161,8 +161,8 @@ pub trait Storage: Send + Sync + 'static {
     /// Makes all batches durable that were committed before this call.
     fn sync(&self) -> Result<(), Error>;
 
-    /// Frees memory that the storage engine does not need anymore. Must be called regularly. If `is_idle` is true, this
-    /// function may also write buffered rows to tables to free their memory.
+    /// Frees memory and deleted files that the storage engine does not need anymore. Must be called regularly. If `is_idle`
+    /// is true, this function may also write buffered rows to tables to free their memory.
     fn free_memory(&self, _is_idle: bool) -> Result<(), Error> {
         Ok(())
     }

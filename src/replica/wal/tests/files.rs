@@ -366,3 +366,35 @@ fn sync_tracking_disk_truncates_to_synced_data() {
     let (_, recovered) = Wal::open(options).unwrap();
     assert_eq!(recovered.entries.len(), 8);
 }
+
+#[test]
+fn a_deleted_segment_is_freed_while_the_log_grows() {
+    for has_hard_link in [false, true] {
+        let test_dir = TestDir::new();
+        let mut wal = test_dir.create(test_dir.options());
+        let append = |wal: &mut Wal| {
+            let index = wal.last_index() + 1;
+            wal.append(&[entry(1, index, &[1; 100])], Some(&state(1, 7, index)), true).unwrap();
+        };
+        while wal.segment_count() < 2 {
+            append(&mut wal);
+        }
+        let path = test_dir.wal_dir.join(&test_dir.file_names()[0]);
+        if has_hard_link {
+            fs::hard_link(&path, test_dir.wal_dir.with_file_name("copy")).unwrap();
+        }
+        let oldest = fs::File::open(path).unwrap();
+        let size = || oldest.metadata().unwrap().len();
+        let full_size = size();
+        append(&mut wal);
+        wal.append_snapshot(&snapshot(wal.last_index(), 1)).unwrap();
+        assert_eq!(wal.purge(u64::MAX, 1).unwrap(), 1);
+        append(&mut wal);
+        assert!(size() > full_size / 2 && (size() == full_size) == has_hard_link, "{} of {full_size}", size());
+        while wal.segment_count() < 2 {
+            append(&mut wal);
+        }
+        assert_eq!(size(), if has_hard_link { full_size } else { 0 });
+        assert!(wal.deleted_segment.is_none());
+    }
+}

@@ -8,12 +8,14 @@
 //!   rows from the journals that are newer than those in the tables, so removed rows would return.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, MutexGuard, atomic::Ordering},
     thread,
     time::{Duration, Instant},
 };
 
 use ::fjall::{AbstractTree, OwnedWriteBatch, PersistMode};
+use actd_kit::disk::OldFiles;
 use lsm_tree::{
     Guard, SeqNo,
     compaction::{MoveDown, PullDown},
@@ -44,7 +46,6 @@ fn merge_delay_after_deletion() -> Duration {
 const DISK_RESERVE_BYTES: u64 = 256 << 20;
 
 /// The state of [`FjallStorage::reclaim_space`] between two calls. Deletions are counted since the store was opened.
-#[derive(Default)]
 pub(super) struct ReclaimState {
     /// Number of deletions at the last call.
     deletions_at_check: u64,
@@ -58,6 +59,22 @@ pub(super) struct ReclaimState {
     deletions_at_full_merge: Option<u64>,
     /// The result of the last merge, until the files of the replaced tables are deleted.
     merged: Option<Merged>,
+    /// The files of replaced tables. The engine deletes them when their last reader has ended.
+    replaced_tables: OldFiles,
+}
+
+impl ReclaimState {
+    pub(super) fn new(open_files_max: usize) -> Self {
+        Self {
+            deletions_at_check: 0,
+            last_deletion: None,
+            compacted_revision: 0,
+            deletions_at_merge: None,
+            deletions_at_full_merge: None,
+            merged: None,
+            replaced_tables: OldFiles::new(open_files_max),
+        }
+    }
 }
 
 struct Merged {
@@ -76,7 +93,11 @@ impl FjallStorage {
     /// block reads and commits. `live_bytes` is at least the size of all rows that are not deleted.
     pub fn defragment(&self, live_bytes: u64) -> Result<(), Error> {
         self.rest.major_compact().map_err(merge_error)?;
-        self.merge_levels(&mut *self.lock_reclaim_state()?, live_bytes, |_, _| true)
+        let mut state = self.lock_reclaim_state()?;
+        state.replaced_tables.take_deleted().free();
+        let merged = self.merge_levels(&mut state, live_bytes, |_, _| true);
+        state.replaced_tables.take_deleted().free();
+        merged
     }
 
     /// Keeps the tables of `Bucket::Key` in order, and rewrites some of them if this frees much disk space. Call this
@@ -84,6 +105,7 @@ impl FjallStorage {
     pub(crate) fn reclaim_space(&self, live_bytes: u64) -> Result<(), Error> {
         self.check_not_failed()?;
         let mut state = self.lock_reclaim_state()?;
+        state.replaced_tables.take_deleted().free();
         merge::merge_new_tables(&self.key, self.oldest_snapshot_seqno()).map_err(merge_error)?;
         self.start_level_if_due(state.compacted_revision)?;
         let deletions = self.merge_control.deletions.load(Ordering::Relaxed);
@@ -236,6 +258,10 @@ impl FjallStorage {
             }
             merge::merge(&self.key, PullDown(step.from, step.to), self.oldest_snapshot_seqno()).map_err(merge_error)?;
             merged_bytes += step.bytes(&levels);
+        }
+        let kept_tables: BTreeSet<_> = tree.current_version().iter_tables().map(|table| table.id()).collect();
+        for table in old_tables.iter_tables().filter(|table| !kept_tables.contains(&table.id())) {
+            state.replaced_tables.open(&table.path);
         }
         let old_levels: Vec<_> = levels::read(&self.key).into_iter().filter(is_old).collect();
         if !old_levels.iter().any(is_left) {

@@ -84,6 +84,29 @@ fn space_of_deleted_rows_is_freed() {
 }
 
 #[test]
+fn a_replaced_table_is_truncated_only_after_its_last_reader() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
+    let mut batch = WriteBatch::default();
+    (1..=1000).for_each(|n| batch.put(Bucket::Key, row_key(n), vec![1; 100]));
+    store.commit(batch).unwrap();
+    store.flush(&store.key, FLUSH_TIMEOUT).unwrap();
+    let table = std::fs::File::open(&*store.key.tree.current_version().iter_tables().next().unwrap().path).unwrap();
+    let scan = store.slow_key_scan();
+    store.defragment(u64::MAX).unwrap();
+    store.reclaim_space(0).unwrap();
+    let mut rows = 0;
+    scan(&mut |_, _| {
+        rows += 1;
+        true
+    })
+    .unwrap();
+    assert_eq!(rows, 1000);
+    let is_truncated = || store.reclaim_space(0).is_ok() && table.metadata().unwrap().len() == 0;
+    assert!(super::reclaim::wait_until(FLUSH_TIMEOUT, is_truncated));
+}
+
+#[test]
 fn a_merge_needs_space_only_for_the_rows_that_stay() {
     const MORE_THAN_ANY_DISK: u64 = 1 << 60;
     let dir = tempfile::tempdir().unwrap();

@@ -36,6 +36,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use actd_kit::disk::OldFiles;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::storage::{Error, REMEDY, fjall::files};
@@ -496,6 +497,13 @@ pub(in crate::storage) struct JournalSyncer {
     completed: VecDeque<NeededJournal>,
     /// False if fjall has created and deleted a journal between two syncs. Its batches are then missing in `scanned`.
     has_scanned_all_journals: bool,
+    /// Completed journals that were scanned to their end.
+    pub(in crate::storage) old_journals: OldFiles,
+}
+
+/// Nothing is written to the file, but [`OldFiles`] truncates it after fjall has deleted it.
+fn open_for_syncs(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).open(path)
 }
 
 impl JournalSyncer {
@@ -505,11 +513,12 @@ impl JournalSyncer {
         sync_point_file: SyncPointFile,
         recorded: SyncRecord,
     ) -> Result<Self, Error> {
+        const OLD_JOURNALS_MAX: usize = 2;
         let path = path(rows_dir, checked.newest);
         Ok(Self {
             rows_dir: rows_dir.to_owned(),
             journal: checked.newest,
-            file: File::open(&path).map_err(|e| access_error(&path, e))?,
+            file: open_for_syncs(&path).map_err(|e| access_error(&path, e))?,
             scanned: ScannedBatches {
                 end: checked.newest_end,
                 batches: 0,
@@ -520,6 +529,7 @@ impl JournalSyncer {
             recorded,
             completed: checked.completed.clone(),
             has_scanned_all_journals: true,
+            old_journals: OldFiles::new(OLD_JOURNALS_MAX),
         })
     }
 
@@ -575,15 +585,16 @@ impl JournalSyncer {
         self.scan_new_batches()?;
         self.completed.push_back(NeededJournal { id: self.journal, newest_rows: self.scanned.newest_rows });
         let mut next = self.journal + 1;
-        let mut opened = File::open(path(&self.rows_dir, next));
+        let mut opened = open_for_syncs(&path(&self.rows_dir, next));
         if opened.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             self.has_scanned_all_journals = false;
             next = *journal_ids(&self.rows_dir)?
                 .last()
                 .ok_or_else(|| damaged_error(&self.rows_dir, "there is no journal"))?;
-            opened = File::open(path(&self.rows_dir, next));
+            opened = open_for_syncs(&path(&self.rows_dir, next));
         }
-        self.file = opened.map_err(|e| access_error(&path(&self.rows_dir, next), e))?;
+        let file = opened.map_err(|e| access_error(&path(&self.rows_dir, next), e))?;
+        self.old_journals.add(&path(&self.rows_dir, self.journal), std::mem::replace(&mut self.file, file));
         self.journal = next;
         self.scanned.end = 0;
         Ok(())
