@@ -51,7 +51,7 @@ impl Schedule {
         // A compaction of newer revisions makes the saved index useless.
         let is_usable = self.saved_revision.is_some_and(|saved| saved >= compact_revision);
         let missing_bytes = if is_usable { self.written_bytes.min(bytes) } else { bytes };
-        let busy_bytes = (bytes / BUSY_WRITTEN_PART).min(BUSY_WRITTEN_BYTES.max(bytes / MISSING_PART));
+        let busy_bytes = (bytes / BUSY_WRITTEN_PART).min(BUSY_WRITTEN_BYTES);
         let is_due = missing_bytes >= MISSING_BYTES_MIN.max(bytes / MISSING_PART)
             && (is_quiet || self.written_bytes >= busy_bytes);
         if is_due {
@@ -80,5 +80,14 @@ mod tests {
         assert_eq!(three_checks(60, 51, 500), [false, true, false]);
         assert_eq!(three_checks(70, 51, 3700), [true, false, false]);
         assert_eq!(three_checks(80, 51, 4000), [true, false, false], "a sixteenth is enough with much data");
+    }
+
+    #[test]
+    fn a_large_busy_store_saves_the_index_again_after_a_compaction() {
+        let mut schedule = Schedule::default();
+        assert!(schedule.is_due(10, -1, 32_000 << 20));
+        assert!(!schedule.is_due(20, 10, 32_500 << 20), "the saved index is still usable");
+        assert!(schedule.is_due(30, 20, 32_510 << 20));
+        assert!(!schedule.is_due(40, 35, 32_520 << 20), "frequent compactions must not cause a save each");
     }
 }
