@@ -85,7 +85,7 @@ fn measure_commits(store: &FjallStorage, rows: u64, batch_rows: u64) {
         slowest = slowest.max(took);
         commit_time += took;
         if last_sync.elapsed() > Duration::from_millis(500) {
-            store.free_memory(false).expect("memory is freed");
+            store.free_unused(false).expect("memory is freed");
             store.sync().expect("sync");
             last_sync = Instant::now();
         }

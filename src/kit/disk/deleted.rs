@@ -22,7 +22,9 @@ use super::{File, RealDisk, RealFile, sync_parent};
 
 const STEP_BYTES: u64 = 1 << 20;
 
-/// Frees `bytes` of a file whose deletion is durable. Returns false if there is nothing more to do.
+/// Makes a deleted file `bytes` shorter. The caller must have synced the directory after the deletion.
+///
+/// Returns whether to call again: false if the file is empty now, still has a name, or cannot be truncated.
 pub fn shrink_if_deleted(file: &mut dyn File, bytes: u64) -> bool {
     let size = file.size().map_or(0, |size| size.saturating_sub(bytes));
     file.is_deleted() && file.set_size(size).is_ok() && size > 0
@@ -63,7 +65,8 @@ impl OldFiles {
 pub struct DeletedFiles(Vec<(PathBuf, RealFile)>);
 
 impl DeletedFiles {
-    /// Frees their space. This blocks, but others can use the disk between the steps.
+    /// Truncates each file to nothing, 1 MiB at a time, and blocks until that is done. Syncs of the log can run between
+    /// two truncations.
     pub fn free(self) {
         for (path, mut file) in self.0 {
             if sync_parent(&RealDisk, &path).is_ok() {

@@ -124,15 +124,15 @@ impl Checkpoints {
         self.wiring.metrics.store_disk_bytes.set(self.wiring.storage.disk_bytes() as f64);
     }
 
-    /// Updates the metric of the disk usage, frees memory of the store, and syncs the store if entries were applied.
-    /// Called regularly.
+    /// Updates the metric of the disk usage, frees the store's unused memory and files, and syncs the store if entries
+    /// were applied. Called regularly.
     pub fn update(&mut self) {
         self.publish_disk_usage();
         // IMPORTANT: read the index before the sync, so that the sync covers all batches up to this index.
         let progress = (self.wiring.progress)();
         let applied = progress.applied_index;
         let is_idle = applied == self.synced_index;
-        if let Err(e) = self.wiring.storage.free_memory(is_idle) {
+        if let Err(e) = self.wiring.storage.free_unused(is_idle) {
             panic!("cannot write a table: {e}");
         }
         if is_idle {

@@ -205,7 +205,8 @@ pub struct Wal {
     /// if the process restarted now.
     snapshot_indexes: VecDeque<u64>,
     written_bytes: u64,
-    /// The segment that was deleted last, and the value of `written_bytes` at which its next part is freed.
+    /// The last deleted segment, kept open until it is truncated to nothing. The next truncation is due when
+    /// `written_bytes` reaches the number.
     deleted_segment: Option<(Box<dyn File>, u64)>,
     poison_reason: Option<String>,
 }
@@ -424,7 +425,7 @@ impl Wal {
         self.deleted_segment = None;
     }
 
-    /// Frees the space of the last deleted segment in small steps, twice as fast as the log grows. To free it at once can
+    /// Frees the space of the last deleted segment in small steps, twice as fast as the log grows. Freeing it at once can
     /// block the disk for 70 ms.
     fn shrink_deleted_segment(&mut self) {
         let step_bytes = self.options.segment_bytes.div_ceil(64);

@@ -296,6 +296,22 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_segment_is_closed_when_writes_pause() {
+        let options = log_tests::small_segments(&SimDisk::default());
+        let mut wal = Wal::create(options, &log_tests::metadata(), &[], None).unwrap();
+        for index in 1..=3 {
+            wal.append(&[log_tests::entry(1, index, &[1; 600])], Some(&log_tests::state(1, 7, index)), true).unwrap();
+        }
+        let mut actor = WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), Box::new(|_| ()));
+        let mut is_open_after = |message| {
+            let _ = actor.on_control(message, &mut Turn::new(std::time::Instant::now()));
+            actor.writer.wal.deleted_segment.is_some()
+        };
+        assert!(is_open_after(Control::RecordSnapshot(log_tests::snapshot(3, 1))));
+        assert!(!is_open_after(Control::Idle));
+    }
+
+    #[test]
     fn acknowledged_appends_survive_a_stop() {
         const TIMEOUT: Duration = Duration::from_secs(10);
         for written in [0, 1, 3] {

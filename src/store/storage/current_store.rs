@@ -100,8 +100,8 @@ impl<S: Storage> Storage for CurrentStore<S> {
         self.load().take_saved_index()
     }
 
-    fn free_memory(&self, is_idle: bool) -> Result<(), Error> {
-        self.load().free_memory(is_idle)
+    fn free_unused(&self, is_idle: bool) -> Result<(), Error> {
+        self.load().free_unused(is_idle)
     }
 
     fn disk_bytes(&self) -> u64 {

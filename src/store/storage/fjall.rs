@@ -151,7 +151,7 @@ pub struct FjallStorage {
     deleted_rows: ArcSwap<DeletedRows>,
     /// Memtables of `Bucket::Key` that the engine still uses. See [`Self::free_memtables`].
     memtables: Mutex<Vec<Memtable>>,
-    /// Set by [`Storage::free_memory`] when it has begun a flush whose memtable the engine still keeps.
+    /// Set by [`Storage::free_unused`] when it has begun a flush whose memtable the engine still keeps.
     has_flushed_while_idle: AtomicBool,
     blocked_micros: AtomicU64,
     /// The error of the first commit or sync that failed. All later commits and syncs return the same error.
@@ -469,7 +469,7 @@ impl Storage for FjallStorage {
         syncer.sync(committed).map_err(|e| self.record_failure(e))
     }
 
-    fn free_memory(&self, is_idle: bool) -> Result<(), Error> {
+    fn free_unused(&self, is_idle: bool) -> Result<(), Error> {
         self.free_memtables();
         // Commits can wait for this lock, so it is released first.
         let journals = self.syncer.lock().unwrap_or_else(PoisonError::into_inner).old_journals.take_deleted();

@@ -163,7 +163,7 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Frees memory and deleted files that the storage engine does not need anymore. Must be called regularly. If `is_idle`
     /// is true, this function may also write buffered rows to tables to free their memory.
-    fn free_memory(&self, _is_idle: bool) -> Result<(), Error> {
+    fn free_unused(&self, _is_idle: bool) -> Result<(), Error> {
         Ok(())
     }
 

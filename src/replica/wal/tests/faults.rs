@@ -59,6 +59,31 @@ fn error_while_starting_a_segment_loses_no_synced_entry() {
 }
 
 #[test]
+fn a_power_loss_does_not_bring_back_a_purged_segment() {
+    // It would lack its end, because it is truncated after its deletion.
+    for seed in 0..20 {
+        let disk = SimDisk::default();
+        let mut wal = new_log(&disk);
+        let append = |wal: &mut Wal| {
+            let index = wal.last_index() + 1;
+            wal.append(&[entry(1, index, &[b'x'; 100])], Some(&state(1, 7, index)), true).unwrap();
+        };
+        while wal.segment_count() < 2 {
+            append(&mut wal);
+        }
+        append(&mut wal);
+        wal.append_snapshot(&snapshot(wal.last_index(), 1)).unwrap();
+        assert_eq!(wal.purge(u64::MAX, 1).unwrap(), 1);
+        append(&mut wal);
+        let kept = segment_names(&disk);
+        assert_eq!(kept.len(), 1, "starting a segment would sync the directory, too");
+        disk.crash(seed);
+        assert_eq!(segment_names(&disk), kept, "seed {seed}");
+        assert_eq!(Wal::open(small_segments(&disk)).unwrap().0.last_index(), wal.last_index());
+    }
+}
+
+#[test]
 fn full_disk_loses_no_acknowledged_entry() {
     for free_bytes in (0..3000).step_by(7) {
         let disk = SimDisk::default();

@@ -55,15 +55,44 @@ fn large_memtable_is_freed_while_the_store_is_idle() {
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, &b"k"[..], vec![1; IDLE_FLUSH_BYTES as usize]);
     store.commit(batch).unwrap();
-    store.free_memory(false).unwrap();
+    store.free_unused(false).unwrap();
     assert!(store.key.tree.active_memtable().size() >= IDLE_FLUSH_BYTES, "the store is not idle");
     let memtable = Arc::downgrade(&store.key.tree.active_memtable());
     let deadline = Instant::now() + Duration::from_secs(10);
     while memtable.strong_count() > 0 {
         assert!(Instant::now() < deadline, "the flushed memtable stays in memory");
-        store.free_memory(true).unwrap();
+        store.free_unused(true).unwrap();
         std::thread::yield_now();
     }
+}
+
+#[test]
+fn deleted_journal_is_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("s");
+    let store = FjallStorage::create(&path, &test_options()).unwrap();
+    let first_path = path.join("rows/0.jnl");
+    let first = File::open(&first_path).unwrap();
+    let size = || first.metadata().unwrap().len();
+    // fjall starts a new journal at the first flush after 64 MB.
+    for n in 1..=70 {
+        let mut batch = WriteBatch::default();
+        (0..=u8::MAX).for_each(|row| batch.put(Bucket::Key, vec![n, row], vec![n; 4000]));
+        store.commit(batch).unwrap();
+    }
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while first_path.exists() {
+        assert!(Instant::now() < deadline, "the first journal is not deleted");
+        store.commit_dummy_row().unwrap();
+        [&store.key, &store.rest].iter().for_each(|keyspace| store.flush(keyspace, FLUSH_TIMEOUT).unwrap());
+    }
+    store.sync().unwrap();
+    assert!(size() > 0);
+    store.free_unused(false).unwrap();
+    assert_eq!(size(), 0);
+    drop(store);
+    let store = FjallStorage::open(&path, &test_options()).unwrap();
+    assert!([[1, 0], [70, u8::MAX]].iter().all(|key| store.get(Bucket::Key, key).unwrap().is_some()));
 }
 
 fn journal_end(journal: &Path) -> u64 {
@@ -185,6 +214,20 @@ fn index_is_saved_and_can_be_read_once() {
     let store = FjallStorage::open(&path, &test_options()).unwrap();
     assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "index");
     assert!(store.take_saved_index().is_none());
+}
+
+#[test]
+fn replaced_index_is_truncated() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("s");
+    let store = FjallStorage::create(&path, &test_options()).unwrap();
+    store.save_index(&mut |output| output.write_all(b"old")).unwrap();
+    let old = File::open(path.join(INDEX_FILE)).unwrap();
+    store.save_index(&mut |_| Err(io::ErrorKind::StorageFull.into())).unwrap_err();
+    assert_eq!(old.metadata().unwrap().len(), 3, "it was not replaced");
+    store.save_index(&mut |output| output.write_all(b"new")).unwrap();
+    assert_eq!(old.metadata().unwrap().len(), 0);
+    assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "new");
 }
 
 #[test]
