@@ -21,7 +21,7 @@ use crate::telemetry::Span;
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The number of the runtime in which the call waits. Responses are delivered to each runtime in batches.
-    runtime_number: usize,
+    runtime_number: u32,
     /// True if a member of the cluster makes the call. Such a call needs no permission.
     pub(super) is_member: bool,
     /// The owner of the call. When calls wait at a full gate, the owners take turns, and so do the connections of an
@@ -66,6 +66,7 @@ impl Caller {
     /// beginning with 1.
     pub fn client(runtime_number: usize) -> Self {
         assert!(runtime_number > 0, "runtime 0 is the member's own");
+        let runtime_number = u32::try_from(runtime_number).expect("there are only a few runtimes");
         Self { runtime_number, is_member: false, ..Self::MEMBER }
     }
 
@@ -125,7 +126,7 @@ impl Caller {
     }
 
     pub(crate) fn runtime_number(&self) -> usize {
-        self.runtime_number
+        self.runtime_number as usize
     }
 
     /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.
@@ -158,8 +159,20 @@ impl Caller {
 
     /// Creates a channel for one response. `permit` is released when the response arrives.
     pub(super) fn reply_channel<T>(&self, permit: Permit) -> (ReplySender<T>, oneshot::Receiver<Result<T, Error>>) {
-        let (mut reply, answer) = ReplySender::new(self.runtime_number, permit);
+        let (mut reply, answer) = ReplySender::new(self.runtime_number(), permit);
         reply.owner.clone_from(&self.owner);
         (reply, answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The task of each watch stream contains a caller, and tasks grow in steps of 128 bytes. If the caller must grow,
+    /// measure the row `idle watch stream` of the benchmark `versus_etcd`.
+    #[test]
+    fn a_caller_stays_small() {
+        assert!(size_of::<Caller>() <= 128, "{} bytes", size_of::<Caller>());
     }
 }
