@@ -113,10 +113,12 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
-    Code, ConnectError, Request, Response, Status, body::Body, codegen::http, metadata::AsciiMetadataValue,
-    transport::Channel,
+    Code, ConnectError, Request, Response, Status, body::Body, client::Grpc, codegen::http,
+    metadata::AsciiMetadataValue, transport::Channel,
 };
 use tracing::Instrument;
 
@@ -139,9 +141,12 @@ use self::{
     namespace::HasKeys,
     pool::{PickedMember, Pool},
 };
-use crate::pb::etcdserverpb::{
-    AuthenticateRequest, AuthenticateResponse, MemberListRequest, StatusRequest, auth_client::AuthClient,
-    maintenance_client::MaintenanceClient,
+use crate::pb::{
+    codec::{BytesCodec, decode},
+    etcdserverpb::{
+        AuthenticateRequest, AuthenticateResponse, MemberListRequest, StatusRequest,
+        maintenance_client::MaintenanceClient,
+    },
 };
 pub use crate::pb::{
     etcdserverpb::{
@@ -304,7 +309,7 @@ impl Client {
     /// missing or has expired.
     pub async fn log_in(&self) -> Result<(), Error> {
         let Some(user) = &self.shared.user else { return Ok(()) };
-        let token = match self.authenticate(user).await.map(typed::<AuthenticateResponse>) {
+        let token = match self.authenticate(user).await.map(typed).and_then(decode::<AuthenticateResponse>) {
             Ok(response) => {
                 Some(response.token.parse().map_err(|_| Status::internal("the server sent an invalid token"))?)
             }
@@ -316,10 +321,7 @@ impl Client {
     }
 
     fn authenticate<'a>(&'a self, user: &'a AuthenticateRequest) -> UntypedCall<'a> {
-        let send = |channel, head: Request<()>| {
-            let request = head.map(|()| user.clone());
-            untyped(async move { AuthClient::new(channel).authenticate(request).await })
-        };
+        let send = self.unary_attempt("/etcdserverpb.Auth/Authenticate", user.encode_to_vec().into());
         Box::pin(async move { self.call_without_login(true, &send).await })
     }
 
@@ -337,22 +339,16 @@ impl Client {
 
     /// Like [`Self::call`], but adds the namespace to the keys in the request and removes it from the keys in the
     /// response.
-    async fn call_in_namespace<Q, A, F>(
-        &self,
-        is_retryable: bool,
-        mut request: Q,
-        send: impl Fn(Channel, Request<Q>) -> F + Sync,
-    ) -> Result<A, Status>
+    async fn call_in_namespace<Q, A>(&self, path: &'static str, is_retryable: bool, mut request: Q) -> Result<A, Status>
     where
-        Q: Clone + HasKeys + Sync,
-        A: HasKeys + Send + 'static,
-        F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
+        Q: Message + HasKeys,
+        A: Message + Default + HasKeys,
     {
         if self.prefix.is_empty() {
-            return self.call(is_retryable, request, send).await;
+            return self.call(path, is_retryable, request).await;
         }
         request.add_prefix(&self.prefix);
-        let mut response = self.call(is_retryable, request, send).await?;
+        let mut response: A = self.call(path, is_retryable, request).await?;
         response.remove_prefix(&self.prefix);
         Ok(response)
     }
@@ -373,11 +369,34 @@ impl Client {
 
     /// Sends a request, and retries until it succeeds or fails permanently. Logs in again if the token has expired. A
     /// request that may have been executed is repeated only if `is_retryable` is set.
-    async fn call<Q, A, F>(
+    async fn call<Q, A>(&self, path: &'static str, is_retryable: bool, request: Q) -> Result<A, Status>
+    where
+        Q: Message,
+        A: Message + Default,
+    {
+        let send = self.unary_attempt(path, request.encode_to_vec().into());
+        decode(typed(self.call_boxed(is_retryable, &send).await?))
+    }
+
+    /// Returns a function that sends an encoded request once. The response is encoded, too.
+    fn unary_attempt(&self, path: &'static str, request: Bytes) -> Box<SendAttempt<'static>> {
+        let Options { max_request_bytes, max_response_bytes, .. } = self.shared.options;
+        Box::new(move |channel, head| {
+            let request = head.map(|()| request.clone());
+            let grpc = Grpc::new(channel).max_encoding_message_size(max_request_bytes);
+            let mut grpc = grpc.max_decoding_message_size(max_response_bytes);
+            untyped(async move {
+                grpc.ready().await.map_err(|e| Status::unknown(format!("Service was not ready: {e}")))?;
+                grpc.unary(request, http::uri::PathAndQuery::from_static(path), BytesCodec).await
+            })
+        })
+    }
+
+    /// Like [`Self::call`], for a request that `send` answers with a stream. It may be repeated.
+    async fn open_stream<Q, A, F>(
         &self,
-        is_retryable: bool,
         request: Q,
-        send: impl Fn(Channel, Request<Q>) -> F + Sync,
+        send: impl Fn(Channel, Request<Q>) -> F + Send + Sync,
     ) -> Result<A, Status>
     where
         Q: Clone + Sync,
@@ -385,15 +404,15 @@ impl Client {
         F: Future<Output = Result<Response<A>, Status>> + Send + 'static,
     {
         let send = |channel, head: Request<()>| untyped(send(channel, head.map(|()| request.clone())));
-        self.call_boxed(is_retryable, &send).await.map(typed)
+        self.call_boxed(true, &send).await.map(typed)
     }
 
     /// The compiler copies an `async fn` into each crate that awaits it. The box lets it compile the retries only once.
-    fn call_boxed<'a>(&'a self, is_retryable: bool, send: SendAttempt<'a>) -> UntypedCall<'a> {
+    fn call_boxed<'a>(&'a self, is_retryable: bool, send: &'a SendAttempt<'a>) -> UntypedCall<'a> {
         Box::pin(self.call_with_login(is_retryable, send))
     }
 
-    async fn call_with_login(&self, is_retryable: bool, send: SendAttempt<'_>) -> Result<UntypedResponse, Status> {
+    async fn call_with_login(&self, is_retryable: bool, send: &SendAttempt<'_>) -> Result<UntypedResponse, Status> {
         let mut attempts = 0;
         loop {
             let result = self.call_without_login(is_retryable, send).await;
@@ -410,7 +429,7 @@ impl Client {
     }
 
     /// Like [`Self::call`], but does not log in: returns an error if the token is missing or has expired.
-    async fn call_without_login(&self, is_retryable: bool, send: SendAttempt<'_>) -> Result<UntypedResponse, Status> {
+    async fn call_without_login(&self, is_retryable: bool, send: &SendAttempt<'_>) -> Result<UntypedResponse, Status> {
         let began = Instant::now();
         let deadline = self.timeout.map(|timeout| began + timeout);
         let last_attempt = Lock::new(LastAttempt::default());
@@ -546,11 +565,11 @@ impl Client {
     }
 }
 
-/// A response without its type, so that the code for retries is not compiled once for each method of the API.
+/// A response without its type, so that the code for retries is compiled only once: an encoded message, or a stream.
 type UntypedResponse = Box<dyn Any + Send>;
 type UntypedCall<'a> = Pin<Box<dyn Future<Output = Result<UntypedResponse, Status>> + Send + 'a>>;
 /// Adds the message of a call to a request with the metadata, and sends it once.
-type SendAttempt<'a> = &'a (dyn Fn(Channel, Request<()>) -> UntypedCall<'static> + Sync);
+type SendAttempt<'a> = dyn Fn(Channel, Request<()>) -> UntypedCall<'static> + Send + Sync + 'a;
 
 fn untyped<A: Send + 'static>(
     call: impl Future<Output = Result<Response<A>, Status>> + Send + 'static,

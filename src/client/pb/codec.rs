@@ -1,12 +1,13 @@
-//! The codec of all gRPC messages. Unlike tonic's own codec, it begins with small buffers, because a server has many
+//! The codecs of gRPC messages. Unlike tonic's own codec, they begin with small buffers, because a server has many
 //! idle streams. Buffers grow to the size of the message.
 
 use std::marker::PhantomData;
 
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use tonic::{
     Status,
-    codec::{BufferSettings, EncodeBuf, Encoder},
+    codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 use tonic_prost::{ProstCodec, ProstDecoder};
 
@@ -62,4 +63,56 @@ impl<T: Message> Encoder for MessageEncoder<T> {
     fn buffer_settings(&self) -> BufferSettings {
         buffer_settings()
     }
+}
+
+/// The codec for messages that are encoded already. tonic's code is compiled once for each codec, so with this one, all
+/// methods share one copy.
+#[derive(Clone, Copy, Debug)]
+pub struct BytesCodec;
+
+impl tonic::codec::Codec for BytesCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buf.put_slice(&message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buf.copy_to_bytes(buf.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffer_settings()
+    }
+}
+
+/// Decodes a message from [`BytesCodec`]. Fails with the same error as [`Codec`].
+pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    M::decode(message).map_err(|e| Status::internal(e.to_string()))
 }

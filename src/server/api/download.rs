@@ -1,7 +1,7 @@
 //! Streams snapshots to clients. For each download, a job of the snapshotter reads the store and sends it in parts. A
 //! client that stops reading is disconnected if other downloads wait.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::SnapshotResponse;
 use actd_replica::snapshot::{
@@ -10,9 +10,10 @@ use actd_replica::snapshot::{
     jobs::{Job, JobKind},
 };
 use tokio::sync::mpsc;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
+use super::incoming::ResponseStream;
 use crate::node::Node;
 
 /// A download without progress for this time is canceled if other downloads wait.
@@ -22,10 +23,8 @@ const PARTS_BUFFERED: usize = 4;
 
 type Item = Result<SnapshotResponse, Status>;
 
-pub(crate) type DownloadStream = Pin<Box<dyn Stream<Item = Item> + Send>>;
-
 /// Starts a download of the current state.
-pub(crate) fn start(node: &Arc<Node>) -> Response<DownloadStream> {
+pub(crate) fn start(node: &Arc<Node>) -> Response<ResponseStream<SnapshotResponse>> {
     let snapshotter = node.snapshotter.clone();
     let others_wait = move || snapshotter.counts(JobKind::Download).1 > 0;
     let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Instant};
 
 use actd_client::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv, request_op, response_op,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, request_op,
+    response_op,
 };
 use actd_control::accounts::prefixes::Count;
 use actd_store::{
@@ -20,7 +20,6 @@ use super::{
     Handler, headers,
     long_response::{self, SHORT_READ, short_read_timer},
     prefixes::LongRead,
-    service,
     status::to_status,
 };
 use crate::node::{
@@ -32,24 +31,26 @@ use crate::node::{
 /// A range with at least this number of rows counts as a list.
 const LIST_ROWS_MIN: usize = 100;
 
-service!(Kv, keys {
-        put(PutRequest) -> PutResponse;
-        delete_range(DeleteRangeRequest) -> DeleteRangeResponse;
-        compact(CompactionRequest) -> CompactionResponse;
+impl Handler {
+    pub(super) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let caller = self.caller(&request);
+        Ok(Response::new(self.node.keys.put(&caller, request.into_inner()).await?))
     }
 
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+    pub(super) async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         range(self, &self.range_caller(&request), request.into_inner()).await
     }
 
-    type RangeStreamStream = long_response::PlaceholderStream<RangeStreamResponse>;
-
-    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let is_compressed = request.metadata().as_ref().get(headers::ENCODING).is_some_and(|encoding| encoding == "gzip");
+    pub(super) async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<long_response::PlaceholderStream<RangeStreamResponse>>, Status> {
+        let is_compressed =
+            request.metadata().as_ref().get(headers::ENCODING).is_some_and(|encoding| encoding == "gzip");
         range_stream(&self.node.replica, &self.range_caller(&request), request.into_inner(), is_compressed).await
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    pub(super) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let caller = self.caller(&request);
         let request = request.into_inner();
         self.node.keys.check_txn(&caller, &request)?;
@@ -58,9 +59,7 @@ service!(Kv, keys {
         }
         Ok(Response::new(self.node.keys.write_txn(&caller, request).await?))
     }
-);
 
-impl Handler {
     fn range_caller(&self, request: &Request<RangeRequest>) -> Caller {
         let mut caller = self.caller(request);
         caller.prefix = self.node.replica.accounts().prefixes.queue_id(&request.get_ref().key);

@@ -1,31 +1,16 @@
-//! The Lease service.
+//! The stream on which clients renew leases.
 
-use std::pin::Pin;
-
-use actd_client::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    lease_server::Lease,
-};
-use tokio_stream::Stream;
+use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Handler, service, status};
+use super::{Handler, incoming::ResponseStream, status};
 use crate::node::Caller;
 
-service!(Lease, leases {
-        lease_grant(LeaseGrantRequest) -> LeaseGrantResponse;
-        lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse;
-        lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse;
-        lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse;
-    }
-
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
-
-    async fn lease_keep_alive(
+impl Handler {
+    pub(super) async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Result<Response<ResponseStream<LeaseKeepAliveResponse>>, Status> {
         let (handler, caller) = (self.clone(), self.caller(&request));
         let keep_alive = KeepAliveStream { handler, caller, requests: request.into_inner() };
         // Handle one request at a time: the next one is read after the previous response was sent.
@@ -37,7 +22,7 @@ service!(Lease, leases {
         });
         Ok(Response::new(Box::pin(responses)))
     }
-);
+}
 
 /// A stream on which a client renews its leases.
 struct KeepAliveStream {

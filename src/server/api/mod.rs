@@ -1,22 +1,19 @@
-//! The gRPC services of etcd, one file per service. Handlers pass each request to [`Node`] and convert errors to gRPC
-//! statuses. They keep no state.
+//! The gRPC services of etcd. [`services`] lists all methods. Handlers pass each request to [`Node`] and convert errors
+//! to gRPC statuses. They keep no state.
 
-pub(crate) mod auth;
-pub(crate) mod cluster;
 pub(crate) mod download;
-pub(crate) mod election;
 pub(crate) mod headers;
 pub(crate) mod health;
+pub(crate) mod incoming;
 pub(crate) mod kv;
 pub(crate) mod lease;
-pub(crate) mod lock;
 mod long_response;
-pub(crate) mod maintenance;
 mod metered;
 mod overload;
 mod prefixes;
 mod reflection;
 mod routes;
+mod services;
 pub(crate) mod status;
 mod unary;
 pub(crate) mod watch;
@@ -94,24 +91,3 @@ impl Handler {
         caller
     }
 }
-
-/// Implements a gRPC service. Each method in the braces passes its request to the method with the same name in a part of
-/// [`Node`]. The items after the braces are copied into the `impl` block unchanged.
-macro_rules! service {
-    ($service:ident, $part:ident { $($method:ident($request:ty) -> $response:ty;)* } $($other:item)*) => {
-        #[tonic::async_trait]
-        impl $service for $crate::api::Handler {
-            $(
-                async fn $method(
-                    &self,
-                    request: tonic::Request<$request>,
-                ) -> Result<tonic::Response<$response>, tonic::Status> {
-                    let caller = self.caller(&request);
-                    Ok(tonic::Response::new(self.node.$part.$method(&caller, request.into_inner()).await?))
-                }
-            )*
-            $($other)*
-        }
-    };
-}
-use service;

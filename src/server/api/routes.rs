@@ -2,56 +2,31 @@
 //! converts errors of tonic and updates the metrics.
 
 use std::{
-    convert::Infallible,
     net::SocketAddr,
-    pin::Pin,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
-use actd_client::pb::{
-    etcdserverpb::{
-        auth_server::AuthServer,
-        cluster_server::ClusterServer,
-        kv_server::{Kv, KvServer},
-        lease_server::LeaseServer,
-        maintenance_server::MaintenanceServer,
-        watch_server::WatchServer,
-    },
-    health::health_server::HealthServer,
-    v3electionpb::election_server::ElectionServer,
-    v3lockpb::lock_server::LockServer,
-};
 use actd_kit::actor::Owner;
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use prost::Message;
-use tonic::{Code, Status, body::Body, codec::CompressionEncoding, codegen::Service};
+use tonic::{Code, Status, body::Body};
 
 use super::{
-    Handler, headers, long_response,
+    Handler, headers,
+    incoming::{IncomingCall, ResponseFuture},
+    long_response,
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress},
-    overload, reflection, status, unary,
+    overload, reflection, services, status, unary,
 };
 use crate::telemetry::Span;
-
-/// The response of a service, or of one of its methods.
-type ResponseFuture<'a, R, E> = Pin<Box<dyn Future<Output = Result<R, E>> + Send + 'a>>;
 
 /// All services of one RPC runtime. Each connection gets a copy, see [`Self::for_client`].
 #[derive(Clone)]
 pub struct Routes {
     handler: Handler,
-    kv: KvServer<Handler>,
-    watch: WatchServer<Handler>,
-    lease: LeaseServer<Handler>,
-    cluster: ClusterServer<Handler>,
-    maintenance: MaintenanceServer<Handler>,
-    auth: AuthServer<Handler>,
-    lock: LockServer<Handler>,
-    election: ElectionServer<Handler>,
-    health: HealthServer<Handler>,
     /// Size limit for received messages, in bytes.
     receive_bytes_max: usize,
     /// The server's address on this client's connection, for trace spans.
@@ -69,37 +44,15 @@ const LEARNER_METHODS: [&str; 3] =
 impl Routes {
     pub fn new(handler: Handler) -> Self {
         let receive_bytes_max = status::receive_bytes_max(handler.node.replica.settings().max_request_bytes);
-        macro_rules! service {
-            ($server:ident) => {
-                $server::new(handler.clone())
-                    .max_decoding_message_size(receive_bytes_max)
-                    .max_encoding_message_size(usize::MAX)
-                    .accept_compressed(CompressionEncoding::Gzip)
-                    .send_compressed(CompressionEncoding::Gzip)
-            };
-        }
-        Self {
-            kv: service!(KvServer),
-            watch: service!(WatchServer),
-            lease: service!(LeaseServer),
-            cluster: service!(ClusterServer),
-            maintenance: service!(MaintenanceServer),
-            auth: service!(AuthServer),
-            lock: service!(LockServer),
-            election: service!(ElectionServer),
-            health: service!(HealthServer),
-            handler,
-            receive_bytes_max,
-            server_address: None,
-        }
+        Self { handler, receive_bytes_max, server_address: None }
     }
 
     /// Returns the services for one connection. `describe_client` stores the client's properties, such as its address,
     /// in the [`Handler`] for all calls of this connection.
     pub(crate) fn for_client(&self, describe_client: impl FnOnce(&mut Handler)) -> Self {
-        let mut handler = self.handler.clone();
-        describe_client(&mut handler);
-        Self { server_address: self.server_address, ..Self::new(handler) }
+        let mut routes = self.clone();
+        describe_client(&mut routes.handler);
+        routes
     }
 
     pub fn handler(&self) -> &Handler {
@@ -159,28 +112,11 @@ impl Routes {
         let progress = Arc::new(RequestProgress::new(client));
         let request = request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT));
         let is_compressed = request.headers().contains_key(headers::ENCODING);
-        macro_rules! dispatch {
-            ($($name:literal => $field:ident,)*) => {
-                match (service, method) {
-                    ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(request, Kv::put),
-                    ("etcdserverpb.KV", "Range") if !is_compressed => self.call_unary(request, Kv::range),
-                    ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(request, Kv::txn),
-                    // With one type of body, each service is compiled only once.
-                    $(($name, _) => self.$field.clone().call(request.map(Body::new)),)*
-                    _ => Box::pin(async { Ok(Status::unimplemented(format!("unknown service {service}")).into_http()) }),
-                }
-            };
-        }
-        let response = dispatch! {
-            "etcdserverpb.KV" => kv,
-            "etcdserverpb.Watch" => watch,
-            "etcdserverpb.Lease" => lease,
-            "etcdserverpb.Cluster" => cluster,
-            "etcdserverpb.Maintenance" => maintenance,
-            "etcdserverpb.Auth" => auth,
-            "v3lockpb.Lock" => lock,
-            "v3electionpb.Election" => election,
-            "grpc.health.v1.Health" => health,
+        let response = match (service, method) {
+            ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(method, request, Handler::put),
+            ("etcdserverpb.KV", "Range") if !is_compressed => self.call_unary(method, request, Handler::range),
+            ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(method, request, Handler::txn),
+            _ => self.dispatch(service, method, request.map(Body::new)),
         };
         let (response, stages) = stages::run_with_stages(with_deadline(timeout, response)).await;
         let response = match progress.messages.load(Ordering::Relaxed) {
@@ -205,16 +141,23 @@ impl Routes {
         pending_call.meter(response, interrupt, client.clone(), owner)
     }
 
+    fn dispatch(&self, service: &str, method: &str, request: Request<Body>) -> ResponseFuture<'_> {
+        let call = IncomingCall { request, receive_bytes_max: self.receive_bytes_max, allows_gzip: true };
+        services::dispatch(&self.handler, service, method, call)
+    }
+
     /// Handles a frequent call of the KV service without the overhead of tonic, if possible.
-    fn call_unary<'a, B, Q, R>(
+    fn call_unary<'a, B, Q, R, F>(
         &'a self,
+        method: &'a str,
         request: Request<RequestBody<B>>,
-        handle: impl FnOnce(&'a Handler, tonic::Request<Q>) -> ResponseFuture<'a, tonic::Response<R>, Status> + Send + 'a,
-    ) -> ResponseFuture<'a, Response<Body>, Infallible>
+        handle: impl FnOnce(&'a Handler, tonic::Request<Q>) -> F + Send + 'a,
+    ) -> ResponseFuture<'a>
     where
         B: http_body::Body<Data = bytes::Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
         Q: Message + Default,
         R: Message,
+        F: Future<Output = Result<tonic::Response<R>, Status>> + Send,
     {
         let (parts, mut body) = request.into_parts();
         Box::pin(async move {
@@ -223,7 +166,7 @@ impl Routes {
                     drop(body);
                     unary::to_http_response(handle(&self.handler, unary::request(parts, message)).await)
                 }
-                None => self.kv.clone().call(Request::from_parts(parts, Body::new(body))).await,
+                None => self.dispatch("etcdserverpb.KV", method, Request::from_parts(parts, Body::new(body))).await,
             }
         })
     }
@@ -328,22 +271,18 @@ fn needs_leader(headers: &HeaderMap) -> bool {
 }
 
 /// Cancels the handler at the client's deadline (G-4). A request that is already in the log is still applied.
-async fn with_deadline(
-    timeout: Option<Duration>,
-    call: ResponseFuture<'_, Response<Body>, Infallible>,
-) -> Response<Body> {
-    let response = match timeout {
+async fn with_deadline(timeout: Option<Duration>, call: ResponseFuture<'_>) -> Response<Body> {
+    match timeout {
         None => call.await,
         Some(timeout) => {
             let began = Instant::now();
             match tokio::time::timeout(timeout, call).await {
                 // The timer may fire a little late. So check the time, too, and refuse a response after the deadline.
                 Ok(response) if began.elapsed() < timeout => response,
-                _ => return status::deadline_exceeded().into_http(),
+                _ => status::deadline_exceeded().into_http(),
             }
         }
-    };
-    response.unwrap_or_else(|never| match never {})
+    }
 }
 
 /// Parses the `grpc-timeout` header: up to 8 digits and a unit.

@@ -4,8 +4,6 @@
 //! consist of one short message without compression, so this module receives and sends these messages itself. It leaves
 //! all other calls, and all invalid messages, to tonic.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
@@ -73,16 +71,14 @@ pub(crate) fn request<M>(parts: http::request::Parts, message: M) -> Request<M> 
 }
 
 /// Converts the result of a handler to an HTTP response.
-pub(crate) fn to_http_response<M: Message>(
-    result: Result<Response<M>, Status>,
-) -> Result<http::Response<Body>, Infallible> {
+pub(crate) fn to_http_response<M: Message>(result: Result<Response<M>, Status>) -> http::Response<Body> {
     let encode = |response: Response<M>| {
         let (metadata, message, extensions) = response.into_parts();
         Ok((metadata, long_response::encode_message(&message)?, extensions))
     };
     let (metadata, message, extensions) = match result.and_then(encode) {
         Ok(parts) => parts,
-        Err(status) => return Ok(status.into_http()),
+        Err(status) => return status.into_http(),
     };
     let trailers = HeaderMap::from_iter([(headers::STATUS, HeaderValue::from_static("0"))]);
     let body = Full::new(message.freeze()).with_trailers(std::future::ready(Some(Ok(trailers))));
@@ -90,7 +86,7 @@ pub(crate) fn to_http_response<M: Message>(
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     *response.extensions_mut() = extensions;
-    Ok(response)
+    response
 }
 
 #[cfg(test)]

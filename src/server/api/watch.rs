@@ -4,14 +4,11 @@
 use std::{
     collections::HashMap,
     future::poll_fn,
-    pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
 };
 
-use actd_client::pb::etcdserverpb::{
-    WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion, watch_server::Watch,
-};
+use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
 use actd_kit::{actor::Owner, web::clients::HeldMemory};
 use actd_store::{
     auth, request,
@@ -20,11 +17,12 @@ use actd_store::{
 use futures_util::StreamExt;
 use opentelemetry::KeyValue;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    Handler, prefixes,
+    Handler,
+    incoming::ResponseStream,
+    prefixes,
     status::{self, to_status},
 };
 use crate::{
@@ -32,11 +30,11 @@ use crate::{
     telemetry::{Span, spans::text_attribute},
 };
 
-#[tonic::async_trait]
-impl Watch for Handler {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+impl Handler {
+    pub(super) async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<Response<ResponseStream<WatchResponse>>, Status> {
         let (node, caller) = (self.node.clone(), self.caller(&request));
         let (to_hub, responses) = node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
         let (accounts, runtime_number) = (node.replica.accounts().clone(), caller.runtime_number());

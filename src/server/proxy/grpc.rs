@@ -1,7 +1,6 @@
 //! The command `grpc-proxy`: flags, listeners, routing of calls to services, and HTTP endpoints.
 
 use std::{
-    convert::Infallible,
     path::Path,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -10,9 +9,6 @@ use std::{
 use actd_cli::{Arguments, Command, Exit, Task, connect::Target, split_list};
 use actd_client::{
     Client, Error, Options,
-    pb::etcdserverpb::{
-        cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer, watch_server::WatchServer,
-    },
     tls::{self, Acceptor, Connector, ListenerKind},
 };
 use actd_kit::{
@@ -32,7 +28,7 @@ use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::mpsc;
-use tonic::{Status, body::Body, codegen::Service, metadata::AsciiMetadataValue};
+use tonic::{Status, body::Body, metadata::AsciiMetadataValue};
 
 use super::{
     CommonFlags,
@@ -44,7 +40,7 @@ use super::{
     watch::WatchGroups,
 };
 use crate::{
-    api::headers::FORWARDED_FOR,
+    api::{headers::FORWARDED_FOR, incoming::IncomingCall},
     http::{
         connection::{Connection, hold_response},
         runtime::{Http2Limits, ServedEndpoints, serve_with_handler},
@@ -194,38 +190,64 @@ impl Proxy {
             return self.respond_http(&request).await.map(Body::new);
         }
         let (path, request) = (request.uri().path().to_owned(), request.map(Body::new));
-        macro_rules! serve {
-            ($server:ident) => {{
-                let mut server = $server::new(self)
-                    .max_decoding_message_size(REQUEST_BYTES_MAX)
-                    .max_encoding_message_size(usize::MAX);
-                server.call(request).await.unwrap_or_else(|never: Infallible| match never {})
-            }};
+        let (service, method) =
+            (path.split('/').nth(1).unwrap_or_default(), path.rsplit('/').next().unwrap_or_default());
+        let (proxy, call) = (&self, IncomingCall { request, receive_bytes_max: REQUEST_BYTES_MAX, allows_gzip: false });
+        /// A handler that only calls the client. Unlike [`Self::forward`], this uses the namespace and repeats the call.
+        macro_rules! ask_cluster {
+            ($method:ident) => {
+                call.unary(move |request| async move {
+                    Ok(tonic::Response::new(proxy.client_for(&request).0.$method(request.into_inner()).await?))
+                })
+            };
         }
-        match path.split('/').nth(1).unwrap_or_default() {
-            "etcdserverpb.KV" => serve!(KvServer),
-            "etcdserverpb.Watch" => serve!(WatchServer),
-            "etcdserverpb.Lease" => serve!(LeaseServer),
-            "etcdserverpb.Cluster" => serve!(ClusterServer),
-            service => {
-                let (client, method) = (self.client.clone(), path.rsplit('/').next().unwrap_or_default());
-                let call = async move { client.forward(request).await };
-                let response = match (service, method) {
-                    // These calls may wait for a long time, so they are canceled when their client disconnects. They
-                    // may have changed keys by then, so the cache is cleared in any case.
-                    ("v3lockpb.Lock", "Lock") | ("v3electionpb.Election", "Campaign") => {
-                        let _clear_at_end = ClearOnDrop(self.reads);
-                        call.await
-                    }
-                    ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => call.await,
-                    // These calls may change permissions or keys, so the cache is cleared after them.
-                    ("etcdserverpb.Auth" | "v3lockpb.Lock", _) | ("v3electionpb.Election", "Proclaim" | "Resign") => {
-                        write_and_invalidate(&self.reads, call, Cache::clear).await.map(tonic::Response::into_inner)
-                    }
-                    _ => call.await,
-                };
-                response.unwrap_or_else(Status::into_http)
+        let response = match (service.strip_prefix("etcdserverpb.").unwrap_or_default(), method) {
+            ("KV", "Range") => call.unary(|request| proxy.range(request)),
+            ("KV", "RangeStream") => {
+                return Status::unimplemented("RangeStream is not supported by the gRPC proxy").into_http();
             }
+            ("KV", "Put") => call.unary(|request| proxy.put(request)),
+            ("KV", "DeleteRange") => call.unary(|request| proxy.delete_range(request)),
+            ("KV", "Txn") => call.unary(|request| proxy.txn(request)),
+            ("KV", "Compact") => call.unary(|request| proxy.compact(request)),
+            ("Watch", "Watch") => call.stream(|request| proxy.watch(request)),
+            ("Lease", "LeaseGrant") => ask_cluster!(lease_grant),
+            ("Lease", "LeaseRevoke") => call.unary(|request| proxy.lease_revoke(request)),
+            ("Lease", "LeaseKeepAlive") => call.stream(|request| proxy.lease_keep_alive(request)),
+            ("Lease", "LeaseTimeToLive") => ask_cluster!(lease_time_to_live),
+            ("Lease", "LeaseLeases") => ask_cluster!(lease_leases),
+            ("Cluster", "MemberList") => call.unary(|request| proxy.member_list(request)),
+            ("Cluster", "MemberAdd") => ask_cluster!(member_add),
+            ("Cluster", "MemberRemove") => ask_cluster!(member_remove),
+            ("Cluster", "MemberUpdate") => ask_cluster!(member_update),
+            ("Cluster", "MemberPromote") => ask_cluster!(member_promote),
+            ("KV" | "Watch" | "Lease" | "Cluster", _) => call.unknown_method(),
+            _ => return self.forward(service, method, call.request).await.unwrap_or_else(Status::into_http),
+        };
+        response.await
+    }
+
+    /// Passes a call to the cluster without reading its messages.
+    async fn forward(
+        self,
+        service: &str,
+        method: &str,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
+        let call = async move { self.client.forward(request).await };
+        match (service, method) {
+            // These calls may wait for a long time, so they are canceled when their client disconnects. They may have
+            // changed keys by then, so the cache is cleared in any case.
+            ("v3lockpb.Lock", "Lock") | ("v3electionpb.Election", "Campaign") => {
+                let _clear_at_end = ClearOnDrop(self.reads);
+                call.await
+            }
+            ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => call.await,
+            // These calls may change permissions or keys, so the cache is cleared after them.
+            ("etcdserverpb.Auth" | "v3lockpb.Lock", _) | ("v3electionpb.Election", "Proclaim" | "Resign") => {
+                write_and_invalidate(&self.reads, call, Cache::clear).await.map(tonic::Response::into_inner)
+            }
+            _ => call.await,
         }
     }
 

@@ -2,7 +2,6 @@
 //! that may be outdated.
 
 use std::{
-    pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -12,13 +11,11 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, kv_server::Kv,
-    request_op::Request as Op,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op::Request as Op,
 };
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::timeout;
-use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::{cache::Cache, grpc::Proxy};
@@ -98,11 +95,8 @@ fn on_txn(cache: &mut Cache, txn: &TxnRequest) {
     }
 }
 
-#[tonic::async_trait]
-impl Kv for Proxy {
-    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
-
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+impl Proxy {
+    pub(super) async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let (client, token) = self.client_for(&request);
         let range = request.into_inner();
         if !token.is_empty() {
@@ -125,7 +119,7 @@ impl Kv for Proxy {
         Ok(Response::new(response))
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    pub(super) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let ((client, _), put) = (self.client_for(&request), request.into_inner());
         let key = put.key.clone();
         write_and_invalidate(&self.reads, async move { client.put_with(put).await }, move |cache| {
@@ -134,7 +128,7 @@ impl Kv for Proxy {
         .await
     }
 
-    async fn delete_range(
+    pub(super) async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
@@ -146,7 +140,7 @@ impl Kv for Proxy {
         .await
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    pub(super) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let ((client, _), txn) = (self.client_for(&request), request.into_inner());
         let executed_txn = txn.clone();
         write_and_invalidate(&self.reads, async move { client.txn(txn).await }, move |cache| {
@@ -155,13 +149,12 @@ impl Kv for Proxy {
         .await
     }
 
-    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+    pub(super) async fn compact(
+        &self,
+        request: Request<CompactionRequest>,
+    ) -> Result<Response<CompactionResponse>, Status> {
         let ((client, _), compaction) = (self.client_for(&request), request.into_inner());
         let invalidate = move |cache: &mut Cache| cache.on_compaction(compaction.revision);
         write_and_invalidate(&self.reads, async move { client.compact(compaction).await }, invalidate).await
-    }
-
-    async fn range_stream(&self, _: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
-        Err(Status::unimplemented("RangeStream is not supported by the gRPC proxy"))
     }
 }

@@ -1,15 +1,11 @@
 //! The Lease service of the gRPC proxy. If several clients renew the same lease at the same time, the proxy sends only
 //! one request to the cluster, and all clients receive its response.
 
-use std::{collections::HashMap, pin::Pin, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use actd_client::{
     Client, Error,
-    pb::etcdserverpb::{
-        LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-        LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-        lease_server::Lease,
-    },
+    pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, LeaseRevokeResponse},
 };
 use actd_kit::actor::spawn_task;
 use futures_util::{Stream, StreamExt};
@@ -21,6 +17,7 @@ use tokio::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{cache::Cache, grpc::Proxy, kv::write_and_invalidate};
+use crate::api::incoming::ResponseStream;
 
 /// Timeout for renewals. Without it, requests would accumulate while the cluster is not available.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,15 +91,8 @@ fn renew_all(
     requests.map(renew).buffered(STREAM_RENEWALS_MAX)
 }
 
-#[tonic::async_trait]
-impl Lease for Proxy {
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = RenewalResult> + Send>>;
-
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.lease_grant(request.into_inner()).await?))
-    }
-
-    async fn lease_revoke(
+impl Proxy {
+    pub(super) async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
@@ -112,26 +102,12 @@ impl Lease for Proxy {
         write_and_invalidate(&self.reads, async move { client.lease_revoke(revocation).await }, Cache::clear).await
     }
 
-    async fn lease_keep_alive(
+    pub(super) async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Result<Response<ResponseStream<LeaseKeepAliveResponse>>, Status> {
         let (client, token) = self.client_for(&request);
         Ok(Response::new(Box::pin(renew_all(request.into_inner(), self.renewals.clone(), client, token))))
-    }
-
-    async fn lease_time_to_live(
-        &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.lease_time_to_live(request.into_inner()).await?))
-    }
-
-    async fn lease_leases(
-        &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.lease_leases(request.into_inner()).await?))
     }
 }
 

@@ -5,11 +5,7 @@ use std::time::Duration;
 
 use actd_client::{
     Cache, Client, Session,
-    pb::etcdserverpb::{
-        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-        MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-        PutRequest, cluster_server::Cluster,
-    },
+    pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, PutRequest},
 };
 use serde_json::json;
 use tokio::time::sleep;
@@ -79,37 +75,14 @@ pub(crate) async fn register(client: Client, prefix: String, address: String, ho
     }
 }
 
-#[tonic::async_trait]
-impl Cluster for Proxy {
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
+impl Proxy {
+    pub(super) async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> Result<Response<MemberListResponse>, Status> {
         if self.listed_proxies.advertised_address.is_empty() {
             return Ok(Response::new(self.client_for(&request).0.member_list(request.into_inner()).await?));
         }
         Ok(Response::new(MemberListResponse { header: None, members: self.listed_proxies.members() }))
-    }
-
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.member_add(request.into_inner()).await?))
-    }
-
-    async fn member_remove(
-        &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.member_remove(request.into_inner()).await?))
-    }
-
-    async fn member_update(
-        &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.member_update(request.into_inner()).await?))
-    }
-
-    async fn member_promote(
-        &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
-        Ok(Response::new(self.client_for(&request).0.member_promote(request.into_inner()).await?))
     }
 }

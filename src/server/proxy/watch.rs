@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    pin::Pin,
     sync::{
         Arc, Mutex, PoisonError, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -18,7 +17,6 @@ use actd_client::{
     pb::{
         etcdserverpb::{
             RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
-            watch_server::Watch,
         },
         record::Event,
     },
@@ -28,10 +26,10 @@ use tokio::{
     sync::{Notify, mpsc},
     task::AbortHandle,
 };
-use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::grpc::Proxy;
+use crate::api::incoming::ResponseStream;
 
 /// Maximum number of responses that are queued for a client. If the queue is full, the client is too slow and its
 /// stream is closed.
@@ -381,11 +379,11 @@ impl ClientStream {
     }
 }
 
-#[tonic::async_trait]
-impl Watch for Proxy {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+impl Proxy {
+    pub(super) async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<Response<ResponseStream<WatchResponse>>, Status> {
         let (client, token) = self.client_for(&request);
         let requires_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
         let (queue, receiver) = mpsc::channel(RESPONSES_MAX);
