@@ -148,7 +148,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdactorpaused
           summary: "{{ $labels.instance }}: An operator has paused an actor"
-          description: "The work of this actor waits. Resume it on the dashboard, or with `actdctl actors set NAME state=running`."
+          description: "The work of this actor waits. Resume it on the dashboard, or with `actdctl limit actor NAME state=running`."
       - alert: actdInboxFull
         expr: instance_actor:actd_actor_inbox:usage > 0.8
         for: 5m
@@ -292,7 +292,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdwritespaused
           summary: "{{ $labels.instance }}: An operator has paused an actor that all writes need"
-          description: "Writes wait, and fail after their timeout. Resume it on the dashboard, or with `actdctl actors set NAME state=running`."
+          description: "Writes wait, and fail after their timeout. Resume it on the dashboard, or with `actdctl limit actor NAME state=running`."
       - alert: actdCertificateExpired
         expr: actd_problem{problem="certificate_expired"} == 1
         for: 1m

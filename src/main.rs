@@ -7,14 +7,12 @@ use std::{
     time::Duration,
 };
 
+use actd_config::{self as config, Config, StartupAction};
 use actd_kit::{
     actor::{jobs, threads},
     logs::{self, Format, Notice},
 };
-use actd_server::{
-    config::{self, Config, StartupAction},
-    lifecycle::{self, End},
-};
+use actd_server::lifecycle::{self, End};
 use rustix::{
     fs::Mode,
     process::{Signal, umask},

@@ -1,16 +1,24 @@
 //! Checks rules that neither the compiler nor clippy can check, for example which modules may use locks, clocks and sockets.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
 
+/// The top-level directory of the repository.
+fn root() -> &'static Path {
+    common::repository()
+}
+
+fn read_file(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("cannot read {path}: {e}"))
+}
+
 /// Every `.rs` file below `dir`, with its text.
 fn read_sources(dir: &str) -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
-    let mut pending_dirs = vec![root.join(dir)];
+    let mut pending_dirs = vec![root().join(dir)];
     while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
@@ -20,7 +28,7 @@ fn read_sources(dir: &str) -> Vec<(PathBuf, String)> {
                 }
             } else if path.extension().is_some_and(|e| e == "rs") {
                 let text = fs::read_to_string(&path).unwrap();
-                found.push((path.strip_prefix(root).unwrap().to_owned(), text));
+                found.push((path.strip_prefix(root()).unwrap().to_owned(), text));
             }
         }
     }
@@ -59,11 +67,274 @@ fn find_words(dirs: &[&str], words: &[&str], excluded_files: &[&str]) -> Vec<Str
     found
 }
 
+fn is_in_name(c: char) -> bool {
+    c == '_' || c.is_alphanumeric()
+}
+
+/// A file below `src`, how often its code names something that a rule forbids, and the reason. Imports do not count.
+type Exception = (&'static str, usize, &'static str);
+
+/// The files that have locks. A lock usually counts twice: as the type of a field, and where it is created.
+#[rustfmt::skip]
+const LOCKS: &[Exception] = &[
+    // The kit. Actors are built from it, so it cannot use them.
+    ("kit/actor/gate.rs", 2, "the fair queue of a gate, which is locked only while callers wait"),
+    ("kit/actor/jobs.rs", 1, "a worker runs one job at a time"),
+    ("kit/actor/owner.rs", 1, "lists and new watchers vote for their owner's main prefix, which fits into no atomic"),
+    ("kit/actor/registry.rs", 1, "the list of actors, gates and threads, to which peers are added at runtime"),
+    ("kit/logs.rs", 5, "each thread writes whole lines to the outputs; log limits keep a list of causes; tests log to memory"),
+    ("kit/metrics/times.rs", 1, "finds or creates the histogram for a set of labels; a sample takes no lock"),
+    ("kit/profile/unwinder.rs", 2, "a signal handler takes working memory that is free, and never waits"),
+    ("kit/web/clients.rs", 4, "the open connections and their tasks, so that any thread can close one to make room"),
+    ("kit/web/refusals.rs", 2, "counts refused requests by a text that is not known in advance"),
+    // The store, and the handles through which requests use an actor's state.
+    ("store/storage/fjall.rs", 9, "the applier, checkpoints and merges share the engine: commits, syncs, memtables, merges, the index file"),
+    ("store/auth/login.rs", 3, "counts the waiting passwords by source and user, so that a login can be refused at once"),
+    ("control/accounts/owners.rs", 1, "a new connection or token must get its owner at once"),
+    // The tasks of the peer actors and of the peer port.
+    ("replica/peer/client.rs", 3, "calls from all threads share the idle connections to each URL"),
+    ("replica/peer/listener.rs", 2, "hyper and the body of a stream take turns to read from one connection"),
+    ("replica/peer/metrics.rs", 8, "tasks note a member's latency, report and process id for other actors; the table of these members"),
+    ("replica/peer/post.rs", 2, "all attempts to send one snapshot share the chunks that may have to be sent again"),
+    ("replica/peer/status.rs", 2, "the tasks of a peer share its URLs, and move on to the next one after a failure"),
+    ("replica/peer/transport.rs", 6, "one change of the peers at a time; the time of the last fetch of lists; the snapshot that can be resumed"),
+    ("replica/peer/wire.rs", 1, "all connections share the limits on log lines about refusals"),
+    // The server.
+    ("server/api/long_response.rs", 2, "a body travels in the extensions of a response, which must be `Clone` and `Sync`"),
+    ("server/api/metered.rs", 3, "a task frees the body of an interrupted stream that hyper no longer polls"),
+    ("server/gateway/request.rs", 1, "each runtime converts one long JSON object at a time, which limits the memory"),
+    ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
+    ("server/lifecycle/etcd_files.rs", 2, "the import reads through a shared reference, and notes when it last logged its progress"),
+    ("server/node/mod.rs", 3, "concurrent requests share one answer about all members; one member is admitted at a time"),
+    ("server/node/proposal_window.rs", 1, "only the monitor changes the window, but through the shared node"),
+    ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
+    ("server/proxy/watch.rs", 1, "the proxy finds or starts the group for a new watcher"),
+    // The client library and the tool, which have no actors.
+    ("client/lib.rs", 6, "clones of a client share its endpoints and its token; a call shares its last attempt with its timeout"),
+    ("client/tls/files.rs", 5, "one thread at a time reads the certificates again, and replaces them for all handshakes"),
+    ("ctl/bench/check.rs", 2, "the writers of a check collect their latencies and errors"),
+    // For tests and the simulation.
+    ("kit/disk/sim.rs", 8, "a simulated disk is shared by its open files and by the test that crashes it"),
+    ("store/storage/mem.rs", 1, "clones of the store in memory share their rows"),
+    // These are locks in the cluster, not between threads.
+    ("client/mutex.rs", 2, "defines the client's `Mutex`"),
+    ("client/rw_lock.rs", 2, "defines the client's `RwLock`"),
+    ("ctl/bench/mod.rs", 1, "measures transactions under the client's `Mutex`"),
+    ("ctl/keys/concurrency.rs", 1, "the command `lock` takes the client's `Mutex`"),
+];
+
+/// The files that start tasks or threads by themselves.
+#[rustfmt::skip]
+const TASKS_AND_THREADS: &[Exception] = &[
+    // The kit, and the start of a process.
+    ("kit/actor/jobs.rs", 9, "implements jobs and workers"),
+    ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
+    ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
+    ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),
+    ("kit/logs/rotation.rs", 1, "compresses and deletes old log files; the log starts before the actors"),
+    ("kit/sim.rs", 1, "declares how the simulation starts a thread"),
+    ("main.rs", 2, "the main runtime, and the thread that returns free memory while the server is idle"),
+    ("server/lifecycle/earlier_backup.rs", 1, "looks for a backup before the first start, when there are no actors; the target may hang"),
+    ("server/lifecycle/mod.rs", 2, "the main thread delivers its answers, and runs the watchdog, which must not hang with an actor"),
+    // Slow work for an actor.
+    ("replica/backup/target.rs", 3, "the library for buckets needs a runtime; its tasks read ahead, and abort a dropped upload"),
+    ("replica/snapshot/environment.rs", 1, "an effect of the snapshotter syncs the store on the thread for checkpoints"),
+    ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
+    ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's inbox"),
+    ("store/storage/fjall/files/journal/trim.rs", 1, "closes an old journal, which takes up to 50 ms"),
+    // Connections to other members.
+    ("replica/peer/actor.rs", 4, "the peer actor's tasks: four post, two read streams, one probes, and one sends each snapshot"),
+    ("replica/peer/dial.rs", 2, "moves slow work away from raft's thread; hyper needs a task for each connection"),
+    ("replica/peer/listener.rs", 2, "a task for each peer port, and for each connection to it"),
+    ("replica/peer/resume.rs", 1, "the reception of a snapshot outlives a connection that breaks"),
+    ("replica/peer/transport.rs", 1, "starts a peer actor when a member is added"),
+    ("replica/peer/unlisted.rs", 1, "fetches the member lists of others, after the request of an unknown sender was refused"),
+    ("replica/peer/without_data.rs", 2, "serves the peer port and its connections before the member has actors"),
+    // Connections of clients, and the requests on them.
+    ("server/lifecycle/ports.rs", 1, "a task accepts the connections of each port"),
+    ("server/http/runtime.rs", 4, "the RPC threads, each with a task for answers and its hub; a task for each connection and TLS handshake"),
+    ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
+    ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
+    ("server/api/long_response.rs", 3, "reads a long answer in the thread pool, sends it as its client reads, and releases its permit"),
+    ("server/api/metered.rs", 1, "waits for the interrupt of a stream that hyper may no longer poll"),
+    ("server/api/watch.rs", 1, "reads the requests of a watch stream until it ends"),
+    ("server/gateway/request.rs", 1, "a request waits while the thread pool converts long JSON"),
+    ("server/gateway/websocket.rs", 1, "serves a WebSocket after its HTTP request has ended"),
+    ("server/node/pending_write.rs", 1, "records the author of a write whose client has disconnected"),
+    ("server/node/recipes/election.rs", 1, "feeds the stream of an election's observer until it is closed"),
+    ("server/node/recipes/mod.rs", 1, "deletes the key of a cancelled request for a lock or an election"),
+    ("server/v2_api/keys.rs", 1, "a request waits while the thread pool reads many v2 keys"),
+    // The proxies, the client library and the tool, which have no actors.
+    ("server/proxy/gateway.rs", 2, "a task for each connection, and one that checks unreachable members"),
+    ("server/proxy/grpc.rs", 4, "a task for each port and each connection; others register the proxy and update its endpoints"),
+    ("server/proxy/kv.rs", 1, "a write must update the cache even if its client disconnects"),
+    ("server/proxy/lease.rs", 2, "one task combines the renewals of a lease, and starts a task for each call"),
+    ("server/proxy/mod.rs", 1, "the runtime of a proxy"),
+    ("server/proxy/watch.rs", 3, "a task for each client's stream, each group of watchers, and each shared watch"),
+    ("client/cache.rs", 2, "keeps a cache or a setting up to date until it is dropped"),
+    ("client/discovery.rs", 1, "keeps the instances of a service up to date until the channel is dropped"),
+    ("client/names.rs", 1, "the lookup of a host name blocks"),
+    ("client/session.rs", 1, "renews the lease of a session"),
+    ("client/tls/address.rs", 1, "the lookup of an address's name blocks"),
+    ("client/tls/files.rs", 1, "reads certificates again; a read that hangs must not block the exit"),
+    ("ctl/backup/mod.rs", 1, "lists a backup; the command must be able to end while the target hangs"),
+    ("ctl/bench/check.rs", 2, "the concurrent writers of a check"),
+    ("ctl/bench/mod.rs", 4, "the concurrent clients, watchers and compactions of a benchmark"),
+    ("ctl/cluster/endpoints.rs", 1, "checks all endpoints at the same time"),
+    ("ctl/inspect/top.rs", 1, "reading from the terminal blocks"),
+    ("ctl/keys/watch.rs", 2, "reading from standard input blocks; a task for each watch"),
+    ("ctl/lib.rs", 1, "the runtime of the tool"),
+];
+
+fn is_lock(name: &str) -> bool {
+    ["Mutex", "RwLock", "Condvar", "DashMap", "DashSet"].iter().any(|lock| name.ends_with(lock))
+}
+
+/// The jobs of `actor::jobs` are allowed, because their caller waits for them. Only `start_thread` has no such caller.
+fn starts_task_or_thread(name: &str) -> bool {
+    name.split('_').any(|word| word == "spawn") || ["start_thread", "new_multi_thread", "with_tokio_rt"].contains(&name)
+}
+
+/// Commands go through inboxes, state is published as immutable values, and counters are atomic.
 #[test]
-fn no_locks_where_the_design_forbids_them() {
-    let dirs = ["src/store/mvcc", "src/store/apply", "src/store/watch", "src/replica/raft"];
-    let found = find_words(&dirs, &["Mutex", "RwLock", "parking_lot"], &[]);
-    assert!(found.is_empty(), "locks: {found:#?}");
+fn each_lock_has_a_reason() {
+    let errors = check_exceptions(&read_sources("src"), is_lock, LOCKS);
+    assert!(errors.is_empty(), "use an inbox, a published value or an atomic, or else update `LOCKS`: {errors:#?}");
+}
+
+#[test]
+fn keys_applier_watches_and_raft_have_no_exception_for_locks() {
+    for dir in ["store/mvcc/", "store/apply/", "store/watch/", "replica/raft/"] {
+        assert!(root().join("src").join(dir).is_dir(), "{dir} has moved");
+        assert!(LOCKS.iter().all(|(file, ..)| !file.starts_with(dir)), "{dir} must not have a lock");
+    }
+}
+
+/// Work that outlives a request belongs to an actor, and blocking work is a job.
+#[test]
+fn each_loose_task_and_thread_has_a_reason() {
+    let errors = check_exceptions(&read_sources("src"), starts_task_or_thread, TASKS_AND_THREADS);
+    assert!(errors.is_empty(), "use an actor, an effect or a job, or else update `TASKS_AND_THREADS`: {errors:#?}");
+}
+
+/// Returns a line for each file that uses forbidden names more or less often than `exceptions` says.
+fn check_exceptions(
+    sources: &[(PathBuf, String)],
+    is_forbidden: fn(&str) -> bool,
+    exceptions: &[Exception],
+) -> Vec<String> {
+    let files: Vec<Names> =
+        sources.iter().filter(|(path, _)| !is_test(path)).map(|(path, text)| Names::new(path, text)).collect();
+    // For each file: the number of uses, and the number that is allowed.
+    let mut counts = BTreeMap::<&Path, (usize, usize)>::new();
+    let aliases = find_aliases(&files, is_forbidden);
+    for file in &files {
+        let is_found = |name: &&String| is_forbidden(name) || aliases.iter().any(|alias| alias.matches(file, name));
+        counts.entry(&file.path).or_default().0 = file.used.iter().filter(is_found).count();
+    }
+    for (file, allowed, reason) in exceptions {
+        assert!(*allowed > 0 && !reason.is_empty(), "the exception for {file} needs a number and a reason");
+        counts.entry(Path::new(file)).or_default().1 += allowed;
+    }
+    let wrong = counts.into_iter().filter(|(_, (found, allowed))| found != allowed);
+    wrong.map(|(file, (found, allowed))| format!("{}: {found} found, {allowed} listed", file.display())).collect()
+}
+
+/// The names in the code of a file.
+struct Names {
+    /// The path below `src`.
+    path: PathBuf,
+    /// All names outside of imports.
+    used: Vec<String>,
+    /// The aliases that the file defines with `use` or `type`, each with the names that it stands for.
+    aliases: Vec<(Alias, Vec<String>)>,
+}
+
+struct Alias {
+    name: String,
+    /// The folder in which the alias can be used: its crate, or all of `src` if it is public.
+    scope: PathBuf,
+}
+
+impl Alias {
+    fn matches(&self, file: &Names, name: &str) -> bool {
+        self.name == name && file.path.starts_with(&self.scope)
+    }
+}
+
+impl Names {
+    fn new(path: &Path, text: &str) -> Self {
+        let path = path.strip_prefix("src").unwrap().to_owned();
+        let (mut used, mut aliases) = (Vec::new(), Vec::new());
+        // A semaphore with one permit is a lock, too.
+        let code = strip_comments_and_tests(text).replace("Semaphore::new(1)", "Mutex");
+        let mut lines = code.lines();
+        while let Some(line) = lines.next() {
+            let mut statement = line.trim().to_owned();
+            let keyword = line.split_whitespace().find(|word| !word.starts_with("pub"));
+            while matches!(keyword, Some("use" | "type")) && !statement.contains(';') {
+                statement = format!("{statement} {}", lines.next().unwrap_or(";"));
+            }
+            let words = statement.split(|c| !is_in_name(c)).filter(|word| !word.is_empty());
+            let words: Vec<String> = words.map(str::to_owned).collect();
+            let alias = |name: &String| {
+                let scope = if statement.starts_with("pub ") { PathBuf::new() } else { path.iter().take(1).collect() };
+                Alias { name: name.clone(), scope }
+            };
+            if keyword == Some("use") {
+                let renames = words.windows(3).filter(|words| words[1] == "as");
+                aliases.extend(renames.map(|words| (alias(&words[2]), words[..1].to_vec())));
+                continue;
+            }
+            if keyword == Some("type") {
+                let name = words.iter().position(|word| word == "type").unwrap() + 1;
+                aliases.push((alias(&words[name]), words[name + 1..].to_vec()));
+            }
+            used.extend(words);
+        }
+        Self { path, used, aliases }
+    }
+}
+
+/// Returns the aliases that stand for a forbidden name, directly or through other aliases.
+fn find_aliases(files: &[Names], is_forbidden: fn(&str) -> bool) -> Vec<&Alias> {
+    let mut found: Vec<&Alias> = Vec::new();
+    loop {
+        let mut next = Vec::new();
+        for file in files {
+            let is_found = |name: &String| is_forbidden(name) || found.iter().any(|alias| alias.matches(file, name));
+            next.extend(file.aliases.iter().filter(|(_, names)| names.iter().any(is_found)).map(|(alias, _)| alias));
+        }
+        if next.len() == found.len() {
+            return found;
+        }
+        found = next;
+    }
+}
+
+#[test]
+fn the_check_of_exceptions_can_fail() {
+    let check = |is_forbidden, files: &[(&str, &str)], exceptions: &[Exception]| {
+        let sources: Vec<_> =
+            files.iter().map(|(path, code)| (Path::new("src").join(path), (*code).to_owned())).collect();
+        check_exceptions(&sources, is_forbidden, exceptions).join("; ")
+    };
+    let check_lock = |code, exceptions| check(is_lock, &[("a/x.rs", code)], exceptions);
+    let one: &[Exception] = &[("a/x.rs", 1, "a reason")];
+    assert_eq!(check_lock("use std::sync::{\n    Mutex,\n};\n// A Mutex.\nstruct A(Mutex<u8>);", one), "");
+    assert_eq!(check_lock("struct A(Condvar);", &[]), "a/x.rs: 1 found, 0 listed");
+    assert_eq!(check_lock("struct A(Mutex<u8>, RwLock<u8>);", one), "a/x.rs: 2 found, 1 listed");
+    assert_eq!(check_lock("struct A(u8);", one), "a/x.rs: 0 found, 1 listed");
+    assert_eq!(check(is_lock, &[], one), "a/x.rs: 0 found, 1 listed");
+    assert_eq!(check_lock("use std::sync::RwLock as L;\nstruct A(L<u8>);", &[]), "a/x.rs: 1 found, 0 listed");
+    assert_eq!(check_lock("let turn = Semaphore::new(1);", &[]), "a/x.rs: 1 found, 0 listed");
+    let files = [("a/x.rs", "use std::sync::Mutex as M;\npub type Cell = M<u8>;"), ("b/y.rs", "struct B(Cell, M);")];
+    assert_eq!(check(is_lock, &files, &[]), "a/x.rs: 2 found, 0 listed; b/y.rs: 1 found, 0 listed");
+    for code in
+        ["tokio::spawn(f);", "set.spawn_on(f, r);", "jobs::start_thread(n, f);", "use tokio::spawn as go;\ngo(f);"]
+    {
+        assert_eq!(check(starts_task_or_thread, &[("a/x.rs", code)], &[]), "a/x.rs: 1 found, 0 listed", "{code}");
+    }
 }
 
 /// The modules whose logic runs in the simulation.
@@ -157,62 +428,6 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
     assert!(found.is_empty(), "hash maps of std in cores: {found:#?}");
 }
 
-/// Whatever outlives a request is an actor. Blocking work starts through `actor::jobs`.
-#[test]
-fn only_the_kit_and_connections_start_tasks_and_threads() {
-    let allowed = [
-        "src/kit/actor",
-        // No part of a server.
-        "src/client",
-        "src/ctl",
-        "src/server/proxy",
-        // Connections, and the requests on them.
-        "src/server/api",
-        "src/server/http",
-        "src/server/admin",
-        "src/server/gateway",
-        "src/server/v2_api",
-        "src/replica/peer",
-        "src/replica/backup/target.rs",
-        "src/server/node/pending_write.rs",
-        "src/server/node/recipes",
-        // The kit uses these, so they cannot use it.
-        "src/kit/logs",
-    ];
-    let allowed_lines = [
-        ("src/server/lifecycle/ports.rs", "spawn_task(listener::accept("),
-        // Parts of the kit that run on the main thread.
-        ("src/server/lifecycle/mod.rs", "spawn_task(answer_receivers"),
-        ("src/server/lifecycle/mod.rs", "spawn_task(actor::watchdog"),
-        // An effect of the snapshotter, on the kit's thread for it.
-        ("src/replica/snapshot/environment.rs", "self.checkpoint_thread.spawn("),
-    ];
-    let mut found = Vec::new();
-    for (path, text) in read_sources("src") {
-        if is_test(&path) || allowed.iter().any(|allowed| path.starts_with(allowed)) {
-            continue;
-        }
-        for line in strip_comments_and_tests(&text).lines() {
-            let spawns = line.split("spawn").skip(1).any(|rest| rest.trim_start_matches(is_in_name).starts_with('('));
-            if spawns && !allowed_lines.iter().any(|(file, call)| path == Path::new(file) && line.contains(call)) {
-                found.push(format!("{}: {}", path.display(), line.trim()));
-            }
-        }
-    }
-    assert!(found.is_empty(), "make these actors, effects or jobs: {found:#?}");
-}
-
-fn is_in_name(c: char) -> bool {
-    c == '_' || c.is_alphanumeric()
-}
-
-#[test]
-fn node_and_server_have_at_most_three_mutexes() {
-    let sources = [read_sources("src/server/node"), read_sources("src/server/lifecycle")].concat();
-    let code: String = sources.iter().map(|(_, text)| strip_comments_and_tests(text)).collect();
-    assert!(code.matches("Mutex<").count() + code.matches("RwLock<").count() <= 3);
-}
-
 #[test]
 fn fjall_and_raft_are_each_used_in_one_module() {
     let allowed_modules = [
@@ -232,18 +447,18 @@ fn fjall_and_raft_are_each_used_in_one_module() {
     }
 }
 
-/// The README and the documentation of the crate show the same first program, which `tests/server/recipes.rs` runs.
+/// The README and the documentation of the crate show the same first program, which `tests/library/recipes.rs` runs.
 #[test]
 fn the_readme_shows_the_first_steps() {
-    let program = include_str!("examples/first_steps.rs");
-    assert!(include_str!("../README.md").contains(program));
-    assert!(include_str!("../src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(program));
+    let program = read_file("tests/examples/first_steps.rs");
+    assert!(read_file("README.md").contains(&program));
+    assert!(read_file("src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(&program));
 }
 
 /// Each step in the section "Five examples, step by step" of `src/ARCHITECTURE.md` contains a file and a function.
 #[test]
 fn steps_in_the_architecture_page_refer_to_existing_functions() {
-    let page = include_str!("../src/ARCHITECTURE.md");
+    let page = read_file("src/ARCHITECTURE.md");
     let section = page.split("\n## Five examples, step by step\n").nth(1).expect("the page has the section");
     let section = section.split("\n## ").next().unwrap_or_default();
     let steps: Vec<Vec<&str>> =
@@ -251,14 +466,15 @@ fn steps_in_the_architecture_page_refer_to_existing_functions() {
     assert!(steps.len() > 20, "{steps:?}");
     for step in steps {
         let (file, function) = (step[1], step[3]);
-        let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
+        let text = read_file(file);
         assert!(text.contains(&format!("fn {function}")), "{file} has no function {function}");
     }
 }
 
 #[test]
 fn the_architecture_page_is_short() {
-    let words = include_str!("../src/ARCHITECTURE.md").split_whitespace().filter(|word| word.contains(is_in_name));
+    let page = read_file("src/ARCHITECTURE.md");
+    let words = page.split_whitespace().filter(|word| word.contains(is_in_name));
     assert!(words.count() <= 2500, "move details to the heads of their modules");
 }
 
@@ -332,7 +548,7 @@ fn the_top_level_directory_contains_only_allowed_files() {
         "target",
         "default.etcd",
     ];
-    for entry in fs::read_dir(env!("CARGO_MANIFEST_DIR")).unwrap() {
+    for entry in fs::read_dir(root()).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         assert!(
             name.starts_with('.') || allowed.contains(&name.as_str()),
@@ -359,7 +575,7 @@ fn the_client_does_not_depend_on_the_store_or_raft() {
         let output = std::process::Command::new(env!("CARGO"))
             .args(["tree", "--offline", "--locked", "--edges=normal", "--prefix=none"])
             .args(features)
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .current_dir(root())
             .output()
             .expect("cargo starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -1,10 +1,10 @@
-//! Starts a cluster and finds its leader.
+//! Starts a cluster with TLS between its members, or with a slow network.
 
 use std::{fs, path::PathBuf};
 
-use actd_client::pb::etcdserverpb::StatusRequest;
-use common::{Client, Server, calls::block_on, eventually, prepare_cluster_in, start_all, tls::Authority};
+use common::{Server, calls::block_on, start_all, tls::Authority};
 
+use crate::harness::{Leader, find_leader, prepare_members};
 use crate::{
     Run,
     network::{LOCAL, Link, Network, REMOTE},
@@ -25,12 +25,6 @@ pub struct Cluster {
     _network: Option<Network>,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub struct Leader {
-    pub position: usize,
-    pub term: u64,
-}
-
 impl Cluster {
     /// Fails if this machine cannot provide the network.
     pub fn start(run: &Run, setup: Setup, flags: &[&str]) -> Result<Self, String> {
@@ -40,14 +34,13 @@ impl Cluster {
             Setup::ThreeWith(link) => (3, None, Some(Network::enter(link).ok_or("needs root, `ip` and TUN devices")?)),
         };
         tls.iter().for_each(|authority| authority.sign("member"));
-        let mut members = prepare_cluster_in(&run.args.data, &run.program, count);
+        let mut members = prepare_members(run.options, &run.program, count, flags);
         let scheme = if tls.is_some() { "https" } else { "http" };
         let (local, remote) = if network.is_some() { (LOCAL, REMOTE) } else { ("127.0.0.1", "127.0.0.1") };
         let url = |host: &str, member: &Server| format!("{scheme}://{host}:{}", member.peer_port);
         let all: Vec<_> =
             members.iter().enumerate().map(|(i, member)| format!("n{i}={}", url(remote, member))).collect();
         for member in &mut members {
-            member.add_flags(flags);
             member.add_flags(&[
                 format!("--listen-peer-urls={}", url(local, member)),
                 format!("--initial-advertise-peer-urls={}", url(remote, member)),
@@ -61,25 +54,11 @@ impl Cluster {
             }
         }
         start_all(&mut members);
-        Ok(Self { members, tls, logs: run.args.text("--logs").map(PathBuf::from), _network: network })
-    }
-
-    pub fn members_except(&self, excluded: Option<usize>) -> impl Iterator<Item = (usize, &Server)> {
-        self.members.iter().enumerate().filter(move |(position, _)| Some(*position) != excluded)
+        Ok(Self { members, tls, logs: run.options.value("--logs"), _network: network })
     }
 
     pub fn leader(&self) -> Leader {
-        self.leader_except(None)
-    }
-
-    /// Waits until a member other than `excluded` is the leader.
-    pub fn leader_except(&self, excluded: Option<usize>) -> Leader {
-        let as_leader = |(position, member)| {
-            let status = block_on(async { Client::connect(member).await.maintenance.status(StatusRequest {}).await });
-            let status = status.ok()?.into_inner();
-            (status.header?.member_id == status.leader).then_some(Leader { position, term: status.raft_term })
-        };
-        eventually("a leader", || self.members_except(excluded).filter_map(as_leader).max_by_key(|leader| leader.term))
+        block_on(find_leader(&self.members, None))
     }
 }
 

@@ -1,14 +1,14 @@
 //! The leader crashes, falls silent or has a slow disk, while clients use the other members.
 
-use common::disk::SlowSyncs;
+use common::{calls::block_on, disk::SlowSyncs};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::harness::{Latencies, find_leader, format_number, sleep};
 use crate::{
     Run,
     cluster::{Cluster, Setup},
-    comparison::format_number,
-    load::{Load, Report, Request, now},
-    percentile_ms, print_distribution, sleep,
+    load::{Load, Report, Request, latencies, now},
+    print_distributions,
 };
 
 /// Writes per second.
@@ -26,7 +26,7 @@ pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String
     while times.len() < run.faults() {
         let leader = cluster.leader();
         run.wait(if signal == Signal::STOP { SETTLE_SECONDS } else { 1.0 });
-        let load = Load::start(run.args, &cluster, Some(leader.position), RATE);
+        let load = Load::start(run.options, &cluster, Some(leader.position), RATE);
         run.wait(0.3);
         if cluster.leader() != leader {
             println!("  the leader has changed without a fault");
@@ -38,7 +38,7 @@ pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String
         kill_process(pid, signal).expect("signal the leader");
         // Requests for the status would slow down a fast election.
         run.wait(0.7);
-        cluster.leader_except(Some(leader.position));
+        block_on(find_leader(&cluster.members, Some(leader.position)));
         run.wait(0.3);
         let report = load.finish();
         times.push([
@@ -51,9 +51,12 @@ pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String
         cluster.members[leader.position].restart();
     }
     println!("  {} faults, {} elections", times.len(), cluster.leader().term - first_term);
-    for (column, name) in ["first successful write", "longest write", "longest read"].into_iter().enumerate() {
-        print_distribution(name, times.iter().map(|times| times[column]));
-    }
+    let column = |column: usize| Latencies::from_seconds(times.iter().map(|times| times[column]));
+    print_distributions([
+        ("first successful write", column(0)),
+        ("longest write", column(1)),
+        ("longest read", column(2)),
+    ]);
     total.print();
     Ok(())
 }
@@ -72,19 +75,20 @@ pub fn slow_disk(run: &Run) -> Result<(), String> {
     let strace = common::find_tool("strace").ok_or("needs `strace`")?;
     let cluster = Cluster::start(run, Setup::Three, &[])?;
     let leader = cluster.leader();
-    let load = Load::start(run.args, &cluster, Some(leader.position), RATE / 2);
+    let load = Load::start(run.options, &cluster, Some(leader.position), RATE / 2);
     run.wait(5.0);
-    let (fault, duration) = (now(), run.duration(20));
+    let (fault, duration) = (now(), run.options.duration(20.0));
     let slow = SlowSyncs::start(&strace, &cluster.members[leader.position], SYNC_DELAY_MICROS);
     sleep(duration);
     let report = load.finish();
     drop(slow);
 
-    let before = percentile_ms(report.writes.iter().filter(|write| write.end < fault).map(Request::seconds), 99);
+    let before = latencies(report.writes.iter().filter(|write| write.end < fault)).percentile_ms(99);
     let p99_in_second = |second| {
         let start = fault + second as f64;
         let pending = report.writes.iter().filter(|write| write.end >= start && write.start < start + 1.0);
-        percentile_ms(pending.map(|write| if write.term == 0 { f64::INFINITY } else { write.seconds() }), 99)
+        let seconds = pending.map(|write| if write.term == 0 { f64::INFINITY } else { write.seconds() });
+        Latencies::from_seconds(seconds).percentile_ms(99)
     };
     let after: Vec<f64> = (0..duration.as_secs()).map(p99_in_second).collect();
     let texts: Vec<_> = after.iter().copied().map(format_number).collect();

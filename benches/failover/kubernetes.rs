@@ -3,14 +3,13 @@
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
+use crate::harness::Latencies;
+use crate::harness::kubernetes::{api::Api, control_plane::ControlPlane, programs::find};
 use crate::{
     Run,
-    api::Api,
     cluster::{Cluster, Setup},
-    control_plane::ControlPlane,
     load::now,
-    print_distribution,
-    programs::find,
+    print_distributions,
 };
 
 /// The names of the programs, and of their locks.
@@ -20,7 +19,7 @@ const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 pub fn crashes(run: &Run) -> Result<(), String> {
     let api_server = find("kube-apiserver")?;
     let mut cluster = Cluster::start(run, Setup::Three, &[])?;
-    let mut plane = ControlPlane::start_api_server(&api_server, &cluster.members, &run.args.data, &[]);
+    let mut plane = ControlPlane::start_api_server(&api_server, &cluster.members, &run.options.data, &[]);
     for name in CONTROLLERS {
         // By default, they renew their locks every 2 seconds, and exit if this fails for 10 seconds.
         plane.start_controller(&find(name)?, &["--secure-port=0", "--leader-elect"]);
@@ -44,7 +43,7 @@ pub fn crashes(run: &Run) -> Result<(), String> {
     }
     wait_for_renewals(&mut plane, now());
     println!("  {} crashes; no program has lost its lock or exited", times.len());
-    print_distribution("both renewals seen after", times);
+    print_distributions([("both renewals seen after", Latencies::from_seconds(times))]);
     Ok(())
 }
 

@@ -11,7 +11,8 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::{cluster::Cluster, comparison::Args};
+use crate::cluster::Cluster;
+use crate::harness::{Latencies, Options};
 
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("failover-load"));
 
@@ -54,12 +55,12 @@ pub fn now() -> f64 {
 
 impl Load {
     /// Starts a client for each member except `excluded`, and waits until all are connected.
-    pub fn start(args: &Args, cluster: &Cluster, excluded: Option<usize>, default_rate: usize) -> Self {
+    pub fn start(options: &Options, cluster: &Cluster, excluded: Option<usize>, default_rate: usize) -> Self {
         let mut command = Command::new(&*PROGRAM);
-        command.arg(format!("-rate={}", args.number("--rate", 20, default_rate)));
-        command.args(args.tiny.then_some("-timeout=500ms"));
+        command.arg(format!("-rate={}", options.number("--rate", 20, default_rate)));
+        command.args(options.tiny.then_some("-timeout=500ms"));
         command.args(cluster.tls.iter().map(|tls| format!("-cacert={}", tls.file("ca", "crt").display())));
-        for (_, member) in cluster.members_except(excluded) {
+        for (_, member) in cluster.members.iter().enumerate().filter(|(position, _)| Some(*position) != excluded) {
             command.arg(if cluster.tls.is_some() { member.tls_endpoint() } else { member.endpoint() });
         }
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the load");
@@ -94,6 +95,10 @@ impl Request {
     pub fn seconds(&self) -> f64 {
         self.end - self.start
     }
+}
+
+pub fn latencies<'a>(requests: impl IntoIterator<Item = &'a Request>) -> Latencies {
+    Latencies::from_seconds(requests.into_iter().map(Request::seconds))
 }
 
 impl Report {

@@ -3,35 +3,17 @@
 
 mod cluster;
 mod faults;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod kubernetes;
 mod load;
 mod network;
 mod stability;
 
-// Parts of other benchmarks.
-#[allow(dead_code)]
-#[path = "../kubernetes/api.rs"]
-mod api;
-#[path = "../comparison/mod.rs"]
-mod comparison;
-#[allow(dead_code)]
-#[path = "../kubernetes/control_plane.rs"]
-mod control_plane;
-#[allow(dead_code)]
-#[path = "../storms/disk.rs"]
-mod disk;
-#[allow(dead_code)]
-#[path = "../kubernetes/programs.rs"]
-mod programs;
-#[allow(dead_code)]
-#[path = "../storms/storm.rs"]
-mod storm;
-
 use std::{path::PathBuf, thread, time::Duration};
 
 use cluster::Setup;
-use comparison::{Args, format_number};
-use control_plane::sleep;
+use harness::{Column::Number, Column::Text, Latencies, Options, Table, format_number, processor, sleep};
 use network::Link;
 use rustix::process::Signal;
 
@@ -55,34 +37,30 @@ const ROWS: [(&str, Row); 11] = [
     ("kubernetes", kubernetes::crashes),
 ];
 
+/// Each row needs seconds to start its cluster, so a run with small inputs has only these by default.
+const TINY_ROWS: [&str; 2] = ["silence-plain", "lossy"];
+
 /// The settings for one row with one server.
 struct Run<'a> {
-    args: &'a Args,
+    options: &'a Options,
     program: PathBuf,
     is_actd: bool,
 }
 
 fn main() {
-    let args = Args::without_etcd();
-    if args.tiny && common::find_tool("go").is_none() {
+    let options = Options::parse();
+    if options.tiny && common::find_tool("go").is_none() {
         println!("skipped: no `go` on PATH");
         return;
     }
     load::build();
-    println!("{}", comparison::processor());
-    let list = |option, tiny: &str, usual| args.text(option).unwrap_or(if args.tiny { tiny } else { usual }.to_owned());
-    // Each row needs seconds to start its cluster, so a run with small inputs has only two.
-    let rows = list("--rows", "silence-plain,lossy", "");
-    let servers = list("--servers", "actd", "actd,etcd");
-    for (name, row) in ROWS.into_iter().filter(|(name, _)| rows.split(',').any(|part| name.contains(part))) {
-        for server in servers.split(',') {
-            let program = match server {
-                "actd" => args.actd.clone(),
-                "etcd" => Args::parse().etcd,
-                _ => panic!("--servers {servers}: expected actd or etcd"),
-            };
+    println!("{}", processor());
+    let is_short_check = options.tiny && !options.has("--rows");
+    let is_selected = |name| if is_short_check { TINY_ROWS.contains(&name) } else { options.selects(name) };
+    for (name, row) in ROWS.into_iter().filter(|(name, _)| is_selected(*name)) {
+        for server in options.list::<String>("--servers", options.pick("actd", "actd,etcd")) {
             println!("\n{name}, {server}");
-            let run = Run { args: &args, program, is_actd: server == "actd" };
+            let run = Run { options: &options, program: options.program(&server), is_actd: server == "actd" };
             // A row can move its thread to another network namespace.
             if let Err(reason) = thread::scope(|scope| scope.spawn(|| row(&run)).join().expect("the row succeeds")) {
                 println!("  skipped: {reason}");
@@ -93,29 +71,20 @@ fn main() {
 
 impl Run<'_> {
     fn faults(&self) -> usize {
-        self.args.number("--faults", 1, if self.is_actd { 20 } else { 5 })
-    }
-
-    /// The value of `--seconds`.
-    fn duration(&self, default_seconds: u64) -> Duration {
-        let is_set = self.args.tiny || self.args.has("--seconds");
-        if is_set { self.args.round_time } else { Duration::from_secs(default_seconds) }
+        self.options.number("--faults", 1, if self.is_actd { 20 } else { 5 })
     }
 
     /// Waits, but only briefly in a run with small inputs.
     fn wait(&self, seconds: f64) {
-        sleep(Duration::from_secs_f64(if self.args.tiny { 0.1 } else { seconds }));
+        sleep(Duration::from_secs_f64(self.options.pick(0.1, seconds)));
     }
 }
 
-/// Returns a percentile by nearest rank, in milliseconds.
-fn percentile_ms(seconds: impl IntoIterator<Item = f64>, percent: usize) -> f64 {
-    let mut sorted: Vec<f64> = seconds.into_iter().collect();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).map_or(f64::NAN, |seconds| seconds * 1e3)
-}
-
-fn print_distribution(name: &str, seconds: impl IntoIterator<Item = f64> + Clone) {
-    let [median, p90, max] = [50, 90, 100].map(|percent| format_number(percentile_ms(seconds.clone(), percent)));
-    println!("  {name:<24} median {median:>5}   p90 {p90:>5}   max {max:>5} ms");
+fn print_distributions<'a>(rows: impl IntoIterator<Item = (&'a str, Latencies)>) {
+    let mut table = Table::begin(&[Text("ms", 24), Number("median", 6), Number("p90", 6), Number("max", 6)]);
+    for (name, latencies) in rows {
+        let [median, p90, max] = [50, 90, 100].map(|percent| format_number(latencies.percentile_ms(percent)));
+        table.add(&[name, &median, &p90, &max]);
+    }
+    println!();
 }

@@ -9,13 +9,13 @@ use std::{
 use actd_client::pb::etcdserverpb::CompactionRequest;
 use common::{Client, Server, calls::get_range, eventually_async};
 
+use crate::harness::storm::{self, Greedy, Sizes, Storm};
+use crate::harness::{cpu_time, sleep};
 use crate::{
     Run,
     cluster::{Cluster, Setup},
-    comparison::cpu_time,
-    load::{Load, Request},
-    print_distribution, sleep,
-    storm::{self, Sizes, Storm},
+    load::{Load, latencies},
+    print_distributions,
 };
 
 /// Writes per second.
@@ -26,12 +26,12 @@ const STEP: Duration = Duration::from_secs(5);
 pub fn storms(run: &Run) -> Result<(), String> {
     let cluster = Cluster::start(run, Setup::Three, &["--quota-backend-bytes=8000000000"])?;
     let endpoints: Vec<_> = cluster.members.iter().map(Server::endpoint).collect();
-    let sizes = Sizes::parse(run.args);
+    let sizes = Sizes::parse(run.options);
     let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
     runtime.block_on(storm::load_keys(&cluster.members[0], sizes.keys));
     // Some storms mostly wait for the disk. These threads keep the cores busy until `running` is dropped.
     let running = Arc::new(());
-    for _ in 0..run.args.number("--busy-threads", 0, thread::available_parallelism().map_or(1, usize::from)) {
+    for _ in 0..run.options.number("--busy-threads", 0, thread::available_parallelism().map_or(1, usize::from)) {
         let running = Arc::downgrade(&running);
         thread::spawn(move || while running.strong_count() > 0 {});
     }
@@ -40,13 +40,13 @@ pub fn storms(run: &Run) -> Result<(), String> {
         let storm = storms.next().expect("the cycle is endless");
         let endpoints = endpoints.clone();
         let task = runtime.spawn(async move {
-            let greedy = storm::start(storm, endpoints, sizes, None).await;
+            let greedy = Greedy::start(storm, endpoints, sizes, None).await;
             tokio::time::sleep(time).await;
             greedy.finish().await
         });
         // An election can make a client fail, and must still be counted.
-        let result = runtime.block_on(task).unwrap_or_else(|_| "; a client has failed".to_owned());
-        println!("  {}{result}", storm.name());
+        let result = runtime.block_on(task).unwrap_or_else(|_| "a client has failed".to_owned());
+        println!("  {}: {result}", storm.name());
         runtime.block_on(compact(&cluster.members[0]));
     });
     Ok(())
@@ -68,10 +68,10 @@ pub fn light_load(run: &Run, setup: Setup) -> Result<(), String> {
 
 /// Repeats `step` beside a light load. Each new term counts as an election, including a hand-over.
 fn count_elections(run: &Run, cluster: &Cluster, mut step: impl FnMut(Duration)) {
-    let load = Load::start(run.args, cluster, None, RATE);
+    let load = Load::start(run.options, cluster, None, RATE);
     let first_term = cluster.leader().term;
     let (mut term, start) = (first_term, Instant::now());
-    while let Some(left) = run.duration(600).checked_sub(start.elapsed()) {
+    while let Some(left) = run.options.duration(600.0).checked_sub(start.elapsed()) {
         step(left.min(STEP));
         let previous = std::mem::replace(&mut term, cluster.leader().term);
         if term != previous {
@@ -80,8 +80,7 @@ fn count_elections(run: &Run, cluster: &Cluster, mut step: impl FnMut(Duration))
     }
     println!("  {} elections in {:.0?}", term.saturating_sub(first_term), start.elapsed());
     let report = load.finish();
-    print_distribution("writes", report.writes.iter().map(Request::seconds));
-    print_distribution("reads", report.reads.iter().map(Request::seconds));
+    print_distributions([("writes", latencies(&report.writes)), ("reads", latencies(&report.reads))]);
     report.print();
 }
 
@@ -95,7 +94,7 @@ pub fn idle(run: &Run) -> Result<(), String> {
     let used = |cluster: &Cluster| cluster.members.iter().map(|member| cpu_time(member.pid())).sum::<Duration>();
     let before: Vec<_> = clusters.iter().map(|(_, cluster)| used(cluster)).collect();
     let start = Instant::now();
-    sleep(run.duration(30));
+    sleep(run.options.duration(30.0));
     for ((name, cluster), before) in clusters.iter().zip(before) {
         println!("  {name:<24} {:.0} CPU µs/s", (used(cluster) - before).div_duration_f64(start.elapsed()) * 1e6);
     }

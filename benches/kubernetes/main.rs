@@ -1,31 +1,28 @@
 //! Runs the control plane of Kubernetes with simulated nodes, first on `actd` and then on etcd. Compares the CPU time
 //! and memory of the two stores, and the latencies that the API server measures. See `benches/scenarios.md`.
 
-mod api;
-#[path = "../comparison/mod.rs"]
-mod comparison;
-mod control_plane;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod metrics;
 mod phases;
-mod programs;
 mod report;
 mod requests;
 
 use std::{path::Path, process::ExitCode, time::Duration};
 
-use comparison::Args;
+use harness::Options;
+use harness::kubernetes::programs::{self, Programs};
 use phases::Workload;
-use programs::Programs;
 
 /// Gets the API server, the store and its number of members.
-type Row = fn(&Args, &Path, &Path, usize) -> String;
+type Row = fn(&Options, &Path, &Path, usize) -> String;
 
 fn main() -> ExitCode {
-    let args = Args::without_etcd();
-    let programs = match Programs::find(&args) {
+    let options = Options::parse();
+    let programs = match Programs::find(&options) {
         Ok(programs) => programs,
         // CI has no Kubernetes, so this is not an error there either.
-        Err(missing) if args.tiny => {
+        Err(missing) if options.tiny => {
             println!("skipped: {missing}");
             return ExitCode::SUCCESS;
         }
@@ -34,27 +31,26 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let selects = |row: &str| args.text("--rows").unwrap_or_default().split(',').any(|part| row.contains(part));
     let rows: [(_, Row); 2] =
         [("consistent lists", requests::consistent_lists), ("flood of events", requests::flood_of_events)];
-    for (name, measure) in rows.into_iter().filter(|(name, _)| selects(name)) {
+    for (name, measure) in rows.into_iter().filter(|(name, _)| options.selects(name)) {
         for members in [1, 3] {
-            for (store, program) in [("actd", &args.actd), ("etcd", &programs.etcd)] {
-                println!("{name}, {members} × {store}: {}", measure(&args, &programs.api_server, program, members));
+            for (store, program) in [("actd", &options.actd), ("etcd", &programs.etcd)] {
+                println!("{name}, {members} × {store}: {}", measure(&options, &programs.api_server, program, members));
             }
         }
     }
-    if !selects("phases") {
+    if !options.selects("phases") {
         return ExitCode::SUCCESS;
     }
     let workload = Workload {
-        nodes: args.number("--nodes", 2, 20),
-        pods: args.number("--pods", 10, 1_500),
-        rest_time: if args.tiny || args.has("--seconds") { args.round_time } else { Duration::from_secs(60) },
-        settle_time: Duration::from_secs(if args.tiny { 0 } else { 3 }),
+        nodes: options.number("--nodes", 2, 20),
+        pods: options.number("--pods", 10, 1_500),
+        rest_time: options.duration(60.0),
+        settle_time: Duration::from_secs(options.pick(0, 3)),
     };
     report::print_settings(&workload);
-    let results = [&args.actd, &programs.etcd].map(|store| phases::run(&programs, store, &args.data, &workload));
+    let results = [&options.actd, &programs.etcd].map(|store| phases::run(&programs, store, &options.data, &workload));
     report::print_results(&results);
     ExitCode::SUCCESS
 }

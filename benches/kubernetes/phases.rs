@@ -9,13 +9,9 @@ use std::{
 use common::{Server, http_get};
 use serde_json::{Value, json};
 
-use crate::{
-    api::Api,
-    comparison::{cpu_time, memory_bytes},
-    control_plane::{ControlPlane, sleep},
-    metrics::{Latency, Metrics, label},
-    programs::Programs,
-};
+use crate::harness::kubernetes::{api::Api, control_plane::ControlPlane, programs::Programs};
+use crate::harness::{Goal, cpu_time, memory_bytes, sleep};
+use crate::metrics::{Latency, Metrics, label};
 
 const NODES: &str = "/api/v1/nodes";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -27,7 +23,7 @@ const PAGE_SIZE: usize = 500;
 /// before they reconnect, and the last ones would make the phase much longer.
 const RECONNECTED_MIN: f64 = 0.9;
 /// Goal for the CPU time of `actd`, divided by that of etcd.
-const CPU_RATIO_MAX: f64 = 0.4;
+const CPU_GOAL: Goal = Goal::Ratio(0.4);
 
 pub struct Workload {
     pub nodes: usize,
@@ -39,17 +35,17 @@ pub struct Workload {
 
 pub struct Phase {
     pub name: &'static str,
-    pub cpu_ratio_max: Option<f64>,
+    pub cpu_goal: Goal,
     run: fn(&mut ControlPlane, &Workload),
     /// A new API server starts with empty metrics.
     resets_metrics: bool,
 }
 
 pub const PHASES: [Phase; 4] = [
-    Phase { name: "start", cpu_ratio_max: Some(CPU_RATIO_MAX), run: start_pods, resets_metrics: false },
-    Phase { name: "rest", cpu_ratio_max: Some(CPU_RATIO_MAX), run: rest, resets_metrics: false },
-    Phase { name: "restart", cpu_ratio_max: None, run: restart_api_server, resets_metrics: true },
-    Phase { name: "deletion", cpu_ratio_max: Some(CPU_RATIO_MAX), run: delete_pods, resets_metrics: false },
+    Phase { name: "start", cpu_goal: CPU_GOAL, run: start_pods, resets_metrics: false },
+    Phase { name: "rest", cpu_goal: CPU_GOAL, run: rest, resets_metrics: false },
+    Phase { name: "restart", cpu_goal: Goal::Any, run: restart_api_server, resets_metrics: true },
+    Phase { name: "deletion", cpu_goal: CPU_GOAL, run: delete_pods, resets_metrics: false },
 ];
 
 /// The results of one phase with one store.
@@ -84,7 +80,7 @@ fn measure(phase: &Phase, store: &Server, plane: &mut ControlPlane, workload: &W
     let (cpu_before, start) = (cpu_time(store.pid()), Instant::now());
     (phase.run)(plane, workload);
     let (cpu_time, duration) = (cpu_time(store.pid()) - cpu_before, start.elapsed());
-    let memory_bytes = memory_bytes(store.pid(), "VmRSS:");
+    let memory_bytes = memory_bytes(store);
     let grpc = store_metrics(store).since(&store_before);
     let api = api_metrics(&plane.api).since(&api_before);
     eprintln!("  {}: {duration:.1?}, store CPU time {cpu_time:.1?}", phase.name);

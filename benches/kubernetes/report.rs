@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::harness::{
+    COMPARISON, Column::Number, Column::Text, Goal, MIB, Table, comparison, format_number, processor,
+};
 use crate::{
-    comparison::{format_number, processor},
     metrics::Latency,
     phases::{Measurement, PHASES, Phase, Workload},
 };
@@ -26,21 +28,15 @@ pub fn print_results(results: &Results) {
 }
 
 fn print_resources(results: &Results) {
-    println!("\nThe store:\n");
-    println!("| row                |    actd |    etcd | unit   | ratio | goal         | met |");
-    println!("|---|---:|---:|---|---:|---|---|");
+    println!("\nThe store:");
+    let mut table = Table::begin(&COMPARISON);
     for (phase, both) in by_phase(results) {
-        let print = |name: &str, unit: &str, ratio_max: Option<f64>, value: fn(&Measurement) -> f64| {
-            let (row, [actd, etcd]) = (format!("{}: {name}", phase.name), both.map(value));
-            let ratio = actd / etcd;
-            let goal = ratio_max.map(|max| format!("ratio ≤ {max:.2}")).unwrap_or_default();
-            let met = ratio_max.map_or("", |max| if ratio <= max { "yes" } else { "no" });
-            let [actd, etcd] = [actd, etcd].map(format_number);
-            println!("| {row:<18} | {actd:>7} | {etcd:>7} | {unit:<6} | {ratio:>5.2} | {goal:<12} | {met:<3} |");
+        let mut print = |name: &str, unit: &str, goal: Goal, value: fn(&Measurement) -> f64| {
+            table.add(&comparison(&format!("{}: {name}", phase.name), both.map(value), unit, goal));
         };
-        print("CPU", "CPU ms", phase.cpu_ratio_max, |measurement| measurement.cpu_time.as_secs_f64() * 1e3);
-        print("memory", "MiB", None, |measurement| measurement.memory_bytes / f64::from(1 << 20));
-        print("duration", "s", None, |measurement| measurement.duration.as_secs_f64());
+        print("CPU", "CPU ms", phase.cpu_goal, |measurement| measurement.cpu_time.as_secs_f64() * 1e3);
+        print("memory", "MiB", Goal::Any, |measurement| measurement.memory_bytes / MIB);
+        print("duration", "s", Goal::Any, |measurement| measurement.duration.as_secs_f64());
     }
 }
 
@@ -50,7 +46,7 @@ fn print_latencies(
     results: &Results,
     select: fn(&Measurement) -> &BTreeMap<String, Latency>,
 ) {
-    print_header(&format!("{title}, actd / etcd"), label, &["requests", "mean, ms", "p99, ms"]);
+    let mut table = begin_table(&format!("{title}, actd / etcd"), label, &["requests", "mean, ms", "p99, ms"]);
     for (phase, both) in by_phase(results) {
         let both = both.map(select);
         for group in keys(both) {
@@ -61,19 +57,19 @@ fn print_latencies(
                 cell(|latency| format_number(latency.mean_millis)),
                 cell(|latency| format_number(latency.p99_millis)),
             ];
-            print_line(phase, group, &cells);
+            add_row(&mut table, phase, group, &cells);
         }
     }
 }
 
 fn print_messages(results: &Results) {
-    print_header("gRPC messages of the store, actd / etcd", "method", &["received/s", "sent/s"]);
+    let mut table = begin_table("gRPC messages of the store, actd / etcd", "method", &["received/s", "sent/s"]);
     for (phase, both) in by_phase(results) {
         for method in keys(both.iter().flat_map(|measurement| [&measurement.received, &measurement.sent])) {
             let cell = |select: fn(&Measurement) -> &BTreeMap<String, f64>| {
                 both.map(|one| select(one).get(method).map(|count| format_number(count / one.duration.as_secs_f64())))
             };
-            print_line(phase, method, &[cell(|one| &one.received), cell(|one| &one.sent)]);
+            add_row(&mut table, phase, method, &[cell(|one| &one.received), cell(|one| &one.sent)]);
         }
     }
 }
@@ -87,16 +83,19 @@ fn keys<'a, T: 'a>(maps: impl IntoIterator<Item = &'a BTreeMap<String, T>>) -> B
     maps.into_iter().flat_map(BTreeMap::keys).collect()
 }
 
-fn print_header(title: &str, label: &str, columns: &[&str]) {
-    let names: String = columns.iter().map(|name| format!(" {name:>15} |")).collect();
-    println!("\n{title}:\n\n| phase    | {label:<20} |{names}\n|---|---|{}", "---:|".repeat(columns.len()));
+fn begin_table<'a>(title: &str, label: &'a str, numbers: &[&'a str]) -> Table<'a> {
+    println!("\n{title}:");
+    let mut columns = vec![Text("phase", 8), Text(label, 20)];
+    columns.extend(numbers.iter().map(|name| Number(name, 15)));
+    Table::begin(&columns)
 }
 
-/// Each cell has a value for `actd` and one for etcd. A store without such requests has none.
-fn print_line(phase: &Phase, name: &str, cells: &[[Option<String>; 2]]) {
-    let format = |cell: &[Option<String>; 2]| {
-        let [actd, etcd] = cell.each_ref().map(|value| value.as_deref().unwrap_or("–"));
-        format!(" {actd:>6} / {etcd:>6} |")
-    };
-    println!("| {:<8} | {name:<20} |{}", phase.name, cells.iter().map(format).collect::<String>());
+/// Each pair has a value for `actd` and one for etcd. A store without such requests has none.
+fn add_row(table: &mut Table, phase: &Phase, name: &str, pairs: &[[Option<String>; 2]]) {
+    let mut cells = vec![phase.name.to_owned(), name.to_owned()];
+    for pair in pairs {
+        let [actd, etcd] = pair.each_ref().map(|value| value.as_deref().unwrap_or("–"));
+        cells.push(format!("{actd:>6} / {etcd:>6}"));
+    }
+    table.add(&cells);
 }

@@ -7,14 +7,10 @@
 //! sections do not influence each other.
 
 mod benchmark_tool;
-mod client;
-mod cluster;
-#[path = "../comparison/mod.rs"]
-mod comparison;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod idle;
-mod load;
 mod many_keys;
-mod options;
 mod plot;
 mod report;
 mod requests;
@@ -23,8 +19,7 @@ mod streams;
 
 use std::thread;
 
-use comparison::Args;
-use options::Options;
+use harness::Options;
 use report::Report;
 use rows::{SECTIONS, Section};
 
@@ -32,13 +27,13 @@ use rows::{SECTIONS, Section};
 const PLOT: &str = "latency plot";
 
 fn main() {
-    let args = Args::parse();
-    let options = Options::new(args);
+    let options = Options::parse();
+    assert!(!options.has("--update-readme") || !options.has("--rows"), "--update-readme needs all rows; remove --rows");
     let mut report = Report::begin(&options);
     let selected = |section: &&Section| section.rows.iter().any(|row| options.selects(row.name));
     let sections: Vec<&Section> = SECTIONS.iter().filter(selected).collect();
     // The short check needs no meaningful numbers, so it measures several sections at the same time.
-    for sections in sections.chunks(if options.args.tiny { 8 } else { 1 }) {
+    for sections in sections.chunks(options.pick(8, 1)) {
         thread::scope(|scope| {
             let measurements: Vec<_> =
                 sections.iter().map(|section| scope.spawn(|| (section.measure)(&options))).collect();

@@ -2,66 +2,21 @@
 
 use std::sync::Arc;
 
-use actd_client::pb::{
-    etcdserverpb::{PutRequest, RangeRequest},
-    health::HealthCheckRequest,
+use crate::harness::requests::{
+    Operation::{self, Get, Put},
+    calls, put,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
-
-use crate::{
-    client::{Call, Connections},
-    cluster::{Cluster, start_each},
-    load::{Measurement, alternate, closed_loop, cpu_micros, open_loop, sleep},
-    options::Options,
-    plot::Point,
+use crate::harness::{
+    Call, Cluster, Connections, Latencies, Measurement, Options, closed_loop, cpu_micros, measure_rounds, open_loop,
+    sleep,
 };
+use crate::plot::Point;
 
 /// A server is overloaded if its median latency exceeds this value. An overloaded server is not measured at higher
 /// rates.
 const OVERLOADED_MILLIS: f64 = 100.0;
 
-#[derive(Clone, Copy)]
-pub enum Operation {
-    Put,
-    Get,
-    SerializableGet,
-    /// A call without any work. It shows what gRPC alone costs.
-    HealthCheck,
-}
-
-use Operation::{Get, Put};
-
 pub const MIXED: &[Operation] = &[Put, Get, Get, Get];
-
-pub fn key(i: usize) -> String {
-    format!("/bench/{i:08}")
-}
-
-/// Returns a put with a random value, so that no store can compress it.
-pub fn put_request(i: usize, value_bytes: usize) -> PutRequest {
-    let mut value = vec![0; value_bytes];
-    StdRng::seed_from_u64(i as u64).fill_bytes(&mut value);
-    PutRequest { key: key(i).into(), value: value.into(), ..Default::default() }
-}
-
-pub fn put(i: usize, value_bytes: usize) -> Call {
-    Call::new("/etcdserverpb.KV/Put", &put_request(i, value_bytes))
-}
-
-pub fn get(i: usize, serializable: bool) -> Call {
-    Call::new("/etcdserverpb.KV/Range", &RangeRequest { key: key(i).into(), serializable, ..Default::default() })
-}
-
-/// Returns one request for each key. The operations take turns.
-pub fn calls(keys: usize, value_bytes: usize, operations: &[Operation]) -> Arc<[Call]> {
-    let call = |i| match operations[i % operations.len()] {
-        Put => put(i, value_bytes),
-        Get => get(i, false),
-        Operation::SerializableGet => get(i, true),
-        Operation::HealthCheck => Call::new("/grpc.health.v1.Health/Check", &HealthCheckRequest::default()),
-    };
-    (0..keys).map(call).collect()
-}
 
 /// CPU time per operation, with clients in a closed loop.
 pub fn cpu(options: &Options, members: usize, clients: usize, operations: &[Operation]) -> Vec<Vec<f64>> {
@@ -103,7 +58,7 @@ fn measure_and_count(
     calls: &Arc<[Call]>,
     metrics: &[&str],
 ) -> (Vec<Measurement>, Vec<f64>) {
-    let clusters = start_each(options, members);
+    let clusters = Cluster::start_each(options, members);
     let connections = Connections::open_each(&clusters, clients);
     connections.iter().for_each(|connections| put_all_keys(connections, options));
     let read_metrics = |cluster: &Cluster| {
@@ -111,11 +66,8 @@ fn measure_and_count(
         values.map(|value| value.expect("the metric exists")).sum::<f64>()
     };
     let before: Vec<f64> = clusters.iter().map(read_metrics).collect();
-    let totals = alternate(options, &clusters, |server_index| {
-        Measurement::of(&clusters[server_index], || {
-            closed_loop(&connections[server_index], clients, calls, || sleep(options.args.round_time))
-        })
-    });
+    let round = |i: usize| closed_loop(&connections[i], clients, calls, || sleep(options.round_time));
+    let totals = measure_rounds(options, &clusters, round);
     (totals, clusters.iter().zip(before).map(|(cluster, before)| read_metrics(cluster) - before).collect())
 }
 
@@ -126,16 +78,18 @@ fn put_all_keys(connections: &Connections, options: &Options) {
 
 /// CPU time per put, and the p99 of the latency in milliseconds, with `rate` puts per second in an open loop.
 pub fn cpu_and_p99_at_rate(options: &Options, rate: usize) -> Vec<Vec<f64>> {
-    let mut totals = puts_at_rates(options, &[rate]).pop().expect("one result for each rate");
-    vec![cpu_micros(&totals), totals.iter_mut().map(|total| total.latency_millis(99)).collect()]
+    let totals = puts_at_rates(options, &[rate]).pop().expect("one result for each rate");
+    vec![cpu_micros(&totals), totals.iter().map(|total| total.latencies.percentile_ms(99)).collect()]
 }
 
-/// Latency of puts at each rate in `options.rates`, for each server.
+/// Latency of puts at each rate in `--rates`, for each server.
 pub fn latencies_over_load(options: &Options) -> Vec<Vec<Point>> {
+    let rates = options.list("--rates", options.pick("100,200", "500,1000,2000,4000,8000,16000,32000"));
     let mut points: Vec<_> = options.programs().map(|_| Vec::new()).collect();
-    for (rate, totals) in options.rates.iter().zip(puts_at_rates(options, &options.rates)) {
-        for (points, mut total) in points.iter_mut().zip(totals).filter(|(_, total)| total.operations > 0) {
-            points.push(Point { rate: *rate, p50: total.latency_millis(50), p99: total.latency_millis(99) });
+    for (rate, totals) in rates.iter().zip(puts_at_rates(options, &rates)) {
+        for (points, total) in points.iter_mut().zip(totals).filter(|(_, total)| total.operations > 0) {
+            let [p50, p99] = [50, 99].map(|percent| total.latencies.percentile_ms(percent));
+            points.push(Point { rate: *rate, p50, p99 });
         }
     }
     points
@@ -144,19 +98,17 @@ pub fn latencies_over_load(options: &Options) -> Vec<Vec<Point>> {
 /// Measures puts in an open loop. Results are empty for a server that was overloaded by a lower rate.
 fn puts_at_rates(options: &Options, rates: &[usize]) -> Vec<Vec<Measurement>> {
     let calls = calls(options.keys, options.value_bytes, &[Put]);
-    let clusters = start_each(options, 1);
+    let clusters = Cluster::start_each(options, 1);
     let connections = Connections::open_each(&clusters, usize::MAX);
     connections.iter().for_each(|connections| put_all_keys(connections, options));
     let mut overloaded = vec![false; clusters.len()];
     let mut measure = |rate: &usize| {
-        let mut totals = alternate(options, &clusters, |server_index| match overloaded[server_index] {
-            true => Measurement::default(),
-            false => Measurement::of(&clusters[server_index], || {
-                open_loop(&connections[server_index], *rate, &calls, options.args.round_time)
-            }),
+        let totals = measure_rounds(options, &clusters, |i| match overloaded[i] {
+            true => Latencies::default(),
+            false => open_loop(&connections[i], *rate, &calls, options.round_time),
         });
-        for (overloaded, total) in overloaded.iter_mut().zip(&mut totals) {
-            *overloaded |= total.latency_millis(50) > OVERLOADED_MILLIS;
+        for (overloaded, total) in overloaded.iter_mut().zip(&totals) {
+            *overloaded |= total.latencies.percentile_ms(50) > OVERLOADED_MILLIS;
         }
         totals
     };

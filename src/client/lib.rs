@@ -109,7 +109,7 @@ use std::{
     collections::HashSet,
     error::Error as _,
     pin::Pin,
-    sync::{Arc, PoisonError, RwLock as Lock},
+    sync::{Arc, PoisonError, RwLock as StdRwLock},
     time::Duration,
 };
 
@@ -226,9 +226,9 @@ pub struct Client {
 struct Shared {
     options: Options,
     /// The current endpoints, and the connections to them.
-    members: Lock<(Vec<String>, Arc<Pool>)>,
+    members: StdRwLock<(Vec<String>, Arc<Pool>)>,
     user: Option<AuthenticateRequest>,
-    token: Lock<Option<AsciiMetadataValue>>,
+    token: StdRwLock<Option<AsciiMetadataValue>>,
 }
 
 impl Client {
@@ -245,8 +245,8 @@ impl Client {
         let user = options.user.clone();
         let shared = Shared {
             user: user.map(|(name, password)| AuthenticateRequest { name, password }),
-            token: Lock::new(token.transpose()?),
-            members: Lock::new((options.endpoints.clone(), Arc::new(pool))),
+            token: StdRwLock::new(token.transpose()?),
+            members: StdRwLock::new((options.endpoints.clone(), Arc::new(pool))),
             options,
         };
         Ok(Self { shared: Arc::new(shared), timeout: None, prefix: Arc::default(), token: None, forwarded_for: None })
@@ -432,7 +432,7 @@ impl Client {
     async fn call_without_login(&self, is_retryable: bool, send: &SendAttempt<'_>) -> Result<UntypedResponse, Status> {
         let began = Instant::now();
         let deadline = self.timeout.map(|timeout| began + timeout);
-        let last_attempt = Lock::new(LastAttempt::default());
+        let last_attempt = StdRwLock::new(LastAttempt::default());
         let attempts = async {
             let (mut failures, mut failures_after_sending) = (0, 0);
             // The endpoints that have refused the call because they are learners.
@@ -517,7 +517,7 @@ impl Client {
 
     /// Returns why a waiting call will probably not succeed soon: no endpoint accepts a connection, or the next member
     /// knows no leader. Returns `None` if there is no such reason.
-    async fn reason_to_give_up(&self, last_attempt: &Lock<LastAttempt>) -> Option<Status> {
+    async fn reason_to_give_up(&self, last_attempt: &StdRwLock<LastAttempt>) -> Option<Status> {
         {
             let mut last = last_attempt.write().unwrap_or_else(PoisonError::into_inner);
             let waits_for_restart = self.shared.options.give_up_after.is_none();

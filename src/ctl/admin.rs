@@ -19,7 +19,6 @@ use actd_cli::{
 use actd_client::{
     Client,
     admin::{
-        ClusterStatus,
         keys::MissingMember,
         load::{LoadReport, MemberConnection},
     },
@@ -312,33 +311,20 @@ async fn choose(call: &Call, target: &Target, endpoints: &[String]) -> Result<(S
     let mut errors = Vec::new();
     while let Some(result) = probes.next().await {
         match result {
-            Ok((endpoint, mut report)) => {
-                complete_members(call, target, &endpoint, &mut report).await;
-                return Ok((endpoint, report));
-            }
+            Ok((endpoint, report)) => return Ok((endpoint, with_own_member(report))),
             Err(error) => errors.push(error),
         }
     }
     Err(Exit::failed(format!("no endpoint answers: {}", errors.join("; "))))
 }
 
-/// Adds what the member list in `report` lacks: a member that has not joined yet does not list itself, and older releases
-/// have the client URLs only in `/cluster`.
-async fn complete_members(call: &Call, target: &Target, endpoint: &str, report: &mut LoadReport) {
+/// Adds the member that has answered to its list of members. It does not list itself until it has joined.
+fn with_own_member(mut report: LoadReport) -> LoadReport {
     if !report.members.iter().any(|member| member.is_self) {
         let id = report.member.id.clone();
         report.members.push(MemberConnection { id, is_self: true, connected: true, ..MemberConnection::default() });
     }
-    if report.members.len() > 1
-        && report.members.iter().all(|member| member.client_urls.is_empty())
-        && let Ok(body) = send(call.timeout(), target, endpoint, None, (Method::GET, "/cluster"), String::new()).await
-        && let Ok(status) = parse_json::<ClusterStatus>(&body)
-    {
-        for member in &mut report.members {
-            let known = status.members.iter().find(|known| known.id == member.id);
-            member.client_urls = known.map(|known| known.client_urls.clone()).unwrap_or_default();
-        }
-    }
+    report
 }
 
 async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, String> {

@@ -32,7 +32,7 @@ use crate::{
     bench::check,
     cluster::{alarms, endpoints, members, migrate, recover, users},
     files::{export, save},
-    inspect::{blame, bundle, doctor, du, limits, top},
+    inspect::{actors, blame, bundle, doctor, du, limits, top},
     keys::{concurrency, kv, leases, migrate_v2, mirror, txn, watch},
 };
 
@@ -93,8 +93,8 @@ static ACTDCTL: Command = Command::new(
             &top::TOP,
             &du::DU,
             &blame::BLAME,
-            &limits::ACTORS,
-            &limits::GATES,
+            &actors::ACTORS,
+            &actors::GATES,
             &limits::LIMIT,
         ],
     ),

@@ -14,6 +14,10 @@ pub mod disk;
 pub mod go;
 pub mod logs;
 pub mod metrics;
+#[cfg_attr(
+    not(all(feature = "profiler", target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))),
+    path = "profile/absent.rs"
+)]
 pub mod profile;
 pub mod sim;
 pub mod web;

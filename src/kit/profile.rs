@@ -1,13 +1,8 @@
 //! CPU profiles of this process in the format of `go tool pprof`. Profiling costs nothing while no profile is being
-//! recorded.
+//! recorded. Only builds with the feature `profiler` have this module, because its libraries take long to compile.
 
 mod format;
-#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 mod sampler;
-#[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
-#[path = "profile/no_sampler.rs"]
-mod sampler;
-#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 mod unwinder;
 
 use std::{

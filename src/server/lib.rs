@@ -1,7 +1,7 @@
 //! Puts the actors together as a member, and serves clients.
 //!
 //! - [`lifecycle`] starts and stops a member, and connects its actors. Begin here.
-//! - [`config`] has the flags. [`telemetry`] has the metrics of requests, and distributed tracing.
+//! - [`telemetry`] has the metrics of requests, and distributed tracing.
 //! - [`node`] has every operation of a member. All protocols call these operations, and keep no state of their own.
 //! - [`http`] accepts the connections of clients, and passes their requests to [`api`] (gRPC), [`gateway`] (JSON), [`v2_api`]
 //!   or [`admin`] (health, metrics, actors and the dashboard).
@@ -10,7 +10,6 @@
 
 mod admin;
 mod api;
-pub mod config;
 pub mod gateway;
 mod http;
 pub mod lifecycle;

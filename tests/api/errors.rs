@@ -36,7 +36,7 @@ const TABLE: &str = include_str!("../data/errors.tsv");
 
 // Reasons why the test does not trigger an error.
 const NEVER_SENT: &str = "the table says that a server never returns it with this code";
-const IN_AUTH_RS: &str = "tests/server/auth.rs covers it";
+const IN_AUTH_RS: &str = "tests/security/auth.rs covers it";
 const NEEDS_CANCEL: &str = "only a client that has cancelled its call gets it";
 const NEEDS_TIMING: &str = "it needs a request at a certain moment of a start, stop or change of leader";
 const NEEDS_SLOW_MEMBER: &str = "it needs a member that is slow to apply entries";
@@ -81,7 +81,7 @@ const NOT_TRIGGERED: &[(&str, &str, &str)] = &[
         IN_AUTH_RS,
     ),
     ("(watch cancel_reason)", "rpc error: code = InvalidArgument desc = etcdserver: user name is empty", IN_AUTH_RS),
-    ("Unknown", "mutex: session is expired", "tests/server/lock_election.rs covers it"),
+    ("Unknown", "mutex: session is expired", "tests/api/lock_election.rs covers it"),
     ("Unknown", "lost watcher waiting for delete", NEEDS_TIMING),
     ("Unavailable", "etcdserver: leader changed", NEEDS_TIMING),
     ("FailedPrecondition", "etcdserver: not capable", NEEDS_TIMING),

@@ -1,4 +1,4 @@
-//! Tests the gRPC API of a running server. Most files test one service. Set `ACTD_UNDER_TEST=/path/to/etcd` to run the
+//! Tests the API of a running server. Most files test one service. Set `ACTD_UNDER_TEST=/path/to/etcd` to run the
 //! same tests against a real etcd.
 
 mod errors;
@@ -6,6 +6,9 @@ mod kubernetes;
 mod kv;
 mod lease;
 mod limits;
+mod lock_election;
 mod maintenance;
+mod proto_table;
 mod txn;
+mod v2;
 mod watch;

@@ -144,8 +144,8 @@ fn etcd_starts_on_a_restored_directory() {
 }
 
 #[test]
-fn a_backup_of_the_first_release_is_restored() {
-    let url = concat!("file://", env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-v1").to_owned();
+fn a_backup_in_format_1_is_restored() {
+    let url = concat!("file://", env!("CARGO_MANIFEST_DIR"), "/data/backup-v1").to_owned();
     let place = Place { url, ..Place::directory() };
     assert!(stdout(place.run("backup verify")).contains("is intact: 6 objects"));
     let newest = place.restore("");

@@ -215,14 +215,14 @@ fn a_copy_does_not_delete_the_past_that_it_shares_with_the_original() {
 }
 
 #[test]
-fn a_series_from_before_epochs_is_neither_thinned_nor_taken_for_the_own() {
+fn a_series_without_epochs_is_neither_thinned_nor_taken_for_the_own() {
     let place = Place::directory();
     let mut server = place.start_server(&[]);
     put(&server, "key", "of-another-disk");
     let second = next_second();
     place.wait_for_second(second);
     server.terminate();
-    // Older releases wrote the same names without the epoch. Commands choose by names, so the content does not matter.
+    // A member that does not know its epoch omits it in the names. Commands choose by names, so the content does not matter.
     std::fs::remove_dir_all(place.path().join("ancestry")).expect("delete the links");
     for file in place.files("") {
         let name = file.to_string_lossy().rsplit_once('-').expect("an epoch").0.to_owned();
@@ -235,5 +235,5 @@ fn a_series_from_before_epochs_is_neither_thinned_nor_taken_for_the_own() {
     let undo = refused_by(&server, &format!("undo --prefix= --since=@{second} --dry-run"));
     assert!(undo.contains("does not contain"), "{undo}");
     write_until_thinned(&server, &place);
-    assert!(files.iter().all(|file| file.exists()), "objects of the older release were deleted");
+    assert!(files.iter().all(|file| file.exists()), "objects without an epoch were deleted");
 }

@@ -15,7 +15,7 @@ fn another_member_ships_while_the_disk_of_the_shipper_hangs() {
     place.wait_for_revision(put(&servers[0], "key", "old"));
     let hung = shipping_member(&servers);
     let other = &servers[(hung + 1) % 3];
-    run_on(&servers[hung], "actors set apply state=paused");
+    run_on(&servers[hung], "limit actor apply state=paused");
     let began = Instant::now();
     place.wait_for_revision(put(other, "key", "new"));
     println!("the change was in the backup after {:?}", began.elapsed());

@@ -59,7 +59,7 @@ fn undo_refuses_a_time_after_the_end_of_the_backup() {
     let place = Place::directory();
     let server = place.start_server(&[]);
     place.wait_for_revision(put(&server, "/app/key", "old"));
-    run_on(&server, "actors set backup state=paused");
+    run_on(&server, "limit actor backup state=paused");
     put(&server, "/app/key", "good");
     let since = next_second();
     put(&server, "/app/key", "bad");

@@ -250,7 +250,7 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
     let revision = put(&servers[0], "key", "value");
     place.wait_for_revision(revision);
     let hung = shipping_member(&servers);
-    run_on(&servers[hung], "actors set backup state=paused");
+    run_on(&servers[hung], "limit actor backup state=paused");
     let other = &servers[(hung + 1) % 3];
     run_on(other, "user delete ann");
     // The third member may take over, so it must also have applied the deletion before the next second.

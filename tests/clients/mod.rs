@@ -42,7 +42,7 @@ fn start_server() -> Server {
 }
 
 fn scripts_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients")
+    common::repository().join("tests/clients")
 }
 
 /// A directory for downloaded and built clients, which is kept between runs.

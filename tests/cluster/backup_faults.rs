@@ -172,7 +172,7 @@ impl Scene {
     }
 
     fn set_log_writer(&self, i: usize, setting: &str) {
-        self.site.actdctl(i, &["actors", "set", "wal", setting], "").expect("the setting is changed");
+        self.site.actdctl(i, &["limit", "actor", "wal", setting], "").expect("the setting is changed");
     }
 
     /// Runs a command that reads the backup while no member runs. Returns its output, or its error.

@@ -1,7 +1,7 @@
 //! Large values from many clients at once. They must not delay heartbeats.
 //!
 //! The members write about 1 GB within seconds. On a shared disk, one write of the leader can then take longer than the
-//! election timeout, and it hands over, as it should. So the data is in memory, and `.ci/test-all` runs this test alone.
+//! election timeout, and it hands over, as it should. So the data is in memory, and `.ci/run` runs this test alone.
 
 use actd_client::pb::etcdserverpb::PutRequest;
 use tokio::task::JoinSet;

@@ -158,7 +158,7 @@ fn every_tool_reports_the_problems_of_a_cluster() {
 pub fn set_state(port: u16, actor: &str, state: &str) -> bool {
     let endpoint = format!("http://127.0.0.1:{port}");
     let setting = format!("state={state}");
-    let args = ["--endpoints", &endpoint, "actors", "set", actor, &setting];
+    let args = ["--endpoints", &endpoint, "limit", "actor", actor, &setting];
     Command::new(common::actdctl()).args(args).status().expect("actdctl runs").success()
 }
 

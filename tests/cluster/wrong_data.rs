@@ -41,7 +41,7 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
         drop(source);
 
         site.restore(0, &first);
-        // Its own identity would keep this member away from the others. Clusters that etcd or an older release has created
+        // Its own identity would keep this member away from the others. Clusters that etcd has created
         // have none.
         let identity = site.members[0].data_dir().join("member/identity.json");
         std::fs::write(identity, r#"{"first_revision":1}"#).expect("write the identity of an empty member");

@@ -44,14 +44,39 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const GRPC_ATTEMPTS: usize = 100;
 const STDERR_TAIL_LINES: usize = 60;
 
+/// The top-level directory of the repository.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is two levels below it")
+}
+
 /// The directory with `actd` and `actdctl`: `ACTD_PROGRAMS` if it is set, and otherwise that of this build.
 pub fn programs() -> &'static Path {
-    static DIR: LazyLock<PathBuf> = LazyLock::new(|| match env::var_os("ACTD_PROGRAMS") {
-        Some(dir) => dir.into(),
-        // Cargo puts tests and benches into `deps`, beside the programs.
-        None => env::current_exe().expect("this program has a path").ancestors().nth(2).expect("a directory").into(),
-    });
+    static DIR: LazyLock<PathBuf> =
+        LazyLock::new(|| env::var_os("ACTD_PROGRAMS").map_or_else(build_programs, PathBuf::from));
     &DIR
+}
+
+/// Brings the programs up to date, and returns their directory. The process tests do not depend on the server's crate, so
+/// that a change in it does not recompile them. Therefore `cargo test --test integration` does not build the programs.
+fn build_programs() -> PathBuf {
+    // Cargo puts tests and benches into `TARGET/PROFILE/deps`.
+    let this_program = env::current_exe().expect("this program has a path");
+    let dir = this_program.ancestors().nth(2).expect("the directory of the profile");
+    let profile = dir.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
+    let mut cargo = Command::new(env!("CARGO"));
+    // With an example, cargo uses the same features as for tests, so it finds the results of `cargo test`.
+    cargo.args(["build", "--bins", "--example=first_steps", "--profile"]).arg(profile).current_dir(repository());
+    cargo.arg("--target-dir").arg(dir.parent().expect("the target directory"));
+    // Cargo has set these for the test. Build scripts that read them would run again.
+    let is_for_test = |name: &OsString| {
+        ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start))
+    };
+    for name in env::vars_os().map(|(name, _)| name).filter(is_for_test) {
+        cargo.env_remove(name);
+    }
+    let output = cargo.output().expect("cargo starts");
+    assert!(output.status.success(), "cannot build the programs:\n{}", String::from_utf8_lossy(&output.stderr));
+    dir.to_owned()
 }
 
 pub fn actd() -> &'static Path {
@@ -80,16 +105,6 @@ pub fn find_tool(name: &str) -> Option<PathBuf> {
 #[track_caller]
 pub fn tool(name: &str) -> PathBuf {
     find_tool(name).unwrap_or_else(|| panic!("install `{name}`, or set {}_BIN to its path", name.to_uppercase()))
-}
-
-/// Returns whether `.ci/test-all` runs this test. Some tests then also use other programs.
-pub fn is_full_run() -> bool {
-    env::var_os("ACTD_TEST_ALL").is_some()
-}
-
-/// The servers for a test that compares with etcd: [`server_under_test`], and in a full run also etcd.
-pub fn servers_to_compare() -> Vec<PathBuf> {
-    [server_under_test()].into_iter().chain(is_full_run().then(|| tool("etcd"))).collect()
 }
 
 /// Returns a directory in memory if there is one, for servers whose syncs must not wait for the disk of other tests.

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd_kit::logs::Notice;
-use actd_server::config::{
+use actd_config::{
     Config, Exit, StartupAction, flags,
     flags::{Flag, Kind},
     load,
 };
+use actd_kit::logs::Notice;
 
 /// A row of `data/flags.tsv`. It describes a flag, or a feature gate with the name `feature-gates=GATE`.
 struct FlagRow {
@@ -122,7 +122,7 @@ fn feature_gates_match_etcd() {
             Some((gate.to_owned(), (row.default, row.status)))
         })
         .collect();
-    let found: BTreeMap<String, (String, String)> = actd_server::config::gates::FEATURE_GATES
+    let found: BTreeMap<String, (String, String)> = actd_config::gates::FEATURE_GATES
         .iter()
         .map(|gate| {
             let status = format!("feature-gate ({})", gate.stage.name().to_lowercase());

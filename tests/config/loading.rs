@@ -2,8 +2,8 @@
 
 use std::io;
 
+use actd_config::{Config, Exit, StartupAction, load};
 use actd_kit::logs::{Level, Notice};
-use actd_server::config::{Config, Exit, StartupAction, load};
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 
@@ -145,7 +145,7 @@ fn version_and_help_are_printed() {
         };
         assert_eq!(code, 0);
         assert!(stderr.starts_with("Usage:\n"));
-        for flag in actd_server::config::flags::all().filter(|flag| !flag.help.starts_with("no effect")) {
+        for flag in actd_config::flags::all().filter(|flag| !flag.help.starts_with("no effect")) {
             assert!(stdout.contains(&format!("\n  --{}=", flag.name)), "{}", flag.name);
         }
         let prose = stdout.lines().filter(|line| !line.starts_with("  --"));
@@ -537,7 +537,7 @@ fn the_local_address_is_the_first_reachable_advertised_address() {
 
 #[test]
 fn the_mode_determines_the_unit_of_auto_compaction_retention() {
-    use actd_server::config::Retention;
+    use actd_config::Retention;
     let cases = [
         ("periodic", "0", "Off"),
         ("periodic", "0s", "Off"),

@@ -1,13 +1,11 @@
 //! Loads the sample files in `config/` and checks their settings.
 
-use std::path::Path;
-
+use actd_config::{Config, StartupAction, load};
 use actd_kit::logs::{Level, Notice};
-use actd_server::config::{Config, StartupAction, load};
 
 /// Loads all sample files. Returns the path of each file below `config/`, and its settings.
 fn samples() -> Vec<(String, Config)> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");
+    let dir = common::repository().join("config");
     let mut samples = Vec::new();
     let entries = [dir.clone(), dir.join("three-node")].map(|f| std::fs::read_dir(f).expect("read the directory"));
     for entry in entries.into_iter().flatten() {

@@ -54,6 +54,11 @@ pub fn patch(server: &Server, path: &str, body: &Value) -> (u16, Value) {
     send(server.client_port, "PATCH", path, "", &body.to_string())
 }
 
+/// Returns the body of a request that changes limits of an actor.
+fn actor_change(name: &str, values: Value) -> String {
+    json!({ "kind": "actor", "name": name, "values": values }).to_string()
+}
+
 pub fn put(key: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), ..Default::default() }
 }
@@ -95,7 +100,7 @@ fn actors_and_gates_are_shown() {
     // The metrics port returns the same content, but refuses changes.
     let (status, shown) = send(metrics_port, "GET", "/actors", "", "");
     assert_eq!((status, &shown["may_change"]), (200, &json!(false)));
-    let (status, refused) = send(metrics_port, "PATCH", "/actors/wal", "", r#"{"batch":1}"#);
+    let (status, refused) = send(metrics_port, "PATCH", "/limits", "", &actor_change("wal", json!({ "batch": 1 })));
     assert_eq!(status, 403, "{refused}");
 }
 
@@ -169,7 +174,7 @@ fn changed_settings_take_effect_without_losing_requests() {
         let mut client = Client::connect(&server).await;
         client.kv.put(put("before")).await.expect("a put");
         let (status, changed) = patch(&server, "/actors/apply", &json!({ "state": "paused" }));
-        assert_eq!((status, &changed["changed"]["state"]["new"]), (200, &json!("paused")), "{changed}");
+        assert_eq!((status, &changed["new"]), (200, &json!("paused")), "{changed}");
         let mut other = client.clone();
         let waiting_put = tokio::spawn(async move { other.kv.put(put("paused")).await });
         eventually_async(async || {
@@ -179,8 +184,9 @@ fn changed_settings_take_effect_without_losing_requests() {
         })
         .await;
         assert!(!waiting_put.is_finished());
+        patch(&server, "/limits", &json!({ "kind": "actor", "name": "apply", "values": { "batch": 1 } }));
         let resume_time = Instant::now();
-        patch(&server, "/actors/apply", &json!({ "state": "running", "batch": 1 }));
+        patch(&server, "/actors/apply", &json!({ "state": "running" }));
         waiting_put.await.expect("no panic").expect("the put that waited");
         println!("the waiting put finished {:?} after the actor was resumed", resume_time.elapsed());
         assert_eq!(get(&server, "/actors/apply")["settings"]["batch"], json!(1));
@@ -188,7 +194,8 @@ fn changed_settings_take_effect_without_losing_requests() {
         assert!(log.contains(r#""setting":"state","old":"running","new":"paused","author":"127.0.0.1:"#), "{log}");
 
         // With a single slot, the gate admits one request at a time. The others wait, and none fails.
-        let (status, _) = patch(&server, "/gates/proposals", &json!({ "slots": 1 }));
+        let (status, _) =
+            patch(&server, "/limits", &json!({ "kind": "gate", "name": "proposals", "values": { "slots": 1 } }));
         assert_eq!(status, 200);
         let puts = (0..100).map(|n| {
             let mut client = client.clone();
@@ -205,20 +212,25 @@ fn changed_settings_take_effect_without_losing_requests() {
 fn invalid_changes_are_refused_with_the_reason() {
     let server = start(&[]);
     for (path, body, status, text) in [
-        ("/actors/wall", r#"{"batch":1}"#, 404, "there is no actor \"wall\"; there are "),
-        ("/actors/wal", r#"{"batch":-1}"#, 400, "the request is invalid: "),
-        ("/actors/wal", r#"{"speed":1}"#, 400, "unknown field `speed`"),
+        ("/limits", &*actor_change("wall", json!({ "batch": 1 })), 400, "there is no actor \"wall\"; there are "),
+        ("/limits", &actor_change("wal", json!({ "batch": -1 })), 400, "must be a whole number"),
+        ("/limits", &actor_change("wal", json!({ "speed": 1 })), 400, "has no setting \"speed\""),
+        ("/limits", &actor_change("wal", json!({})), 400, "nothing to change"),
+        ("/limits", &actor_change("wal", json!({ "capacity": 0 })), 400, "capacity must be between 1 and "),
+        ("/limits", &actor_change("raft", json!({ "capacity": 5 })), 400, "gates limit its messages"),
+        ("/limits", r#"{"kind":"gate","name":"proposals","values":{"slots":0}}"#, 400, "slots must be between 1 and "),
+        ("/actors/wall", r#"{"state":"paused"}"#, 404, "there is no actor \"wall\"; there are "),
+        ("/actors/wal", r#"{"batch":1}"#, 400, "unknown field `batch`"),
         ("/actors/wal", "", 400, "the request is invalid: "),
-        ("/actors/wal", "{}", 400, "nothing to change"),
-        ("/actors/wal", r#"{"capacity":0}"#, 400, "capacity must be between 1 and "),
-        ("/actors/raft", r#"{"capacity":5}"#, 400, "gates limit its messages"),
+        ("/actors/wal", "{}", 400, "missing field `state`"),
         ("/actors/rpc-0", r#"{"state":"paused"}"#, 400, "it serves clients"),
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
         ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
         ("/actors/monitor", r#"{"state":"paused"}"#, 400, "before the disk is full"),
         ("/actors/membership", r#"{"state":"paused"}"#, 400, "outdated answers"),
-        ("/gates/proposals", r#"{"slots":0}"#, 400, "slots must be between 1 and "),
-        ("/actors", r#"{"batch":1}"#, 404, "name an actor or a gate"),
+        ("/gates/proposals", r#"{"slots":1}"#, 404, "change limits at /limits"),
+        ("/budgets", "{}", 404, "change limits at /limits"),
+        ("/actors", r#"{"state":"paused"}"#, 404, "at /actors/NAME"),
     ] {
         let (found, refused) = send(server.client_port, "PATCH", path, "", body);
         assert_eq!(found, status, "{path} {body}: {refused}");
@@ -229,7 +241,8 @@ fn invalid_changes_are_refused_with_the_reason() {
 #[test]
 fn foreign_web_pages_and_ordinary_users_cannot_change_limits() {
     let server = start(&[]);
-    let send = |headers: &str| send(server.client_port, "PATCH", "/actors/wal", headers, r#"{"batch":7}"#).0;
+    let change = actor_change("wal", json!({ "batch": 7 }));
+    let send = |headers: &str| send(server.client_port, "PATCH", "/limits", headers, &change).0;
     assert_eq!(send("Host: evil.example\r\n"), 403);
     assert_eq!(send("Origin: http://evil.example\r\n"), 403);
     assert_eq!(send(&format!("Origin: http://127.0.0.1:{}\r\n", server.client_port)), 200);
@@ -367,7 +380,17 @@ pub fn start_puts(client: &Client) -> JoinSet<()> {
 
 #[test]
 fn a_paused_actor_is_named_as_the_bottleneck() {
-    let (server, browser) = (start(&[]), common::is_full_run().then(|| Browser::start(1280)));
+    check_paused_actors(None);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn the_web_page_names_a_paused_actor_as_the_bottleneck() {
+    check_paused_actors(Some(Browser::start(1280)));
+}
+
+fn check_paused_actors(browser: Option<Browser>) {
+    let server = start(&[]);
     let program = common::server_under_test();
     let mut second = Server::prepare_in(&std::env::temp_dir(), &program, &[]);
     block_on(async {
@@ -394,9 +417,9 @@ fn a_paused_actor_is_named_as_the_bottleneck() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs chromium"]
 fn clients_that_do_not_read_are_named_as_the_bottleneck() {
-    let (server, browser) = (start(&[]), common::is_full_run().then(|| Browser::start(1280)));
+    let (server, browser) = (start(&[]), Some(Browser::start(1280)));
     block_on(async {
         let mut client = Client::connect(&server).await;
         // A watcher that does not read its events.

@@ -126,7 +126,15 @@ fn debug_variables_are_always_served_and_profiles_only_if_enabled() {
 }
 
 #[test]
-#[ignore = "slow"]
+fn a_build_without_the_profiler_says_how_to_get_one() {
+    let server = Server::start(common::actd(), &["--enable-pprof"]);
+    let (status, _, text) = request(&server, "GET", "/debug/pprof/profile?seconds=1");
+    assert_eq!(status, "500 Internal Server Error");
+    assert!(text.contains("this build has no profiler") && text.contains("--features profiler"), "{text}");
+}
+
+#[test]
+#[ignore = "needs the profiler"]
 fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
     let server = Server::start(&common::server_under_test(), &["--enable-pprof"]);
     let memory_map = std::fs::read_to_string(format!("/proc/{}/maps", server.pid())).expect("read the memory map");

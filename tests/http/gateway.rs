@@ -219,7 +219,8 @@ fn every_route_responds_like_etcd() {
     assert!(called.is_superset(&routes), "not called: {:?}", routes.difference(&called));
 
     let server = start(&[]);
-    let etcd = common::is_full_run().then(|| Server::start(&common::tool("etcd"), &[]));
+    // If `ETCD_BIN` names etcd 3.7, the bodies are compared, too.
+    let etcd = std::env::var_os("ETCD_BIN").map(|etcd| Server::start(etcd.as_ref(), &[]));
     let etcd = etcd.filter(|etcd| etcd.version().starts_with("3.7."));
     block_on(async {
         for &(path, body, status) in CALLS {

@@ -1,9 +1,11 @@
-//! Tests the client port: its listeners, HTTP endpoints, the JSON gateway and server reflection.
+//! Tests the client port: its listeners, HTTP endpoints, the JSON gateway, server reflection, and proxies before it.
 
 pub mod actors;
+mod bad_input;
 mod endpoints;
 mod gateway;
 mod history;
 mod listeners;
+mod proxy;
 mod reflection;
 mod web_pages;

@@ -46,7 +46,7 @@ fn pages_of_other_sites_are_refused_on_every_port_and_path() {
         "OPTIONS /v3/kv/range\nAccess-Control-Request-Method: POST",
         "PUT /v2/keys/a?value=1",
         "GET /v2/keys/a",
-        "PATCH /actors/wal\n\n{\"batch\":1}",
+        "PATCH /actors/wal\n\n{\"state\":\"running\"}",
         "GET /actors",
         "GET /dashboard",
         "GET /debug/vars",
@@ -141,7 +141,7 @@ fn listed_pages_are_served_with_cors_headers_like_in_etcd() {
             assert!(response.contains("Access-Control-Allow-Origin: *\r\n"), "{origin:?} {request}: {response}");
         }
     }
-    let settings = "PATCH /actors/wal\n\n{\"batch\":1}";
+    let settings = "PATCH /actors/wal\n\n{\"state\":\"running\"}";
     assert_eq!(status(&send(server.client_port, settings, "localhost", Some("http://a.example"))), "403");
 }
 

@@ -39,16 +39,11 @@ const REQUESTS: &[(&str, &str, &str)] = &[
     ("GET /actors/wal", "ActorLoad", "One actor, with its times by type of message."),
     (
         "PATCH /actors/wal",
-        "ChangedSettings",
-        "Changes an actor of this member. The body has fields of [ActorLimits](#actorlimits).",
+        "ChangedValue",
+        "Sets the `state` of an actor of this member: `running`, `paused` or `draining`.",
     ),
     ("GET /gates", "GateLoad", "A list of all gates."),
     ("GET /gates/proposals", "GateLoad", "One gate."),
-    (
-        "PATCH /gates/proposals",
-        "ChangedSettings",
-        "Changes a gate of this member. The body has fields of [GateLimits](#gatelimits).",
-    ),
     (
         "GET /limits",
         "LimitReport",
@@ -60,7 +55,6 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "Changes limits of the cluster or of one member. The body is a [LimitChange](#limitchange).",
     ),
     ("GET /budgets", "BudgetReport", "The budgets of owners and prefixes, and their use."),
-    ("PATCH /budgets", "BudgetReport", "Changes budgets."),
     ("GET /causes", "", "The prefixes behind the current problems."),
     (
         "GET /du?prefix=/app/",

@@ -1,6 +1,6 @@
 //! Generates the reference of the server's flags from their table.
 
-use actd_server::config::{
+use actd_config::{
     flags::{Effect, Flag, Kind, TABLE},
     gates::FEATURE_GATES,
 };

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use common::{Client, Server};
 
 use super::{cell, check_generated, code_of, files_below, read, read_page, repository, written_pages};
-use crate::server::metrics_table::parse_families;
+use crate::monitoring::metrics_table::parse_families;
 
 /// Returns the type and the meaning of each metric in a `metrics_table!`, by name.
 fn defined_metrics() -> BTreeMap<String, (&'static str, String)> {

@@ -4,6 +4,7 @@
 
 mod admin_api;
 mod commands;
+mod differences;
 mod examples;
 mod flags;
 mod links;
@@ -22,7 +23,7 @@ const GENERATED: &str =
 
 /// Returns the path of a file of the repository.
 fn repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+    common::repository().join(path)
 }
 
 fn read(path: &Path) -> String {

@@ -10,11 +10,9 @@ use std::{
     time::Duration,
 };
 
+use actd_config::{self as config, StartupAction};
 use actd_kit::sim::Bug;
-use actd_server::{
-    config::{self, StartupAction},
-    node::Node,
-};
+use actd_server::node::Node;
 use rustix::fs::{SeekFrom, seek};
 
 use crate::{

@@ -15,9 +15,9 @@ use std::{
     time::Duration,
 };
 
+use actd_config::Config;
 use actd_kit::sim::{self, Bug};
 use actd_server::{
-    config::Config,
     lifecycle::{self, End},
     node::Node,
 };

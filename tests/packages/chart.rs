@@ -15,7 +15,7 @@ use std::{
 };
 
 use actd_client::{Client, Connector, Options, pb::etcdserverpb::MemberListRequest, tls};
-use actd_server::config::flags;
+use actd_config::flags;
 use common::{calls::block_on, eventually};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ use crate::packages::{
 
 /// Packs the chart into `out`. Returns the path of the archive.
 fn pack(out: &Path) -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/packages/chart");
+    let script = common::repository().join(".ci/packages/chart");
     output(Command::new(script).arg(out).env("ACTD_VERSION", "1.2.3").env("ETCD_VERSION", "3.7.1"));
     out.join("actd-1.2.3.tgz")
 }
@@ -85,7 +85,7 @@ fn limits_become_a_file_whose_change_restarts_the_pods() {
     let chart = Chart::pack();
     let [objects, changed] = [1 << 30, 5].map(|bytes| chart.render(&format!("limits.gates.proposals.bytes={bytes}")));
     let file = find(&objects, "ConfigMap", "db-actd-limits")["data"]["limits.json"].as_str().expect("the file");
-    let limits = actd_server::config::parse_limits_file(file).expect("a valid file");
+    let limits = actd_config::parse_limits_file(file).expect("a valid file");
     assert_eq!(limits.iter().map(|(setting, text)| setting.parse(text)).collect::<Vec<_>>(), [Ok(1 << 30)]);
     let pod = |objects: &[Value]| find(objects, "StatefulSet", "db-actd")["spec"]["template"].to_string();
     assert!(pod(&objects).contains("ETCD_LIMITS_FILE") && pod(&objects).contains("db-actd-limits"));

@@ -56,7 +56,7 @@ impl Images {
     fn build() -> Self {
         let dir = tempfile::tempdir().expect("create a directory");
         let packed = release::dir().unwrap_or_else(|| {
-            let built = Command::new(".ci/packages/image")
+            let built = Command::new(common::repository().join(".ci/packages/image"))
                 .args([common::programs(), Path::new(ARCH), dir.path()])
                 .envs([("ACTD_VERSION", VERSION), ("ETCD_VERSION", "3.7.1"), ("SOURCE_DATE_EPOCH", "1790000000")])
                 .output()

@@ -2,7 +2,6 @@
 //! and lintian, and takes three to ten minutes.
 
 use std::{
-    env,
     fs::{self, File},
     io::Read,
     os::unix::{fs::PermissionsExt, net::UnixDatagram},
@@ -30,7 +29,7 @@ fn run(command: &mut Command) -> String {
 /// Makes a package of the program in `binaries`, without compression.
 fn build(binaries: &Path, version: &str, out: &Path) -> PathBuf {
     fs::create_dir_all(out).expect("create a directory");
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/packages/debian");
+    let script = common::repository().join(".ci/packages/debian");
     run(Command::new(script)
         .args([binaries, Path::new(ARCH), out])
         .env("HOST_BINARIES", built())

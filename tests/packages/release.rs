@@ -48,7 +48,7 @@ fn archive_has_the_name_and_the_programs_of_etcd() {
     for name in ["actd", "actdctl", "LICENSES.txt"] {
         fs::write(dir.path().join(name), name).expect("write a file");
     }
-    let mut pack = Command::new(".ci/packages/archive");
+    let mut pack = Command::new(common::repository().join(".ci/packages/archive"));
     pack.args([dir.path(), Path::new("arm64"), dir.path()]).env("LICENCES", dir.path().join("LICENSES.txt"));
     output(pack.env("ETCD_VERSION", "3.7.1").env("SOURCE_DATE_EPOCH", "1790000000"));
     for (name, content) in

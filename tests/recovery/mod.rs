@@ -4,3 +4,4 @@ mod damaged_data;
 mod kill;
 mod power_loss;
 mod store_files;
+mod store_power_loss;

@@ -152,7 +152,7 @@ fn only_the_owner_can_read_the_data_directory() {
     check(&server);
     server.terminate();
     check(&server);
-    // The stores of older versions could be read by everybody.
+    // A restored or copied store may be readable for everybody.
     let store = server.data_dir().join("member/store");
     for (path, (mode, _)) in list(&store) {
         let old_mode = if is_dir(mode) { 0o755 } else { 0o644 };
@@ -160,4 +160,24 @@ fn only_the_owner_can_read_the_data_directory() {
     }
     server.restart();
     check(&server);
+}
+
+#[test]
+fn a_store_in_an_older_format_is_refused_and_not_changed() {
+    let mut server = member_with_tables();
+    server.kill();
+    let data = server.data_dir();
+    fs::write(data.join("member/store/0/format"), "actd store 1\n").expect("write the format");
+    // A normal start would delete this incomplete store.
+    fs::create_dir(data.join("member/store/7.new")).expect("create a directory");
+    let files = || {
+        let with_content = |(path, (mode, _)): (PathBuf, (u32, u64))| {
+            let content = (!is_dir(mode)).then(|| fs::read(data.join(&path)).expect("read a file"));
+            (path, mode, content)
+        };
+        list(&data).into_iter().map(with_content).collect::<Vec<_>>()
+    };
+    let before = files();
+    expect_start_failure(&data, &["format 1 is too old", "actdctl snapshot save"]);
+    assert!(files() == before, "the start has changed the data directory");
 }

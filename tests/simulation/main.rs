@@ -231,7 +231,7 @@ const RARE_BRANCHES: [&str; 46] = [
 ];
 
 /// Default number of seeds with standbys.
-const STANDBY_SEEDS: u64 = 10;
+const STANDBY_SEEDS: u64 = 5;
 const STANDBY_SEEDS_IN_FULL_RUN: u64 = 200;
 
 /// Situations that must occur if the test simulates [`STANDBY_SEEDS_IN_FULL_RUN`] seeds with standbys.
@@ -263,7 +263,8 @@ fn standbys_replace_voters_safely() {
 #[test]
 fn a_seed_always_gives_the_same_run() {
     run::suppress_panic_output();
-    for seed in [1, 7, 33, 64, 99] {
+    let seeds: &[u64] = if is_full_run() { &[1, 7, 33, 64, 99] } else { &[1, 7] };
+    for &seed in seeds {
         let digests: Vec<u64> = (0..2)
             .map(|_| match run(&Plan::new(seed), None) {
                 Ok(report) => report.digest,

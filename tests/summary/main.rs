@@ -12,6 +12,8 @@ fn count_reasons(dir: &Path, counts: &mut BTreeMap<String, usize>) -> io::Result
             for line in fs::read_to_string(&path)?.lines() {
                 if let Some(reason) = line.strip_prefix("#[ignore = \"").and_then(|rest| rest.strip_suffix("\"]")) {
                     *counts.entry(reason.to_owned()).or_default() += 1;
+                } else if line.starts_with("with_actd_and_etcd!(") {
+                    *counts.entry("needs etcd".to_owned()).or_default() += 1;
                 }
             }
         }

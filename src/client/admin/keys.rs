@@ -89,7 +89,7 @@ pub struct MissingMember {
     pub reason: String,
 }
 
-/// The response of `/revision`. IDs are hexadecimal. Older releases do not send all fields.
+/// The response of `/revision`. IDs are hexadecimal.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RevisionAt {
@@ -105,8 +105,8 @@ pub struct RevisionAt {
     /// Empty if there is no continuous backup.
     pub backup_url: String,
     /// The member's clock when it received the request, in milliseconds since 1970.
-    pub received_ms: Option<i64>,
-    pub answered_ms: Option<i64>,
+    pub received_ms: i64,
+    pub answered_ms: i64,
 }
 
 impl RevisionAt {

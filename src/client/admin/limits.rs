@@ -191,14 +191,6 @@ pub struct GateLimits {
     pub bytes: Option<usize>,
 }
 
-/// The response to a change of an actor or a gate.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ChangedSettings {
-    pub name: String,
-    pub changed: BTreeMap<String, ChangedValue>,
-}
-
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChangedValue {

@@ -1,6 +1,6 @@
 //! The types of actd's admin API. Its endpoints use JSON, and are on the same port as gRPC.
 //!
-//! Fields that an older server does not send get their default values.
+//! Missing fields get their default values and unknown ones are ignored, so that a client can read a newer server.
 
 pub mod incidents;
 pub mod keys;

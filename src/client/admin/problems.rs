@@ -132,7 +132,7 @@ problems! {
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout.",
-        "Resume it on the dashboard, or with `actdctl actors set NAME state=running`.";
+        "Resume it on the dashboard, or with `actdctl limit actor NAME state=running`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
         "A TLS certificate has expired",
         "Clients or members that check it cannot connect.",
@@ -208,7 +208,7 @@ problems! {
     ACTOR_PAUSED, Warning, "actor_paused", "actdActorPaused",
         "An operator has paused an actor",
         "The work of this actor waits.",
-        "Resume it on the dashboard, or with `actdctl actors set NAME state=running`.";
+        "Resume it on the dashboard, or with `actdctl limit actor NAME state=running`.";
     DIFFERENT_RELEASES, Warning, "different_releases", "actdDifferentReleases",
         "Members run different releases of actd",
         "Clients notice nothing. But do not run a cluster like this for long.",

@@ -101,7 +101,7 @@ pub type Reply = oneshot::Sender<Result<(), String>>;
 /// A reason to save the limits.
 pub enum Update {
     Change {
-        changes: Vec<LimitChange>,
+        change: LimitChange,
         author: String,
         reply: Reply,
     },
@@ -272,7 +272,7 @@ impl Core {
         {
             let current = self.limits.at(turn.now);
             let new = match &mut update {
-                Update::Change { changes, author, .. } => current.changed(changes, author, turn.unix_time),
+                Update::Change { change, author, .. } => current.changed(change, author, turn.unix_time),
                 Update::Merge { document, .. } => Ok(current.merged(mem::take(document))),
                 Update::CountDown => Ok(current),
             };

@@ -1,14 +1,17 @@
 //! The actor `accounts`: who sends requests, what they may send, and what they have done.
 //!
 //! It owns the [`limits`] and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
-//! It also frees expired tokens. No request for keys waits for it. Requests use [`Accounts`]:
+//! It also frees expired tokens. No request for keys waits for it. Requests share the handle [`Accounts`] with it:
 //!
 //! | a request | how |
 //! |---|---|
+//! | finds its owner | locks the table of [`owners`] and may add to it, but only for a new connection or token |
 //! | checks budgets | reads an immutable published value, and the atomics of its owner |
 //! | counts for its [`prefixes`] | reads immutable published tables, and adds to atomics in them |
 //! | notes its author, or that a prefix was full | adds one of the [`records`], which the actor takes once a second |
 //! | is audited | adds a record, too. Only the first record of a batch wakes the actor |
+//!
+//! The monitor uses the handle, too: it reads the load of owners and prefixes, and publishes the table of groups in [`prefixes`].
 //!
 //! The inbox gets changes of limits and searches for authors. The effects are the files, setting the limits, and calls to
 //! members that report other limits. Each file has at most one effect in flight.
@@ -85,9 +88,9 @@ impl Accounts {
         (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, inbox, queues)
     }
 
-    /// Saves and applies changes of limits on this member. The others follow within seconds.
-    pub async fn change_limits(&self, changes: Vec<LimitChange>, author: String) -> Result<(), String> {
-        self.update_limits(|reply| Update::Change { changes, author, reply }).await
+    /// Saves and applies a change of limits on this member. The others follow within seconds.
+    pub async fn change_limits(&self, change: LimitChange, author: String) -> Result<(), String> {
+        self.update_limits(|reply| Update::Change { change, author, reply }).await
     }
 
     /// Saves and applies the later changes in the stored limits of another member.

@@ -65,21 +65,21 @@ impl Member {
     }
 }
 
-fn weight(name: &str, weight: u32) -> Vec<LimitChange> {
+fn weight(name: &str, weight: u32) -> LimitChange {
     let values = [("weight".to_owned(), weight.into())].into();
-    vec![LimitChange { kind: LimitKind::Owner, name: name.to_owned(), values, ..LimitChange::default() }]
+    LimitChange { kind: LimitKind::Owner, name: name.to_owned(), values, ..LimitChange::default() }
 }
 
-fn change(changes: Vec<LimitChange>) -> (Message, oneshot::Receiver<Result<(), String>>) {
+fn change(change: LimitChange) -> (Message, oneshot::Receiver<Result<(), String>>) {
     let (reply, answer) = oneshot::channel();
-    (Message::UpdateLimits(Box::new(Update::Change { changes, author: String::new(), reply })), answer)
+    (Message::UpdateLimits(Box::new(Update::Change { change, author: String::new(), reply })), answer)
 }
 
 #[test]
 fn a_trial_ends_while_the_disk_hangs() {
     let mut member = Member::new(0);
     let mut trial = weight("a", 1);
-    trial[0].duration = Some("1m".to_owned());
+    trial.duration = Some("1m".to_owned());
     member.turn([change(trial).0]);
     member.turn([Message::LimitsSaved(Ok(())), change(weight("b", 1)).0]);
     for (seconds, owners) in [(59, 1), (1, 0)] {

@@ -1,4 +1,8 @@
 //! Keeps the identity of the cluster in `member/identity.json`.
+//!
+//! The start of a member writes the file before there are actors (`lifecycle::data`). Afterwards it has two writers, which both
+//! call [`OwnIdentity::learn`]: the applier, with the id of the cluster's first request, and `membership`, usually with the
+//! identity of the leader.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,7 +19,7 @@ fn path(member_dir: &Path) -> PathBuf {
     member_dir.join(Identity::FILE)
 }
 
-/// Returns `None` if the data comes from etcd, from a restore, or from a release without identities.
+/// Returns `None` if the data comes from etcd or from a restore.
 pub fn read(member_dir: &Path) -> anyhow::Result<Option<Identity>> {
     json_file::read(&path(member_dir))
         .context("the identity of the cluster is damaged; delete its file, and this member copies it from the leader")

@@ -19,7 +19,7 @@
 //!   oldest one, so it cannot push out rare ones.
 //! - **Wrong clocks.** Times are converted to the clock of the member that tells the story. If a clock jumps, the records of
 //!   the running process move with it.
-//! - **An empty disk, etcd, an older release.** The story says for each member since when it has records, or why it has none.
+//! - **An empty disk, or etcd.** The story says for each member since when it has records, or why it has none.
 //! - **Names of keys and users.** A record that may contain them has a second text without them. This also holds while
 //!   authentication is disabled, because it can be enabled later.
 

@@ -5,6 +5,9 @@
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
 //! Its messages are its own timers, the notice that a write has exceeded the quota, and the results of its effects.
 //!
+//! Others also write to the handle, and so bypass the inbox: requests and the applier report an exceeded quota, requests and
+//! `accounts` add events for the incidents, and `membership` sets the description of a split.
+//!
 //! | timer | interval | effects |
 //! |---|---|---|
 //! | load | 1 s, or 100 ms while busy | ask raft, read the statistics; once a second, observe the cluster for problems, save new incidents, update the table of prefixes, and search for the writer of a full store if that is due |
@@ -14,6 +17,7 @@
 //! | minute | 60 s | read the certificates, measure the largest prefixes |
 //!
 //! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::monitor`.
+//! They also write two values outside of the monitor: the window of the gate for proposals, and the groups in `accounts::prefixes`.
 //!
 //! - **An effect hangs.** No timer waits for the effects of another one, and disks, certificates, incidents and the history each have a
 //!   worker of their own. So the disk guard and the search for problems go on, with the last known values.

@@ -132,11 +132,10 @@ impl Backup {
         answers.iter().flat_map(|answer| &answer.epoch_links).for_each(|name| _ = self.ancestry.add(name));
         let lineage = |[_, _, epoch]: [u64; 3]| self.ancestry.lineage(epoch, u64::MAX);
         let lineages: Vec<_> = answers.iter().map(|answer| lineage(answer.ids())).collect();
-        // Members and series of older releases do not tell the id, the identity or the epoch.
+        // The identity and the epoch are unknown for a while after the data has come from etcd or from a restore.
         let has_same_ids = |answer: &RevisionAt, series: SeriesId| {
             let [cluster_id, identity, _] = answer.ids();
-            let fits = |own, id| id == 0 || [0, id].contains(&own);
-            fits(cluster_id, series.cluster_id) && fits(identity, series.identity)
+            cluster_id == series.cluster_id && (series.identity == 0 || [0, series.identity].contains(&identity))
         };
         let has_epochs = lineages.iter().any(Lineage::is_known);
         let is_own = |branch: &Series, object: &Object| {

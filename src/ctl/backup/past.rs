@@ -123,7 +123,7 @@ struct Answer {
     endpoint: String,
     body: RevisionAt,
     /// By how much its clock is ahead of the local one, at least and at most.
-    clock_ahead_ms: Option<(i64, i64)>,
+    clock_ahead_ms: (i64, i64),
 }
 
 /// The running cluster and its backup.
@@ -157,9 +157,7 @@ impl<'a> History<'a> {
         let ask = |endpoint: String| async move {
             let sent = unix_time().as_millis() as i64;
             let body = ask_member(self.call, self.target.clone(), endpoint.clone(), second).await.ok()?;
-            let ahead = |remote: Option<i64>, local: i64| Some(remote? - local);
-            let clock_ahead_ms =
-                ahead(body.answered_ms, unix_time().as_millis() as i64).zip(ahead(body.received_ms, sent));
+            let clock_ahead_ms = (body.answered_ms - unix_time().as_millis() as i64, body.received_ms - sent);
             Some(Answer { endpoint, body, clock_ahead_ms })
         };
         let answers = join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten();
@@ -270,7 +268,7 @@ impl<'a> History<'a> {
 
 /// Fails if the clocks of two members differ so much that a time means different states to them.
 fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
-    let clocks = || answers.iter().filter_map(|answer| Some((answer.clock_ahead_ms?, &answer.endpoint)));
+    let clocks = || answers.iter().map(|answer| (answer.clock_ahead_ms, &answer.endpoint));
     let latest = clocks().map(|((at_least, _), endpoint)| (at_least, endpoint)).max();
     let earliest = clocks().map(|((_, at_most), endpoint)| (at_most, endpoint)).min();
     match latest.zip(earliest) {
@@ -285,7 +283,7 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
     }
 }
 
-/// Compares two answers to `/revision`. Older releases do not tell all fields, and 0 means unknown.
+/// Compares two answers to `/revision`. An identity or epoch of 0 is unknown.
 fn is_same_cluster(a: &RevisionAt, b: &RevisionAt) -> bool {
     a.ids().into_iter().zip(b.ids()).all(|(a, b)| a == b || a == 0 || b == 0)
 }

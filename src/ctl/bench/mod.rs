@@ -2,7 +2,6 @@
 
 pub(crate) mod check;
 pub(crate) mod report;
-pub(crate) mod store;
 
 use std::{
     collections::HashMap,
@@ -38,10 +37,7 @@ use tokio::{sync::mpsc, task::JoinSet, time::sleep_until};
 use tonic::Status;
 
 use crate::{
-    bench::{
-        report::{Report, Style},
-        store::MVCC,
-    },
+    bench::report::{Report, Style},
     connect::Call,
     keys::{kv::is_serializable, watch::end_reason},
 };
@@ -52,7 +48,7 @@ pub(crate) static BENCH: Command = Command::new(
      Ctrl-C ends a benchmark early and prints its report. The written keys begin with \"bench\" and stay in the store.",
 )
 .shared_flags::<BenchFlags>()
-.group(&[&LEASE_KEEPALIVE, &MVCC, &PUT, &RANGE, &STM, &TXN_MIXED, &TXN_PUT, &WATCH, &WATCH_GET, &WATCH_LATENCY]);
+.group(&[&LEASE_KEEPALIVE, &PUT, &RANGE, &STM, &TXN_MIXED, &TXN_PUT, &WATCH, &WATCH_GET, &WATCH_LATENCY]);
 
 #[derive(Args, Clone)]
 pub(crate) struct BenchFlags {
@@ -328,7 +324,7 @@ fn random() -> u64 {
     RandomState::new().hash_one(0)
 }
 
-pub(crate) fn random_bytes(count: u64) -> Bytes {
+fn random_bytes(count: u64) -> Bytes {
     (0..count).map(|_| random() as u8).collect()
 }
 
@@ -398,7 +394,7 @@ where
     Ok(report.finish())
 }
 
-pub(crate) fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
+fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
     let style = Style { precise: flags.precise, samples: flags.sample };
     write(report.text(style).as_bytes())?;
     let save = |path: &Path, text: String| {

@@ -37,14 +37,12 @@ pub(crate) struct Report {
     by_second: BTreeMap<u64, (u32, f64, f64, f64)>,
     start: Instant,
     total_seconds: f64,
-    /// Number of operations in each request. The line `Requests/sec` of the report shows operations per second.
-    operations_per_request: u64,
 }
 
 impl Report {
     pub(crate) fn new() -> Self {
         let (latencies, errors, by_second) = Default::default();
-        Self { latencies, errors, by_second, start: Instant::now(), total_seconds: 0.0, operations_per_request: 1 }
+        Self { latencies, errors, by_second, start: Instant::now(), total_seconds: 0.0 }
     }
 
     pub(crate) fn add(&mut self, result: Result<Duration, String>) {
@@ -67,12 +65,6 @@ impl Report {
     pub(crate) fn finish(mut self) -> Self {
         self.total_seconds = self.start.elapsed().as_secs_f64();
         self.latencies.sort_unstable_by(f64::total_cmp);
-        self
-    }
-
-    /// Sets the number of operations in each request. The report then shows operations instead of requests per second.
-    pub(crate) fn with_operations_per_request(mut self, operations_per_request: u64) -> Self {
-        self.operations_per_request = operations_per_request;
         self
     }
 
@@ -100,11 +92,7 @@ impl Report {
             ] {
                 _ = writeln!(text, "  {name}:\t{} secs.", format_number(value));
             }
-            _ = writeln!(
-                text,
-                "  Requests/sec:\t{}",
-                format_number(count * self.operations_per_request as f64 / self.total_seconds)
-            );
+            _ = writeln!(text, "  Requests/sec:\t{}", format_number(count / self.total_seconds));
             text += "\nResponse time histogram:\n";
             text += &self.histogram(*fastest, *slowest, style);
             text += "\nLatency distribution:\n";

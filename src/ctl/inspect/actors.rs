@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use actd_cli::{Exit, exit::write, go};
+use actd_cli::{Command, Exit, Task, exit::write, go};
 use actd_client::admin::{
     limits::{GateLoad, Kind, format_count_limit, format_size_limit},
     load::{ActorLoad, Advice, Bottleneck, LoadReport},
 };
+use actd_kit::go::GoDuration;
+use clap::Args;
 use serde_json::Value;
 
 use super::top::format_seconds;
@@ -17,8 +19,44 @@ use crate::{
     table,
 };
 
+pub(crate) static ACTORS: Command = Command::new(
+    "actors [NAME]",
+    "Shows the load of all members' actors.\n\n\
+     `actors NAME` says what the limits of an actor do, and `limit actor` changes them.",
+)
+.remote(|| Task::with_flags(actors));
+
+pub(crate) static GATES: Command = Command::new(
+    "gates [NAME]",
+    "Shows the limits for requests in progress.\n\n\
+     `gates NAME` says what the limits of a gate do, and `limit gate` changes them.",
+)
+.remote(|| Task::new(gates));
+
+#[derive(Args)]
+struct ActorsFlags {
+    /// time between updates of the output (0: print once)
+    watch: GoDuration,
+}
+
+async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
+    match call.given.args.len() {
+        0 => show_actors(&call, flags.watch.to_std()).await,
+        1 => describe(&call, Kind::Actor, &call.given.arg(0)).await,
+        _ => Err(Exit::bad_args("expected at most one name; `limit actor` changes limits")),
+    }
+}
+
+async fn gates(call: Call) -> Result<(), Exit> {
+    match call.given.args.len() {
+        0 => show_gates(&call).await,
+        1 => describe(&call, Kind::Gate, &call.given.arg(0)).await,
+        _ => Err(Exit::bad_args("expected at most one name; `limit gate` changes limits")),
+    }
+}
+
 /// Repeats the output after each `interval`, unless this is zero.
-pub(super) async fn show_actors(call: &Call, interval: Duration) -> Result<(), Exit> {
+async fn show_actors(call: &Call, interval: Duration) -> Result<(), Exit> {
     let format = Format::of(call)?;
     let mut admin = Admin::connect(call).await?;
     loop {
@@ -73,7 +111,7 @@ pub(super) fn advice_text(member: &str, advice: &[Advice]) -> String {
     advice.iter().map(lines).collect()
 }
 
-pub(super) async fn show_gates(call: &Call) -> Result<(), Exit> {
+async fn show_gates(call: &Call) -> Result<(), Exit> {
     let format = Format::of(call)?;
     let admin = Admin::connect(call).await?;
     if format == Format::Json {
@@ -111,7 +149,7 @@ fn size_limit(limit: Option<usize>) -> String {
 }
 
 /// Shows the limits of one actor or gate on all members, and what they do.
-pub(super) async fn describe(call: &Call, kind: Kind, name: &str) -> Result<(), Exit> {
+async fn describe(call: &Call, kind: Kind, name: &str) -> Result<(), Exit> {
     let (format, admin) = (Format::of(call)?, Admin::connect(call).await?);
     let all = admin.get_from_all::<Value>("/actors").await?;
     // The name of a kind, such as `peer`, stands for all its actors.

@@ -56,7 +56,7 @@ pub(crate) async fn fetch(
         let answer = request(None, &target, client.as_ref(), (Method::GET, &path), String::new());
         match tokio::time::timeout(TIMEOUT, answer).await {
             Ok(Err(exit)) if exit.text.ends_with(NO_SUCH_PAGE) => {
-                Err(format!("{endpoint} keeps none, because it runs etcd or an older release"))
+                Err(format!("{endpoint} keeps none, because it runs etcd"))
             }
             Ok(answer) => answer.and_then(|body| parse_json::<Story>(&body)).map_err(|exit| exit.text),
             Err(_) => Err(format!("{endpoint}: no answer within {TIMEOUT:?}")),

@@ -1,38 +1,20 @@
-//! The command `limit`: shows and changes the limits of actors and gates, and the budgets of owners and prefixes. `actors set`
-//! and `gates set` are other spellings of it.
+//! The command `limit`: shows and changes the limits of actors and gates, and the budgets of owners and prefixes.
 
 use std::collections::BTreeMap;
 
 use actd_cli::{Command, Exit, Task, exit::write, http::parse_json};
-use actd_client::admin::limits::{
-    ChangeReport, ChangedSettings, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source,
-};
+use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source};
 use actd_kit::go::GoDuration;
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::actors::{describe, show_actors, show_gates};
 use crate::{
     admin::{Admin, Answers},
     connect::Call,
     output::Format,
     table,
 };
-
-pub(crate) static ACTORS: Command = Command::new(
-    "actors [NAME | set NAME KEY=VALUE...]",
-    "Shows the load of all members' actors, or changes their limits.\n\nFor example: actors set apply batch=100\n\
-     `actors set` is the same as `limit actor`. `actors NAME` says what the limits of an actor do.",
-)
-.remote(|| Task::with_flags(actors));
-
-pub(crate) static GATES: Command = Command::new(
-    "gates [NAME | set NAME KEY=VALUE...]",
-    "Shows the limits for requests in progress, or changes them.\n\nFor example: gates set proposals slots=2000\n\
-     `gates set` is the same as `limit gate`. `gates NAME` says what the limits of a gate do.",
-)
-.remote(|| Task::with_flags(gates));
 
 pub(crate) static LIMIT: Command = Command::new(
     "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
@@ -62,44 +44,17 @@ struct ScopeFlags {
     r#for: Option<String>,
 }
 
-#[derive(Args)]
-struct ActorsFlags {
-    /// time between updates of the output (0: print once)
-    watch: GoDuration,
-    #[command(flatten)]
-    scope: ScopeFlags,
-}
-
 const USAGE: &str = "expected: limit actor|gate|owner|prefix NAME KEY=VALUE..., or NAME default";
 
-fn arguments(call: &Call) -> Vec<String> {
-    (0..call.given.args.len()).map(|i| call.given.arg(i)).collect()
-}
-
-async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
-    match &arguments(&call)[..] {
-        [set, rest @ ..] if set == "set" => change(&call, parse_change(Kind::Actor, rest, flags.scope)?).await,
-        [name] => flags.scope.check_unused().map(|()| describe(&call, Kind::Actor, name))?.await,
-        [] => flags.scope.check_unused().map(|()| show_actors(&call, flags.watch.to_std()))?.await,
-        _ => Err(Exit::bad_args("expected: actors set NAME KEY=VALUE...")),
-    }
-}
-
-async fn gates(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
-    match &arguments(&call)[..] {
-        [set, rest @ ..] if set == "set" => change(&call, parse_change(Kind::Gate, rest, flags)?).await,
-        [name] => flags.check_unused().map(|()| describe(&call, Kind::Gate, name))?.await,
-        [] => flags.check_unused().map(|()| show_gates(&call))?.await,
-        _ => Err(Exit::bad_args("expected: gates set NAME KEY=VALUE...")),
-    }
-}
-
 async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
-    if let [kind, rest @ ..] = &arguments(&call)[..] {
+    let args: Vec<String> = (0..call.given.args.len()).map(|i| call.given.arg(i)).collect();
+    if let [kind, rest @ ..] = &args[..] {
         let kind = Kind::ALL.into_iter().find(|known| known.to_string() == *kind);
         return change(&call, parse_change(kind.ok_or_else(|| Exit::bad_args(USAGE))?, rest, flags)?).await;
     }
-    flags.check_unused()?;
+    if !flags.member.is_empty() || flags.r#for.is_some() {
+        return Err(Exit::bad_args("--member and --for are only for changes"));
+    }
     let format = Format::of(&call)?;
     let answers = Admin::connect(&call).await?.without_quorum().get_from_all::<Value>("/limits").await?;
     let shown = match format {
@@ -107,15 +62,6 @@ async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
         _ => limits_table(&answers.parse()?),
     };
     write(shown.as_bytes())
-}
-
-impl ScopeFlags {
-    fn check_unused(&self) -> Result<(), Exit> {
-        match self.member.is_empty() && self.r#for.is_none() {
-            true => Ok(()),
-            false => Err(Exit::bad_args("--member and --for are only for changes")),
-        }
-    }
 }
 
 /// Parses `NAME KEY=VALUE...`.
@@ -128,8 +74,7 @@ fn parse_change(kind: Kind, args: &[String], flags: ScopeFlags) -> Result<LimitC
     for setting in settings {
         match setting.split_once('=') {
             Some((key, value)) => _ = change.values.insert(key.to_owned(), value.into()),
-            // Earlier releases have the word `none`.
-            None if setting == "default" || setting == "none" => change.reset = true,
+            None if setting == "default" => change.reset = true,
             None => return Err(Exit::bad_args(USAGE)),
         }
     }
@@ -155,7 +100,7 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
                 Some(member) => admin.request_member(member, Method::PATCH, &path, body).await?,
                 None => admin.request(Method::PATCH, &path, body).await?,
             };
-            let shown = changed_lines(&change, &parse_json::<ChangedSettings>(&answer)?.changed);
+            let shown = changed_lines(&change, &[("state".to_owned(), parse_json(&answer)?)].into());
             (answer, format!("{shown}Only on {member}, and at most until its next start.\n"))
         }
         None => {

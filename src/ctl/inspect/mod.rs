@@ -1,6 +1,6 @@
 //! Commands that look inside a running cluster, or change its limits. They use the admin API, which etcd does not have.
 
-mod actors;
+pub(crate) mod actors;
 pub(crate) mod blame;
 pub(crate) mod bundle;
 pub(crate) mod doctor;

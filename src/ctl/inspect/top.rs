@@ -85,8 +85,6 @@ struct ScreenData {
     error: Option<String>,
     /// Why prefixes are missing, if they are.
     prefix_note: Option<String>,
-    /// Names the members that report no costs, if there are any.
-    release_note: Option<String>,
 }
 
 impl ScreenData {
@@ -184,7 +182,6 @@ impl ScreenData {
         for (name, report) in &self.reports {
             lines.extend(super::actors::advice_text(name, &report.advice).lines().flat_map(wrap));
         }
-        lines.extend(self.release_note.iter().flat_map(|note| wrap(note)));
         lines
     }
 
@@ -380,14 +377,6 @@ fn show(state: &mut ScreenData, admin: &Admin, answers: &Answers<Value>) -> Resu
     state.prefix_note = answers.members.iter().any(hides_keys).then(|| match admin.login_error() {
         Some(error) => format!("Only listed prefixes are shown, because the login has failed: {error}"),
         None => "Only listed prefixes are shown. Log in as root to see all.".to_owned(),
-    });
-    let older = answers.members.iter().filter(|(_, report)| report.get("prefixes").is_none());
-    let older: Vec<_> = older.map(|(name, _)| name.as_str()).collect();
-    state.release_note = (!older.is_empty()).then(|| {
-        format!(
-            "Shares and prefixes lack the clients of these members, which run an older release: {}",
-            older.join(", ")
-        )
     });
     state.update(answers.parse()?);
     Ok(())

@@ -5,31 +5,31 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use actd_client::admin::limits::Kind;
+use actd_client::admin::limits::{ActorLimits, Kind};
 
 use super::{
     Gate, Registry, Stats,
     placement::{self, InboxLimit},
-    tuning::{self, ActorSettings, ActorState, Setting},
+    tuning::{self, ActorState, Setting},
 };
 
 /// Values of settings. If two of them cover the same setting, the later one applies.
 pub type Values = Vec<(Setting, u64)>;
 
-impl ActorSettings {
-    /// Returns the current settings of an actor. A limit is `None` if it cannot be changed, or if the inbox has no such
+impl Stats {
+    /// Returns the current settings of the actor. A limit is `None` if it cannot be changed, or if the inbox has no such
     /// limit.
-    pub fn of(actor: &Stats) -> Self {
-        let controls = &actor.controls;
+    pub fn settings(&self) -> ActorLimits {
+        let controls = &self.controls;
         // `usize::MAX` means that there is no limit.
         let read = |setting: &AtomicUsize| Some(setting.load(Relaxed)).filter(|value| *value != usize::MAX);
-        let inbox_limit = placement::actor_info(actor.name).inbox_limit;
+        let inbox_limit = placement::actor_info(self.name).inbox_limit;
         let has_capacity = inbox_limit == InboxLimit::Capacity;
-        Self {
+        ActorLimits {
             capacity: read(&controls.capacity).filter(|_| has_capacity),
             bytes: read(&controls.capacity_bytes).filter(|_| has_capacity),
             batch: read(&controls.batch_max).filter(|_| inbox_limit != InboxLimit::Clients),
-            state: Some(controls.state()),
+            state: Some(format!("{:?}", controls.state()).to_lowercase()),
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         let ((first, first_woken), (_, wal_woken)) = (add(&registry, "peer-1"), add(&registry, "wal"));
         registry.set_limits(vec![capacity("peer", 300), capacity("peer-3", 400)]);
         let peers = [first, add(&registry, "peer-2").0, add(&registry, "peer-3").0];
-        let capacities = || peers.each_ref().map(|peer| ActorSettings::of(peer).capacity.unwrap());
+        let capacities = || peers.each_ref().map(|peer| peer.settings().capacity.unwrap());
         assert_eq!(capacities(), [300, 300, 400]);
         assert_eq!((first_woken.load(Relaxed), wal_woken.load(Relaxed)), (1, 0));
         assert_eq!(registry.default_of(&capacity("peer", 0).0), Some(64));

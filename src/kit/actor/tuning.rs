@@ -70,7 +70,7 @@ impl Setting {
             return Err(format!("the name of the {kind} must have between 1 and {NAME_BYTES_MAX} bytes"));
         }
         if *kind == Kind::Actor && key == "state" {
-            return Err(format!("a pause is never stored or passed on; use `actdctl actors set {name} state=…`"));
+            return Err(format!("a pause is never stored or passed on; use `actdctl limit actor {name} state=…`"));
         }
         if !keys_of(*kind).contains(&key.as_str()) {
             return Err(format!("the {kind} {name} has no setting {key:?}; there are {}", keys_of(*kind).join(", ")));
@@ -186,49 +186,26 @@ pub enum ActorState {
     Draining,
 }
 
-/// Settings of an actor. In the request of `PATCH /actors/NAME`, `None` means that the actor keeps its current value.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ActorSettings {
-    /// Maximum number of messages in the inbox.
-    pub capacity: Option<usize>,
-    /// Maximum total size of the messages in the inbox.
-    pub bytes: Option<usize>,
-    /// Maximum number of messages that the actor handles at once; 0: no limit.
-    pub batch: Option<usize>,
-    pub state: Option<ActorState>,
-}
-
 /// The budget of a user, of the name in a certificate, or of an address. `None` means no limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnerBudget {
     /// The share of the work that the owner gets when a gate is full. The usual weight is 100.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
     /// Limits the size of requests and responses together.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 }
 
 /// The budget of all keys that begin with a prefix. `None` means no limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrefixBudget {
     /// Size of the keys, with all revisions that are not compacted.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
     /// Limits the size of writes and of the responses to reads together.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
     /// Whether callers without a login see the name and the load of the prefix while authentication is enabled.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub show: Option<bool>,
 }
 

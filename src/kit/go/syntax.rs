@@ -1,4 +1,4 @@
-//! Go's syntax of booleans, integers and command lines. The server's flags are in `server/config/flags.rs`.
+//! Go's syntax of booleans, integers and command lines. The server's flags are in `config/flags.rs`.
 
 /// Error text of Go's `flag` package for an invalid number or boolean.
 pub const PARSE_ERROR: &str = "parse error";

@@ -493,7 +493,7 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
             _ => Ok(None),
         };
     }
-    // An older release has written one of them, so only ids, times and revisions can be compared.
+    // The epoch of one of them is unknown, so only ids, times and revisions can be compared.
     let is_same_cluster = id.cluster_id == series.id.cluster_id;
     let overlaps_in_time = id.start < plan.second && other.last_second() > series.id.start + 1;
     let is_other_history = id.identity != 0 && series.id.identity != 0 && id.identity != series.id.identity;

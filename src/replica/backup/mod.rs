@@ -86,6 +86,27 @@ pub const BUDGETS_FILE: &str = "budgets.json";
 
 /// Gives a restored member the budgets that its backup contains.
 pub fn create_budgets_file(member_dir: &Path, json: &[u8]) -> io::Result<()> {
-    let file = serde_json::json!({ "budgets": serde_json::from_slice::<serde_json::Value>(json)? });
+    let budgets: serde_json::Value = serde_json::from_slice(json)?;
+    if budgets.get("limits").is_none() {
+        return Err(io::Error::other(
+            "the backup has limits in an older format; restore it with the program that wrote it, save a snapshot of \
+             that cluster (`actdctl snapshot save`), and restore the snapshot with this program",
+        ));
+    }
+    let file = serde_json::json!({ "budgets": budgets });
     replace_file(&RealDisk, &member_dir.join(BUDGETS_FILE), &serde_json::to_vec_pretty(&file)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_in_an_older_format_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = create_budgets_file(dir.path(), br#"{"owners":{"alice":{"weight":7}}}"#).unwrap_err().to_string();
+        assert!(error.contains("older format") && error.contains("snapshot save"), "{error}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        create_budgets_file(dir.path(), br#"{"limits":[],"last_stamp":0}"#).unwrap();
+    }
 }

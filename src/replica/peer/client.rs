@@ -53,7 +53,7 @@ pub enum Error {
     /// The member has refused the request. Another attempt would have the same result.
     #[error("{0}")]
     Refused(request::Error),
-    /// The member does not know the request, because it runs etcd or an older release.
+    /// The member does not know the request, because it runs etcd.
     #[error("{url}: the member does not support this request")]
     Unsupported { url: String },
     /// The member has no data yet, and has not decided whether to create a cluster or join one.
@@ -123,7 +123,6 @@ pub struct JoinRequest {
     /// become a voter.
     pub promote: Option<u64>,
     /// Whether the member stays a learner until a voter is missing.
-    #[serde(default)]
     pub as_standby: bool,
 }
 

@@ -4,7 +4,7 @@
 //! member forgets them when the stream ends, and sends hints only for announced prefixes. Announcements go only to streams that
 //! an actd member has opened, so etcd receives neither kind of message.
 //!
-//! Both are link heartbeats with a context, which earlier releases ignore. The context is one byte for the kind, followed by
+//! Both are link heartbeats with a context. The context is one byte for the kind, followed by
 //! big-endian numbers of 64 bits.
 
 use actd_client::pb::raftpb::Message;

@@ -16,11 +16,25 @@
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
 //!   [`errors`] lists the errors that they return.
 //!
-//! **Ownership.** A peer actor owns the outgoing queues to one other member, and the tasks that dial, post and probe.
-//! `raft` interprets the messages, and `snapshot` reads and writes the databases.
+//! **Ownership.** A peer actor owns the outgoing queues to one other member. It starts seven tasks on raft's thread: four
+//! post messages, two dial and read the streams, and one probes. Each outgoing snapshot has a task on the main thread.
+//! Received messages go to raft without passing the actor. `raft` interprets the messages, and `snapshot` reads and writes
+//! the databases.
+//!
+//! **Shared state.** The tasks have no inbox. They share these values with the peer port and with other threads, each
+//! behind a mutex that is never held across an `await`:
+//!
+//! | module | values |
+//! |---|---|
+//! | `status` | the URLs of a member, and which one is in use |
+//! | `metrics` | a member's latency, last report and process id; the table of members |
+//! | `transport` | the right to change the peers; the time of the last fetch of member lists; the snapshot that can be resumed |
+//! | `client` | the URLs that were called, and the idle connections to each |
+//! | `wire` | the limits on log lines about refusals |
+//! | `post`, `listener` | the chunks of one snapshot; the read half of one connection |
 //!
 //! **Inbox.** Raft's thread fills the inbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
-//! entries use the control lane and overtake the others.
+//! entries use the control lane, which has no limit, and overtake the others.
 //!
 //! **When a queue is full**, further messages are dropped and counted, and raft is told that the other member is
 //! unreachable. No sender waits.
@@ -133,13 +147,13 @@ pub struct MemberReport {
     pub identity: Option<Identity>,
     /// The member's revisions after some recent log entries.
     pub revisions: Vec<RevisionMark>,
-    /// The member's `--max-learners`. Set only by releases that understand marked entries (`cluster::learners`).
+    /// The member's `--max-learners`. `None` for etcd, which does not understand marked entries (`cluster::learners`).
     pub learners_max: Option<usize>,
     /// Grows while the member receives a snapshot and builds a store from it.
     pub snapshot_bytes: u64,
     /// Whether the member accepts a snapshot as `snapshot::records`, and can resume its transfer.
     pub accepts_records: bool,
-    /// `None` if the member runs a release that does not report them.
+    /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
 }

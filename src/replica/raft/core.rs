@@ -634,7 +634,7 @@ impl Core {
             self.mark_applied(index);
         }
         // Drop forwarded proposals of earlier terms, because they may already have been retried. The old leader would
-        // drop them, too, unless it has restarted with an older release.
+        // drop them, too, unless it has restarted as etcd.
         let is_current = |term| term == self.node.raft.term;
         output.messages.retain(|m| m.r#type() != raftpb::MessageType::MsgProp || m.log_term.is_none_or(is_current));
         output.answers.append(&mut self.answers);

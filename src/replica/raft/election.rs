@@ -9,7 +9,7 @@
 //! random timeout applies as usual. Nothing here is needed for raft's safety, and nothing is early without pre-votes.
 //!
 //! **The announcement.** Heartbeats, appends and requests for votes carry the sender's silence timeout in milliseconds. It is in
-//! the field `reject_hint`, which etcd and older releases neither set nor read in these messages. With it, the sender promises
+//! the field `reject_hint`, which etcd neither sets nor reads in these messages. With it, the sender promises
 //! two things as a leader:
 //!
 //! 1. It appends a proposal that names a term only in that term, and never passes it on (see `proposals`).

@@ -1,7 +1,7 @@
 //! Sends the leader's store to a follower that needs log entries which the leader no longer has.
 //!
 //! 1. The leader's raft asks for a snapshot. [`StoreTransfers::open`] reads the store of the leader, and the connection
-//!    to the follower sends it: as [`records`] to actd, and as a database file to etcd and to earlier releases.
+//!    to the follower sends it: as [`records`] to actd, and as a database file to etcd.
 //! 2. On the follower, [`StoreTransfers::receive`] builds a new store from it, beside the current one.
 //! 3. The follower's raft checks whether it still needs the snapshot, and writes a snapshot record to its log. From
 //!    then on, the new store replaces the old one. If the process ends before the new store is in use, the next start

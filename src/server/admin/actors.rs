@@ -11,7 +11,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::{ActorLimits, BudgetReport, GateLimits, GateLoad, Kind, OwnerLimits, PrefixAmounts, PrefixReport},
+    limits::{BudgetReport, GateLimits, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
     load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, SenderWait},
 };
 use actd_control::{
@@ -26,7 +26,7 @@ use actd_kit::{
     actor::{
         Gate, Stats, gate_table, placement,
         threads::{self, ThreadStats},
-        tuning::{ActorSettings, ActorState, OwnerBudget, PrefixBudget},
+        tuning::{ActorState, OwnerBudget, PrefixBudget},
     },
     web::{self, BodyError, Response},
 };
@@ -158,9 +158,8 @@ where
     })?;
     // Clients on this machine can resume an actor without a login, because nobody can log in while raft, the log writer
     // or the applier is paused.
-    let resume = ActorSettings { state: Some(ActorState::Running), ..Default::default() };
-    let only_resumes =
-        request.uri().path().starts_with("/actors/") && parse::<ActorSettings>(&body).is_ok_and(|new| new == resume);
+    let only_resumes = request.uri().path().starts_with("/actors/")
+        && parse::<limits::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
     let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
     let author = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
         handler.node.replica.audit_denial(&caller, &audited, &reason);
@@ -169,10 +168,13 @@ where
     let node = &handler.node;
     let answer = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
         ["", "limits"] => json!(limits::change(node, parse(&body)?, author).await?),
-        ["", "actors", name] => json!(limits::change_actor(node, name, parse(&body)?, author).await?),
-        ["", "gates", name] => json!(limits::change_own(node, (Kind::Gate, name), parse(&body)?, author).await?),
-        ["", "budgets"] => limits::change_budgets(node, parse(&body)?, author).await.map(|()| budgets_json(node))?,
-        _ => return Err((StatusCode::NOT_FOUND, "name an actor or a gate, as in /actors/wal".to_owned())),
+        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, &author)?),
+        _ => {
+            return Err((
+                StatusCode::NOT_FOUND,
+                "change limits at /limits, and the state of an actor at /actors/NAME".to_owned(),
+            ));
+        }
     };
     node.replica.audit_administration(&caller, &audited);
     Ok(answer)
@@ -372,9 +374,7 @@ impl StatusReport<'_> {
         let p99 = |times: Option<&actd_kit::metrics::AtomicHistogram>,
                    now: &actd_kit::metrics::BucketCounts,
                    before| { times.and_then(|times| times.quantile(0.99, &now.since(before))) };
-        let ActorSettings { capacity, bytes, batch, state } = ActorSettings::of(actor);
         let help = placement::actor_info(actor.name).help;
-        let state = json!(state).as_str().map(str::to_owned);
         ActorLoad {
             name: actor.name.to_owned(),
             about: placement::actor_info(actor.name).task.to_owned(),
@@ -397,7 +397,7 @@ impl StatusReport<'_> {
             blocks: snapshot
                 .total_sender_wait
                 .map(|(actor, time)| SenderWait { actor: actor.to_owned(), seconds: time.as_secs_f64() }),
-            settings: ActorLimits { capacity, bytes, batch, state },
+            settings: actor.settings(),
             protects: help.protects.to_owned(),
             too_low: help.too_low.to_owned(),
             too_high: help.too_high.to_owned(),

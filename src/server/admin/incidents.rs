@@ -83,9 +83,7 @@ async fn ask_member(node: &Node, member: &Member) -> Result<Answer, String> {
     match client::ask_member(&member.peer_urls, ask).await {
         Ok(answer) if answer.member_id == member.id => Ok(answer),
         Ok(_) => Err("another member has its peer URL".to_owned()),
-        Err(client::Error::Unsupported { .. }) => {
-            Err("it keeps no incidents, because it runs etcd or an older release".to_owned())
-        }
+        Err(client::Error::Unsupported { .. }) => Err("it keeps no incidents, because it runs etcd".to_owned()),
         Err(e) => Err(secrets::hide_in_urls(&e.to_string())),
     }
 }

@@ -1,7 +1,6 @@
 //! Shows and changes limits. [`super::actors`] has checked the caller.
 //!
-//! `/limits` is for all kinds of limits and all scopes. `PATCH /actors/NAME` and `/gates/NAME` make the same changes for this
-//! member only, and `PATCH /budgets` makes them for the cluster.
+//! `PATCH /limits` changes all kinds of limits, in all scopes. `PATCH /actors/NAME` pauses or resumes an actor of this member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,9 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::limits::{
-    ChangeReport, ChangedSettings, ChangedValue, Delivery, Kind, Limit, LimitChange, LimitReport,
-};
+use actd_client::admin::limits::{ChangeReport, ChangedValue, Delivery, Kind, Limit, LimitChange, LimitReport};
 use actd_control::{
     accounts::limits::{Limits, Row},
     monitor::{
@@ -19,10 +16,7 @@ use actd_control::{
         problems::{format_bytes, format_time},
     },
 };
-use actd_kit::actor::{
-    Gate,
-    tuning::{self, ActorSettings, ActorState, Setting},
-};
+use actd_kit::actor::tuning::{self, ActorState, Setting};
 use actd_store::{
     cluster::{Member, ids::hex},
     mvcc::prefix_sizes::prefix_summary,
@@ -30,7 +24,6 @@ use actd_store::{
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::actors::Refusal;
 use crate::node::{
@@ -41,14 +34,11 @@ use crate::node::{
 /// In seconds since 1970. Another member can send any time, but only years with four digits can be formatted.
 const PLAUSIBLE_TIMES: Range<u64> = 1..1 << 37;
 
-type Values = BTreeMap<String, Value>;
-
-/// The request of `PATCH /budgets`. Each budget is replaced as a whole, and `None` removes it.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct BudgetChange {
-    owners: BTreeMap<String, Option<Values>>,
-    prefixes: BTreeMap<String, Option<Values>>,
+/// The request of `PATCH /actors/NAME`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StateChange {
+    pub state: ActorState,
 }
 
 fn invalid(text: String) -> Refusal {
@@ -167,10 +157,10 @@ async fn store(node: &Node, change: &LimitChange, author: String) -> Result<(Lim
         // Another member can have more threads than this one, and so more watch hubs.
         let is_for_other = change.member.as_ref().is_some_and(|name| *name != before.member);
         if change.name != own_peer && !(is_for_other && change.name.starts_with("watch_hub-")) {
-            check_exists(node, Kind::Actor, &change.name)?;
+            check_actor(node, &change.name)?;
         }
     }
-    node.replica.accounts().change_limits(vec![change.clone()], author).await.map_err(invalid)?;
+    node.replica.accounts().change_limits(change.clone(), author).await.map_err(invalid)?;
     Ok((before, current(node), values.into_keys().collect()))
 }
 
@@ -184,14 +174,11 @@ fn check_member(node: &Node, name: &str) -> Result<(), Refusal> {
     }
 }
 
-fn check_exists(node: &Node, kind: Kind, name: &str) -> Result<(), Refusal> {
-    let known: Vec<&str> = match kind {
-        Kind::Actor => node.registry.actors().iter().map(|actor| actor.name).collect(),
-        _ => node.registry.gates().iter().map(Gate::name).collect(),
-    };
+fn check_actor(node: &Node, name: &str) -> Result<(), Refusal> {
+    let known: Vec<&str> = node.registry.actors().iter().map(|actor| actor.name).collect();
     match known.contains(&name) {
         true => Ok(()),
-        false => Err((StatusCode::NOT_FOUND, tuning::unknown(kind, name, known.into_iter()))),
+        false => Err((StatusCode::NOT_FOUND, tuning::unknown(Kind::Actor, name, known.into_iter()))),
     }
 }
 
@@ -208,42 +195,14 @@ fn changed_values(
     settings.iter().map(changed).collect()
 }
 
-/// Handles `PATCH /gates/NAME`, and the limits in `PATCH /actors/NAME`.
-pub(super) async fn change_own(
-    node: &Node,
-    (kind, name): (Kind, &str),
-    values: Values,
-    author: String,
-) -> Result<ChangedSettings, Refusal> {
-    check_exists(node, kind, name)?;
-    if current(node).ignores_stored {
-        return Err(invalid("this member runs with --ignore-stored-limits; use --limits-file instead".to_owned()));
-    }
-    let change = own_change(node, kind, name, values);
-    let (before, after, settings) = store(node, &change, author).await?;
-    let changed = changed_values(node, [&before, &after], change.member.as_deref(), &settings);
-    Ok(ChangedSettings { name: name.to_owned(), changed })
-}
-
-fn own_change(node: &Node, kind: Kind, name: &str, values: Values) -> LimitChange {
-    let member = Some(node.replica.accounts().budgets.limits().member.clone());
-    LimitChange { kind, name: name.to_owned(), values, member, ..LimitChange::default() }
-}
-
 /// Handles `PATCH /actors/NAME`. A change of the state needs no disk, so it also works while the disk hangs.
-pub(super) async fn change_actor(
+pub(super) fn change_state(
     node: &Node,
     name: &str,
-    ActorSettings { capacity, bytes, batch, state }: ActorSettings,
-    author: String,
-) -> Result<ChangedSettings, Refusal> {
-    let numbers = [("capacity", capacity), ("bytes", bytes), ("batch", batch)].into_iter();
-    let values: Values = numbers.filter_map(|(key, value)| Some((key.to_owned(), json!(value?)))).collect();
-    let Some(state) = state else { return change_own(node, (Kind::Actor, name), values, author).await };
-    check_exists(node, Kind::Actor, name)?;
-    if !values.is_empty() {
-        current(node).values_in(&own_change(node, Kind::Actor, name, values.clone())).map_err(invalid)?;
-    }
+    StateChange { state }: StateChange,
+    author: &str,
+) -> Result<ChangedValue, Refusal> {
+    check_actor(node, name)?;
     let text = |state: ActorState| format!("{state:?}").to_lowercase();
     let (old, new) = (text(node.registry.set_state(name, state).map_err(invalid)?), text(state));
     if old != new {
@@ -251,23 +210,5 @@ pub(super) async fn change_actor(
         node.replica.report_event(Event::Setting { text: format!("{public_text}, by {author}"), public_text });
         tracing::info!(name, setting = "state", old, new, author, "changed a setting at runtime");
     }
-    let mut settings = match values.is_empty() {
-        true => ChangedSettings { name: name.to_owned(), ..ChangedSettings::default() },
-        false => change_own(node, (Kind::Actor, name), values, author).await?,
-    };
-    settings.changed.insert("state".to_owned(), ChangedValue { old, new });
-    Ok(settings)
-}
-
-/// Handles `PATCH /budgets`.
-pub(super) async fn change_budgets(node: &Node, budgets: BudgetChange, author: String) -> Result<(), Refusal> {
-    check_joined(node)?;
-    let mut changes = Vec::new();
-    for (kind, budgets) in [(Kind::Owner, budgets.owners), (Kind::Prefix, budgets.prefixes)] {
-        for (name, values) in budgets {
-            let values = values.into_iter().flatten().filter(|(_, value)| !value.is_null()).collect();
-            changes.push(LimitChange { kind, name, values, reset: true, ..LimitChange::default() });
-        }
-    }
-    node.replica.accounts().change_limits(changes, author).await.map_err(invalid)
+    Ok(ChangedValue { old, new })
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
+use actd_config::{ACTD_BUILD, ACTD_COMMIT};
 use actd_control::{
     accounts::{
         owners::{self, Totals},
@@ -35,7 +36,6 @@ use http::{HeaderValue, header};
 
 use crate::{
     api::Handler,
-    config::{ACTD_BUILD, ACTD_COMMIT},
     node::Node,
     telemetry::{Metrics, Readings},
 };

@@ -1,6 +1,7 @@
 //! The HTTP endpoints for operators: health checks, metrics, profiles, and the state and settings of actors. The types of
 //! their responses are in `actd_client::admin`.
 
+use actd_config::{ACTD_BUILD, ACTD_COMMIT};
 use actd_kit::web::{self, Response, not_found};
 use actd_store::cluster::{
     Version,
@@ -10,7 +11,6 @@ use http::{HeaderMap, Method, Request, header};
 
 use crate::{
     api::Handler,
-    config::{ACTD_BUILD, ACTD_COMMIT},
     http::{request_body::RequestBody, runtime::ServedEndpoints},
     node::Node,
 };

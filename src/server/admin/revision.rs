@@ -47,8 +47,8 @@ pub(crate) async fn respond(node: &Node, query: &str) -> Response {
         epoch: format!("{:x}", current.epoch),
         epoch_links: view.epochs.links.iter().map(link_name).collect(),
         backup_url: backup.url.clone(),
-        received_ms: Some(received.as_millis() as i64),
-        answered_ms: Some(unix_time().as_millis() as i64),
+        received_ms: received.as_millis() as i64,
+        answered_ms: unix_time().as_millis() as i64,
     };
     web::ok("application/json", format!("{}\n", json!(body)))
 }

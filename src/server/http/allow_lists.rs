@@ -12,11 +12,12 @@
 
 use std::net::IpAddr;
 
+use actd_config::Config;
 use actd_kit::web::{self, Response, text_error};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, uri::Authority};
 use serde_json::json;
 
-use crate::{admin::dashboard, config::Config};
+use crate::admin::dashboard;
 
 #[derive(Clone, Debug)]
 pub(crate) struct AllowLists {

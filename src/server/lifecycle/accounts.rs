@@ -9,6 +9,7 @@ use std::{
 };
 
 use actd_client::admin::limits::Kind;
+use actd_config::{self as config, Config};
 use actd_control::accounts::{
     Accounts,
     audit::Filter,
@@ -43,10 +44,7 @@ use anyhow::{Context, anyhow};
 use metrics::Counter;
 use serde_json::Value;
 
-use crate::{
-    config::{self, Config},
-    node::limit_exchange::trusted_urls,
-};
+use crate::node::limit_exchange::trusted_urls;
 
 pub(crate) struct Wiring {
     pub budgets: Arc<PublishedBudgets>,
@@ -150,8 +148,7 @@ impl ServerEnvironment {
                 format!("Limit changed{place}: {} of a budget is {new} (was {old})", setting.key)
             }
         };
-        // Changes from an earlier release have no author.
-        let text = if author.is_empty() { text } else { format!("{text}, by {author}") };
+        let text = format!("{text}, by {author}");
         self.wiring.monitor.report(Event::Setting { text, public_text });
         let (kind, name) = (setting.kind.to_string(), setting.name);
         tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
@@ -253,8 +250,8 @@ fn read_stored_limits(path: &Path) -> Stored {
     Stored::default()
 }
 
-/// Verifies the checksum, because a damaged value would spread to all members. Files from earlier releases or a restore
-/// have no checksum.
+/// Verifies the checksum, because a damaged value would spread to all members. A file that a restore has created
+/// has no checksum.
 fn decode_limits(content: &[u8]) -> io::Result<Saved> {
     let file: Value = serde_json::from_slice(content)?;
     if file.get("checksum").is_some_and(|checksum| *checksum != limits_checksum(&file)) {

@@ -37,7 +37,7 @@ use super::{
     join::{self, InitialLog},
     standby::StandbyFile,
 };
-use crate::config::Config;
+use actd_config::Config;
 
 /// Time limit per URL for asking another member whether the cluster runs.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_config::Config;
 use actd_control::backup::{
     Host, Peer, core,
     core::{Core, REPORT_TIMEOUT},
@@ -35,10 +36,7 @@ use actd_store::{apply::View, cluster::Member, storage::layout::RESTORE_DIR};
 use anyhow::{Context, anyhow, bail};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{
-    config::Config,
-    node::{Caller, Replica},
-};
+use crate::node::{Caller, Replica};
 
 /// Time limit for uploading the last changes when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);

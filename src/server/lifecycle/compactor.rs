@@ -6,15 +6,13 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::CompactionRequest;
+use actd_config::{Config, Retention};
 use actd_kit::actor::{self, Actor, Environment, Inbox, Turn, placement::ActorThreads, shell::Flow};
 use actd_replica::raft;
 use actd_store::{apply::ViewCell, mvcc::auto_compaction::Schedule, request};
 use anyhow::anyhow;
 
-use crate::{
-    config::{Config, Retention},
-    node::{Caller, Error, Node},
-};
+use crate::node::{Caller, Error, Node};
 
 /// Time limit for a compaction. The request's own timeout is shorter, unless the election timeout is very long.
 const COMPACT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,6 +1,6 @@
 //! Opens the data directory: checks that the log and the store match, and recovers the state that raft starts with.
 
-use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
+use std::{fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
 use actd_client::pb::{
     etcdserverpb::Metadata,
@@ -29,7 +29,7 @@ use anyhow::{Context, bail};
 use prost::Message;
 
 use super::{auto_join::FirstStartFile, etcd_files, join, standby};
-use crate::config::Config;
+use actd_config::Config;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ids {
@@ -52,29 +52,38 @@ pub(crate) struct OpenedData {
     pub initial_members: Vec<Member>,
 }
 
+/// The log and the store, which match each other. The log is still unchanged.
+struct ReadData {
+    ids: Ids,
+    log: ReadLog,
+    storage: Arc<CurrentStore>,
+    apply_settings: apply::Settings,
+    apply_core: apply::Core,
+}
+
+/// The steps that a start needs besides opening the log.
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    /// The data may come from a restore, so the other members must be asked whether this id has served before.
+    waits_for_earlier_members: bool,
+    /// The identity gets the revision with which the cluster begins.
+    records_first_revision: bool,
+    /// This member drops uncommitted entries and all other members, unless `actdctl recover` has left a request.
+    forces_new_cluster: bool,
+}
+
+/// Creates or imports the data at the first start. Then continues with [`read`], [`decide`] and [`write`].
 pub(crate) async fn open(
     config: &Config,
     store_options: &Options,
     client: &Client,
     peer_port: &BoundSockets,
 ) -> anyhow::Result<OpenedData> {
-    let member_dir = config.member_path();
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&member_dir)
-        .with_context(|| format!("cannot create the data directory {}", member_dir.display()))?;
-    let data_dir = std::path::Path::new(&config.data_dir);
-    if data_dir.join("proxy").exists() {
-        bail!("the data directory {} has the data of an etcd proxy; choose another --data-dir", config.data_dir);
-    }
-    let stores = StoreDir::open(data_dir)?;
-
+    let stores = lock_directory(config)?;
     let mut options = wal::Options::new(config.wal_path());
     options.unsafe_no_fsync = config.unsafe_no_fsync;
-    let disk = options.disk.clone();
-    let log_exists = Wal::exists(&*disk, &options.dir)?;
-    etcd_files::import(data_dir, log_exists, &stores)?;
+    let log_exists = Wal::exists(&*options.disk, &options.dir)?;
+    etcd_files::import(Path::new(&config.data_dir), log_exists, &stores)?;
     let had_store = stores.current_name()?.is_some();
     let mut initial_members = Vec::new();
     if !log_exists && had_store {
@@ -82,7 +91,7 @@ pub(crate) async fn open(
         bail!(
             "{} has a store, but there is no log in {}: the log was lost or replaced; put it back, or start with an empty \
              data directory as a new member",
-            member_dir.display(),
+            config.member_path().display(),
             config.wal_path().display()
         );
     }
@@ -96,38 +105,84 @@ pub(crate) async fn open(
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
     FirstStartFile::delete(config)?;
+
+    // IMPORTANT: after an error, these values are dropped before `stores`, so the store is closed while it is still locked.
+    let ReadData { ids, log, storage, apply_settings, apply_core } =
+        read(config, options, &stores, store_options, had_store)?;
+    let members = apply_core.members();
+    if members.is_removed(ids.member) {
+        // A removed member must not start again with this data (C-17).
+        bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
+    }
+    members.check_release(apply_settings.release)?;
+    let stored_identity = identity_file::read(&config.member_path())?;
+
+    let (_, last_term) = last_entry(log.recovered());
+    let plan = decide(stored_identity.as_ref(), last_term, log_exists, config.force_new_cluster);
+    if plan.waits_for_earlier_members {
+        join::wait_for_earlier_members(client, ids, members).await;
+    }
+
     // The log is changed only after all checks have passed.
-    let (log, store, saved_index) = read_in_parallel(options, &stores, store_options)?;
+    let mut identity = stored_identity.unwrap_or_default();
+    let (wal, recovered) = write(config, plan, log, &mut identity, &apply_core, ids.member)?;
+    Ok(OpenedData { ids, identity, wal, recovered, storage, apply_core, apply_settings, stores, initial_members })
+}
+
+/// Creates the data directory if it is missing, and locks it against other processes.
+fn lock_directory(config: &Config) -> anyhow::Result<StoreDir> {
+    let member_dir = config.member_path();
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&member_dir)
+        .with_context(|| format!("cannot create the data directory {}", member_dir.display()))?;
+    let data_dir = Path::new(&config.data_dir);
+    if data_dir.join("proxy").exists() {
+        bail!("the data directory {} has the data of an etcd proxy; choose another --data-dir", config.data_dir);
+    }
+    Ok(StoreDir::open(data_dir)?)
+}
+
+/// Reads the log and the store, and checks that they match. Opening the store completes an interrupted installation of a
+/// snapshot, and creates an empty store at the first start.
+fn read(
+    config: &Config,
+    options: wal::Options,
+    stores: &StoreDir,
+    store_options: &Options,
+    had_store: bool,
+) -> anyhow::Result<ReadData> {
+    let (log, store, saved_index) = read_in_parallel(options, stores, store_options)?;
     let recovered_log = log.recovered();
     let ids = Ids {
         member: recovered_log.metadata.node_id.unwrap_or(0),
         cluster: recovered_log.metadata.cluster_id.unwrap_or(0),
     };
-    let last_compacted = (recovered_log.snapshot.index.unwrap_or(0), recovered_log.snapshot.term.unwrap_or(0));
-    if last_compacted.0 > 0 && !had_store {
+    let last_compacted = recovered_log.snapshot.index();
+    if last_compacted > 0 && !had_store {
         // A member without its store must not start (D-24).
         bail!(
             "the log in {} begins after entry {}, so there was a store, but {} has none; restore the store or start \
              with an empty data directory as a new member",
             config.wal_path().display(),
-            last_compacted.0,
-            member_dir.display()
+            last_compacted,
+            config.member_path().display()
         );
     }
     let store = match store {
         Some(store) => store,
         None => {
-            import::finish_install(&stores, last_compacted.0)?;
+            import::finish_install(stores, last_compacted)?;
             stores.open_current(store_options)?
         }
     };
     let storage = Arc::new(CurrentStore::new(store));
-    let learners_max = config.learners_max();
     let apply_settings = apply::Settings {
         member_id: ids.member,
         release: ETCD_VERSION.parse().context("invalid ETCD_VERSION")?,
         min_lease_ttl: lease::min_ttl(config.election_ticks(), config.heartbeat_interval_ms),
-        max_learners: learners_max,
+        max_learners: config.learners_max(),
         persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
         quota_bytes: config.quota(),
     };
@@ -137,7 +192,7 @@ pub(crate) async fn open(
     stores.check_progress(progress(&apply_core.view()))?;
     log.check_contains(applied)?;
     check_log_matches_store(recovered_log, applied).with_context(|| {
-        let hint = match data_dir.join("member/snap/db").exists() {
+        let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
             true => {
                 "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
             }
@@ -145,34 +200,47 @@ pub(crate) async fn open(
         };
         format!("{} does not match the store{hint}", config.wal_path().display())
     })?;
-    let members = apply_core.members();
-    if members.is_removed(ids.member) {
-        // A removed member must not start again with this data (C-17).
-        bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
-    }
-    members.check_release(apply_settings.release)?;
-    let stored_identity = identity_file::read(&config.member_path())?;
+    Ok(ReadData { ids, log, storage, apply_settings, apply_core })
+}
+
+/// `last_term` is the term of the log's last entry. `had_log` is false if this start has created the log.
+fn decide(identity: Option<&Identity>, last_term: u64, had_log: bool, force_new_cluster: bool) -> Plan {
     // If no leader has written to this log yet, the store has the data with which the cluster begins.
-    let is_initial_log = last_entry(recovered_log).1 == bootstrap::FIRST_TERM;
-    if is_initial_log && stored_identity.is_none() && !config.force_new_cluster {
-        join::wait_for_earlier_members(client, ids, members).await;
+    let is_initial_log = last_term == bootstrap::FIRST_TERM;
+    Plan {
+        waits_for_earlier_members: is_initial_log && identity.is_none() && !force_new_cluster,
+        records_first_revision: is_initial_log && identity.is_none_or(|identity| identity.first_revision == 0),
+        forces_new_cluster: force_new_cluster && had_log,
     }
+}
+
+/// Opens the log for writing, which truncates a torn end, and carries out `plan`. A request of `actdctl recover` is read only
+/// now, because it must match the end of the opened log.
+fn write(
+    config: &Config,
+    plan: Plan,
+    log: ReadLog,
+    identity: &mut Identity,
+    apply_core: &apply::Core,
+    member_id: u64,
+) -> anyhow::Result<(Wal, Recovered)> {
+    let (members, applied, learners_max) = (apply_core.members(), apply_core.applied_index(), config.learners_max());
+    let last_compacted = (log.recovered().snapshot.index(), log.recovered().snapshot.term());
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
-    let mut identity = stored_identity.unwrap_or_default();
-    if is_initial_log && identity.first_revision == 0 {
+    if plan.records_first_revision {
         identity.first_revision = apply_core.view().kv.revision;
-        identity_file::write(&config.member_path(), &identity)?;
+        identity_file::write(&config.member_path(), identity)?;
     }
     // IMPORTANT: save the identity before changing the log. Otherwise a crash could leave two clusters with one
     // identity.
     let renew_identity = |index, term| {
-        identity = identity.recovered(random(), index, term);
-        identity_file::write(&config.member_path(), &identity)
+        *identity = identity.recovered(random(), index, term);
+        identity_file::write(&config.member_path(), identity)
     };
-    if let Some(request) = recovery_file::accepted(&config.member_path(), ids.member, log.last_index())? {
+    if let Some(request) = recovery_file::accepted(&config.member_path(), member_id, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());
-        let changes = |members: &Members| match members.get(ids.member) {
+        let changes = |members: &Members| match members.get(member_id) {
             Some(_) => Ok(request.changes(members)),
             None => {
                 recovery_file::delete_accepted(&config.member_path())?;
@@ -192,9 +260,9 @@ pub(crate) async fn open(
             learners_max,
         )?;
         tracing::warn!("recovered the cluster with this member only");
-    } else if config.force_new_cluster && log_exists {
+    } else if plan.forces_new_cluster {
         let own_member = Member {
-            id: ids.member,
+            id: member_id,
             peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
             ..Member::default()
         };
@@ -221,10 +289,10 @@ pub(crate) async fn open(
         last_compacted,
         entries: recovered_log.entries,
         hard_state: recovered_log.hard_state,
-        conf_state: apply_core.members().conf_state(),
+        conf_state: members.conf_state(),
         applied,
     };
-    Ok(OpenedData { ids, identity, wal: log, recovered, storage, apply_core, apply_settings, stores, initial_members })
+    Ok((log, recovered))
 }
 
 /// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
@@ -328,4 +396,34 @@ fn force_new_cluster(
     log.append(&entries, Some(&recovered_log.hard_state), true)?;
     recovered_log.entries.extend(entries);
     Ok((dropped_count, members_before))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plan_follows_from_the_data_and_the_flag() {
+        let (initial, later) = (bootstrap::FIRST_TERM, bootstrap::FIRST_TERM + 1);
+        let (new, complete) = (Identity::default(), Identity { first_revision: 7, ..Identity::default() });
+        // The identity, the last term, whether there was a log, and `--force-new-cluster`. Then the expected steps.
+        let cases = [
+            ("first start", Some(&new), initial, false, false, "record"),
+            ("first start with the flag", Some(&new), initial, false, true, "record"),
+            ("crash before the revision was recorded", Some(&new), initial, true, false, "record"),
+            ("restart before the first election", Some(&complete), initial, true, false, ""),
+            ("restart", Some(&complete), later, true, false, ""),
+            ("restart with the flag", Some(&complete), later, true, true, "force"),
+            ("restart of a member that has joined later", Some(&new), later, true, false, ""),
+            ("restored data", None, initial, true, false, "wait record"),
+            ("restored data with the flag", None, initial, true, true, "record force"),
+            ("data of etcd", None, later, true, false, ""),
+        ];
+        for (case, identity, last_term, had_log, force_new_cluster, expected) in cases {
+            let plan = decide(identity, last_term, had_log, force_new_cluster);
+            assert_eq!(plan.waits_for_earlier_members, expected.contains("wait"), "{case}: {plan:?}");
+            assert_eq!(plan.records_first_revision, expected.contains("record"), "{case}: {plan:?}");
+            assert_eq!(plan.forces_new_cluster, expected.contains("force"), "{case}: {plan:?}");
+        }
+    }
 }

@@ -24,7 +24,7 @@ use actd_store::cluster::{
 };
 use tokio::time::sleep;
 
-use crate::config::Discovery;
+use actd_config::Discovery;
 
 /// Maximum number of times that the pause between retries is doubled.
 const DOUBLINGS_MAX: u32 = 8;
@@ -196,7 +196,7 @@ fn add_registration(registrations: &mut Registrations, kv: &KeyValue) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Config;
+    use actd_config::Config;
 
     #[test]
     fn the_user_setting_can_contain_the_password() {

@@ -32,7 +32,7 @@ use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{RETRY_PAUSE, auto_join, data::Ids, discovery, srv, standby};
-use crate::config::Config;
+use actd_config::Config;
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -47,12 +47,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_control::{backup::recorder::BackupSender, membership::identity_file::OwnIdentity};
+use actd_config::Config;
+use actd_control::{
+    backup::recorder::BackupSender,
+    membership::{MembershipInbox, MembershipSender, V2Admission, identity_file::OwnIdentity},
+};
 use actd_kit::{
     actor::{
         self, Worker,
         placement::{ActorThreads, Thread, stop_actor},
+        tuning::Tuning,
     },
+    go::Url,
     sim,
     web::{clients::Clients, memory::client_memory_max},
 };
@@ -63,6 +69,7 @@ use actd_replica::{
 };
 use actd_store::{
     apply::{self, AnswerQueues},
+    auth::Logins,
     lease,
     storage::{Storage, fjall},
 };
@@ -78,15 +85,14 @@ use monitor::RunningMonitor;
 use pipeline::{Pipeline, StartedPipeline};
 use rustix::fs::Mode;
 use security::Security;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, task::JoinHandle};
 
 use crate::{
-    config::Config,
     http::{
         allow_lists::AllowLists,
-        runtime::{Runtimes, ServedEndpoints},
+        runtime::{RuntimeParts, Runtimes, ServedEndpoints},
     },
-    node::{Node, limits::whole_answers_bytes},
+    node::{Handles, Node, limits::whole_answers_bytes},
 };
 
 /// Number of threads that serve clients: one per core. The clients of the simulation call the node directly.
@@ -120,7 +126,7 @@ pub struct RunningMember {
     actor_threads: ActorThreads,
     wal: WalSender,
     monitor: RunningMonitor,
-    listeners: Vec<tokio::task::JoinHandle<()>>,
+    listeners: Vec<JoinHandle<()>>,
     clients: Clients,
     transport: Arc<Transport>,
     peer_port: ListenerGuard,
@@ -138,11 +144,7 @@ pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<RunningMember
 
 async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
-    let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
-    let logins = Arc::new(wiring::logins(config)?);
-    let file_limits = [config.tuning.clone(), accounts::read_limits_file(config)?].concat();
-    backup::check_restore_is_complete(config)?;
-    let backup = PreparedBackup::new(config)?;
+    let prepared = prepare(config)?;
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
     let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;
     let client_ports = ports::bind(config).await?;
@@ -152,28 +154,127 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // From here on, the server creates files only in the data directory, where other users have no access. The storage
     // engine cannot set the mode of its files. Sockets are not affected, because they exist already.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let store_options = fjall::Options { open_tables: descriptors.tables, ..fjall::Options::default() };
+    let store_options = fjall::Options { open_tables: prepared.descriptors.tables, ..fjall::Options::default() };
     let peer_port = peer_port.with_tls(security.peer_acceptor.clone());
     let opened = open_data(config, &store_options, &peer_client, &peer_port).await?;
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
 
+    let mut actors = start_actors(config, &prepared, &security, peer_client, store_options, peer_port, opened)?;
+    let (node, threads) = (&actors.node, &mut actors.actor_threads);
+
+    // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
+    // (G-14), so that operators can observe a member that cannot join.
+    let limits = wiring::http_limits(config);
+    let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
+    let (clients, client_urls, listeners) =
+        serve_clients(config, client_ports, &runtimes, &security, prepared.descriptors);
+
+    let (inbox, identity, admission) = actors.for_membership;
+    let membership = RunningMembership::start(threads, inbox, config, (&actors.handles, node), identity, admission);
+    tokio::select! {
+        joined = async {
+            startup::publish_name_and_urls(node, config).await?;
+            root_user::enable_authentication(node, config).await
+        } => joined?,
+        // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
+        // never finish.
+        end = membership.end() => match end {
+            End::Removed => bail!(after_removal(config, node, &actors.transport).await?),
+            End::Restart => {
+                actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
+                bail!(end)
+            }
+        },
+    }
+    if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
+        verifier::check_at_start(node).await?;
+    }
+    membership.on_joined();
+    verifier::start(threads, config, node);
+    let backup = backup::start(threads, config, &node.replica, prepared.backup)?;
+    tracing::info!(
+        member_id = format!("{:x}", ids.member),
+        cluster_id = format!("{:x}", ids.cluster),
+        took = ?began.elapsed(),
+        "ready to serve client requests"
+    );
+    // Nothing else sets this value.
+    let _ = node.has_joined.set(());
+    ports::log_addresses(&client_urls);
+    let Actors { node, actor_threads, wal, monitor, transport, peer_port, .. } = actors;
+    Ok(RunningMember {
+        node,
+        runtimes,
+        actor_threads,
+        wal,
+        monitor,
+        listeners,
+        clients,
+        transport,
+        peer_port,
+        backup,
+        membership,
+    })
+}
+
+/// The parts of a member that need neither its ports nor its data.
+struct Prepared {
+    descriptors: Descriptors,
+    logins: Arc<Logins>,
+    file_limits: Tuning,
+    backup: Option<PreparedBackup>,
+}
+
+fn prepare(config: &Config) -> anyhow::Result<Prepared> {
+    let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
+    let logins = Arc::new(wiring::logins(config)?);
+    let file_limits = [config.tuning.clone(), accounts::read_limits_file(config)?].concat();
+    backup::check_restore_is_complete(config)?;
+    let backup = PreparedBackup::new(config)?;
+    Ok(Prepared { descriptors, logins, file_limits, backup })
+}
+
+/// The result of [`start_actors`]. If the start fails later, the fields are dropped in this order, the reverse of their start.
+struct Actors {
+    peer_port: ListenerGuard,
+    monitor: RunningMonitor,
+    node: Arc<Node>,
+    transport: Arc<Transport>,
+    wal: WalSender,
+    actor_threads: ActorThreads,
+    handles: Handles,
+    runtime_parts: Vec<RuntimeParts>,
+    for_membership: ((MembershipSender, MembershipInbox), OwnIdentity, Arc<V2Admission>),
+}
+
+/// Starts the actors that a member needs before it serves clients, in the order of the data flow, and serves the peer port.
+fn start_actors(
+    config: &Config,
+    prepared: &Prepared,
+    security: &Security,
+    peer_client: Client,
+    store_options: fjall::Options,
+    peer_port: peer::BoundSockets,
+    opened: data::OpenedData,
+) -> anyhow::Result<Actors> {
     let (membership, membership_inbox) = actd_control::membership::inbox();
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
-    let handles = wiring::handles(config, &opened, (raft, leases, snapshotter), logins, backup.as_ref());
+    let backup = prepared.backup.as_ref();
+    let handles = wiring::handles(config, &opened, (raft, leases, snapshotter), prepared.logins.clone(), backup);
     actor::threads::measure_thread(&handles.registry, "main");
     let mut actor_threads = ActorThreads::new(handles.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
     actor::spawn_task(answer_receivers.remove(0).deliver());
-    let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, ids, answer_receivers);
+    let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, opened.ids, answer_receivers);
     let pipeline = Pipeline {
         answer_queues,
         identity: OwnIdentity::new(&config.member_path(), opened.identity.clone()),
         budgets: Arc::default(),
-        backup: backup.as_ref().map(|backup| backup.sender.clone()),
+        backup: backup.map(|backup| backup.sender.clone()),
         applied: Arc::new(opened.apply_core.applied_index().into()),
         store_options,
         tls: security.peer_connector.clone(),
@@ -187,7 +288,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         .map(|client| client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current()));
 
     let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
-    let accounts = accounts::start(&mut actor_threads, config, accounts, file_limits)?;
+    let accounts = accounts::start(&mut actor_threads, config, accounts, prepared.file_limits.clone())?;
 
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(
@@ -206,7 +307,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store);
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
-    let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), descriptors.peers);
+    let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);
     for url in &config.listen_peer_urls {
         tracing::info!(address = %url, "serving peers");
     }
@@ -214,11 +315,18 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     compactor::start(&mut actor_threads, config, &node)?;
     actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
     startup::defragment_at_start(&node, config);
+    let for_membership = ((membership, membership_inbox), identity, admission);
+    Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })
+}
 
-    // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
-    // (G-14), so that operators can observe a member that cannot join.
-    let limits = wiring::http_limits(config);
-    let runtimes = Arc::new(Runtimes::start(&node, runtime_parts, &limits, AllowLists::new(config)));
+/// Accepts connections at the ports for clients and for metrics. Returns the clients, their URLs, and the tasks that accept.
+fn serve_clients(
+    config: &Config,
+    client_ports: Vec<ports::Port>,
+    runtimes: &Arc<Runtimes>,
+    security: &Security,
+    descriptors: Descriptors,
+) -> (Clients, Vec<Url>, Vec<JoinHandle<()>>) {
     let (client_connections_max, metrics_connections_max) =
         descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
     let metrics_clients = Clients::new(metrics_connections_max, METRICS_MEMORY_MAX);
@@ -228,55 +336,10 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         client_ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
     let [metrics_urls, client_urls] =
         [&metrics_ports, &client_ports].map(|ports| ports.iter().map(|port| port.url.clone()).collect::<Vec<_>>());
-    let mut listeners = ports::serve(metrics_ports, &runtimes, &security, &metrics_clients);
+    let mut listeners = ports::serve(metrics_ports, runtimes, security, &metrics_clients);
     ports::log_addresses(&metrics_urls);
-    listeners.extend(ports::serve(client_ports, &runtimes, &security, &clients));
-    let membership = (membership, membership_inbox);
-    let membership =
-        RunningMembership::start(&mut actor_threads, membership, config, (&handles, &node), identity, admission);
-    tokio::select! {
-        joined = async {
-            startup::publish_name_and_urls(&node, config).await?;
-            root_user::enable_authentication(&node, config).await
-        } => joined?,
-        // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
-        // never finish.
-        end = membership.end() => match end {
-            End::Removed => bail!(after_removal(config, &node, &transport).await?),
-            End::Restart => {
-                monitor.stop(&node, Instant::now() + STOP_TIMEOUT).await;
-                bail!(end)
-            }
-        },
-    }
-    if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
-        verifier::check_at_start(&node).await?;
-    }
-    membership.on_joined();
-    verifier::start(&mut actor_threads, config, &node);
-    let backup = backup::start(&mut actor_threads, config, &node.replica, backup)?;
-    tracing::info!(
-        member_id = format!("{:x}", ids.member),
-        cluster_id = format!("{:x}", ids.cluster),
-        took = ?began.elapsed(),
-        "ready to serve client requests"
-    );
-    // Nothing else sets this value.
-    let _ = node.has_joined.set(());
-    ports::log_addresses(&client_urls);
-    Ok(RunningMember {
-        node,
-        runtimes,
-        actor_threads,
-        wal,
-        monitor,
-        listeners,
-        clients,
-        transport,
-        peer_port,
-        backup,
-        membership,
-    })
+    listeners.extend(ports::serve(client_ports, runtimes, security, &clients));
+    (clients, client_urls, listeners)
 }
 
 /// Opens the data directory. If it belongs to a removed member that may join again, moves the data aside first.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use actd_config::Config;
 use actd_control::{
     accounts::owners,
     monitor::{
@@ -32,10 +33,7 @@ use actd_replica::peer::MemberReport;
 use actd_store::{mvcc::growth, watch::HubClient};
 
 use super::security::self_signed_dir;
-use crate::{
-    config::Config,
-    node::{Caller, Handles, Node},
-};
+use crate::node::{Caller, Handles, Node};
 
 /// The running monitor, and the files to save when it stops.
 pub(crate) struct RunningMonitor {

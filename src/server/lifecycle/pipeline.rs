@@ -6,6 +6,7 @@ use std::sync::{
 };
 
 use actd_client::{pb::raftpb::MessageType, tls::Connector};
+use actd_config::Config;
 use actd_control::{
     accounts::budgets::PublishedBudgets,
     backup::recorder::BackupSender,
@@ -25,7 +26,7 @@ use actd_store::{
 };
 
 use super::{data::OpenedData, wiring};
-use crate::{config::Config, node::Handles};
+use crate::node::Handles;
 
 /// The inputs of the actors, besides the configuration, the handles and the opened data.
 pub(crate) struct Pipeline {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use actd_config::Config;
 use actd_kit::{
     actor::spawn_task,
     go::Url,
@@ -14,12 +15,9 @@ use actd_kit::{
 use tokio::task::JoinHandle;
 
 use super::security::Security;
-use crate::{
-    config::Config,
-    http::{
-        listener,
-        runtime::{Runtimes, ServedEndpoints},
-    },
+use crate::http::{
+    listener,
+    runtime::{Runtimes, ServedEndpoints},
 };
 
 /// A listening socket. Until the port is served, new connections wait in the queue of the socket.

@@ -4,6 +4,7 @@
 use actd_client::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
 };
+use actd_config::Config;
 use actd_store::{
     auth::{self, ROOT},
     request,
@@ -11,10 +12,7 @@ use actd_store::{
 use anyhow::{Context, ensure};
 
 use super::RETRY_PAUSE;
-use crate::{
-    config::Config,
-    node::{Caller, Error, Node},
-};
+use crate::node::{Caller, Error, Node};
 
 /// Creates the user root and enables authentication, if a password is configured and authentication is disabled. The
 /// password of an existing user does not change.

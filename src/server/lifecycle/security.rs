@@ -6,12 +6,10 @@ use std::{
 };
 
 use actd_client::tls::{self, Acceptor, Connector, ListenerKind};
+use actd_config::Config;
 use actd_kit::go::Url;
 
-use crate::{
-    config::Config,
-    http::runtime::{self, ServedEndpoints},
-};
+use crate::http::runtime::{self, ServedEndpoints};
 
 pub(crate) struct Security {
     /// TLS for client ports that serve HTTP, with or without gRPC. `None` if no certificate is configured.

@@ -10,7 +10,7 @@ use actd_store::cluster::{
     srv::{AdvertisedUrl, SrvRecord},
 };
 
-use crate::config::Config;
+use actd_config::Config;
 
 /// Returns the settings with the initial members from the SRV records of the domain `--discovery-srv`.
 pub(crate) async fn with_members(config: &Config, resolver: &Resolver) -> Result<Config, String> {

@@ -18,7 +18,7 @@ use super::{
     auto_join::{FirstStartFile, set_data_aside},
     data::Ids,
 };
-use crate::config::Config;
+use actd_config::Config;
 
 /// Time limit for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);

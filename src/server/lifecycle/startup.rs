@@ -3,13 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::problems::{Problem, Severity};
+use actd_config::Config;
 use actd_store::{cluster::bootstrap, request};
 use anyhow::anyhow;
 
-use crate::{
-    config::Config,
-    node::{Error, Node},
-};
+use crate::node::{Error, Node};
 
 /// Time limit for one attempt to publish this member's name and URLs.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(2);

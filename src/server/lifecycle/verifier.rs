@@ -9,6 +9,7 @@ use actd_client::{
     admin::problems::DIFFERENT_REVISIONS,
     pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
 };
+use actd_config::Config;
 use actd_control::verifier::{
     Effect, LeaderHashes, Message, Settings, SlowHash, Verifier, VoterAnswer, consistency::MemberHash,
 };
@@ -24,10 +25,7 @@ use actd_store::{
 use anyhow::bail;
 use futures_util::future::join_all;
 
-use crate::{
-    config::Config,
-    node::{Caller, Node},
-};
+use crate::node::{Caller, Node};
 
 /// How long one member may take to hash all its rows.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use actd_config::Config;
 use actd_control::{
     accounts::{Accounts, budgets::PublishedBudgets},
     backup::{BackupState, recorder::Recorder},
@@ -47,7 +48,6 @@ use super::{
     standby,
 };
 use crate::{
-    config::Config,
     http::runtime,
     node::{
         self, Handles, Limits, Node,

@@ -82,9 +82,7 @@ impl Replica {
             .await
         {
             Ok(Ok(fetched)) => fetched,
-            Ok(Err(client::Error::Unsupported { .. })) => {
-                return Err("it runs etcd, or an earlier release of actd, which takes only lasting budgets".to_owned());
-            }
+            Ok(Err(client::Error::Unsupported { .. })) => return Err("it runs etcd, which has no limits".to_owned()),
             Ok(Err(e)) if e.to_string().contains(NEEDS_CERTIFICATES) => return Err(NEEDS_CERTIFICATES.to_owned()),
             Ok(Err(e)) => return Err(later(&e)),
             Err(_) => return Err(later(&"it has not answered in time")),

@@ -11,7 +11,7 @@
 //! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the continuous
 //! backup finds out whether one state descends from another (`backup::ancestry`).
 //!
-//! etcd and older releases do not update these rows, and a restore changes the index. Both numbers are then unknown until the
+//! etcd does not update these rows, and a restore changes the index. Both numbers are then unknown until the
 //! next published name. The old row still names an ancestor, so it becomes the parent of the next epoch.
 
 use std::sync::Arc;

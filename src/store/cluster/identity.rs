@@ -10,7 +10,7 @@
 //! - Until then, the first revision distinguishes a restored member from an empty or an old one. Two restores of the
 //!   same data have the same revision, so a restored member first waits until no member of an earlier restore runs.
 //! - Later members copy the identity when they join, or from their leader.
-//! - If etcd or an older release has created the cluster, the leader chooses one when all members say that they have none.
+//! - If etcd has created the cluster, the leader chooses one when all members say that they have none.
 //! - `actdctl recover` and `--force-new-cluster` choose a new one, and record where the survivor's log has ended.
 //!
 //! **After a recovery**, a member of the earlier cluster gives up its data only if the survivor had all entries that this

@@ -69,9 +69,9 @@ mod trim_tests;
 
 pub use bulk::AllRows;
 
-/// Content of the file `format`. The number is the version of the layout on disk.
-const FORMAT: &str = "actd store 1\n";
+/// The file `format` contains this text and the version of the layout on disk.
 const FORMAT_MAGIC: &str = "actd store ";
+const FORMAT_VERSION: u32 = 2;
 pub(super) const INDEX_FILE: &str = "index";
 
 /// Maximum length of a key. fjall stores the length in 16 bits, and one byte of the key identifies the bucket.
@@ -79,8 +79,6 @@ const KEY_BYTES_MAX: usize = u16::MAX as usize - 1;
 
 /// Key of a row that belongs to no bucket. It is written before a flush, because the engine does not flush an empty memtable.
 const REST_DUMMY: &[u8] = &[0];
-/// Older stores have such a row in the keyspace `key`, too.
-const KEY_DUMMY: &[u8] = &[0, 0];
 /// Size at which a memtable of the keyspace `rest` is full.
 const REST_MEMTABLE_BYTES: u64 = 8 << 20;
 /// While nothing is written, a memtable of this size is flushed although it is not full, to free its memory.
@@ -174,7 +172,7 @@ impl FjallStorage {
         let format = dir.join("format");
         let write = || {
             let mut file = File::create_new(&format)?;
-            file.write_all(FORMAT.as_bytes())?;
+            file.write_all(format!("{FORMAT_MAGIC}{FORMAT_VERSION}\n").as_bytes())?;
             file.sync_all()
         };
         write().map_err(|e| access_error(&format, e))?;
@@ -580,7 +578,7 @@ fn scan(
                 "a scan must visit rows in ascending order"
             );
         }
-        let is_hidden = bucket == Bucket::Key && (key == KEY_DUMMY || deleted_rows.contains(key));
+        let is_hidden = bucket == Bucket::Key && deleted_rows.contains(key);
         if !is_hidden && !visit(key, to_bytes(value)) {
             break;
         }
@@ -713,20 +711,21 @@ fn load_deleted_rows(db: &Database, rest: &Keyspace) -> Result<DeletedRows, Erro
     Ok(deleted_rows)
 }
 
-fn check_format(dir: &Path) -> Result<(), Error> {
+pub(super) fn check_format(dir: &Path) -> Result<(), Error> {
     let path = dir.join("format");
     let text = fs::read_to_string(&path).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => damaged_error(&path, "the file is missing"),
         io::ErrorKind::InvalidData => damaged_error(&path, "the file is damaged"),
         _ => access_error(&path, e),
     })?;
-    if text == FORMAT {
-        return Ok(());
-    }
-    let reason = match text.strip_prefix(FORMAT_MAGIC) {
-        Some(version) => {
-            format!("format {} is not supported by this version of actd; use a newer version", version.trim_end())
-        }
+    let version = text.strip_prefix(FORMAT_MAGIC).and_then(|rest| rest.strip_suffix('\n')?.parse().ok());
+    let reason = match version {
+        Some(FORMAT_VERSION) => return Ok(()),
+        Some(version @ ..FORMAT_VERSION) => format!(
+            "format {version} is too old for this version of actd; start the program that wrote it, save a snapshot \
+             (`actdctl snapshot save`), and restore the snapshot with this version"
+        ),
+        Some(version) => format!("format {version} is not supported by this version of actd; use a newer version"),
         None => "this is not the format file of a store of actd".into(),
     };
     Err(Error::Refused(format!("{}: {reason}", path.display())))

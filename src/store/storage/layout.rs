@@ -29,7 +29,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Error, FjallStorage, Options, REMEDY, fjall::INDEX_FILE};
+use super::{
+    Error, FjallStorage, Options, REMEDY,
+    fjall::{INDEX_FILE, check_format},
+};
 
 /// Temporary directory of a restore, inside the data directory. The files of the member are moved out of it when they are
 /// complete, so that an interrupted restore leaves no incomplete member.
@@ -56,7 +59,8 @@ pub struct StoreDir {
 }
 
 impl StoreDir {
-    /// Opens the directory and takes its lock. Creates missing directories with mode 0700.
+    /// Opens the directory and takes its lock. Creates missing directories with mode 0700. Fails if the current store has
+    /// another format, so that the caller changes nothing in such a data directory.
     pub fn open(data_dir: &Path) -> Result<Self, Error> {
         let root = data_dir.join("member/store");
         DirBuilder::new().recursive(true).mode(0o700).create(&root).map_err(|e| access_error(&root, e))?;
@@ -77,10 +81,17 @@ impl StoreDir {
         for dir in [data_dir, &data_dir.join("member"), &root] {
             sync_dir(dir)?;
         }
-        if let Err(e) = make_private(&root) {
-            tracing::warn!("cannot remove the permissions of other users from {}: {e}", root.display());
+        let stores = Self { root, _lock: lock };
+        // `open_current` reports a damaged file CURRENT and a missing store.
+        if let Ok(Some(name)) = stores.current_name()
+            && exists(&stores.path(&name).join("format"))?
+        {
+            check_format(&stores.path(&name))?;
         }
-        Ok(Self { root, _lock: lock })
+        if let Err(e) = make_private(&stores.root) {
+            tracing::warn!("cannot remove the permissions of other users from {}: {e}", stores.root.display());
+        }
+        Ok(stores)
     }
 
     /// Opens the current store and deletes all other stores. Creates an empty store when a member starts for the first
@@ -276,8 +287,8 @@ fn decode_progress(text: &str) -> Option<Progress> {
     (encode_progress(progress) == text).then_some(progress)
 }
 
-/// Removes the permissions of other users from a file, or from a directory and its content. Older versions created
-/// files that everybody could read.
+/// Removes the permissions of other users from a file, or from a directory and its content. A restored or copied store has the
+/// permissions that the umask of its creator allows.
 fn make_private(path: &Path) -> io::Result<()> {
     let metadata = std::fs::symlink_metadata(path)?;
     let mode = metadata.permissions().mode();

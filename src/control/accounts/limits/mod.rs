@@ -92,24 +92,22 @@ impl Limits {
         later
     }
 
-    /// Returns the limits after the changes of an operator. If one value is invalid, nothing is changed.
-    pub fn changed(&self, changes: &[LimitChange], author: &str, unix_time: Duration) -> Result<Self, String> {
+    /// Returns the limits after the change of an operator. If one value is invalid, nothing is changed.
+    pub fn changed(&self, change: &LimitChange, author: &str, unix_time: Duration) -> Result<Self, String> {
         let mut new = self.clone();
         let stamp = self.stored.next_stamp(unix_time);
-        for change in changes {
-            let remaining_ms = change.duration.as_deref().map(parse_trial_time).transpose()?;
-            for (setting, value) in self.values_in(change)? {
-                new.stored.insert(Record {
-                    setting,
-                    member: change.member.clone(),
-                    value,
-                    remaining_ms,
-                    stamp,
-                    via: self.member.clone(),
-                    by: author.to_owned(),
-                    unix_secs: unix_time.as_secs(),
-                });
-            }
+        let remaining_ms = change.duration.as_deref().map(parse_trial_time).transpose()?;
+        for (setting, value) in self.values_in(change)? {
+            new.stored.insert(Record {
+                setting,
+                member: change.member.clone(),
+                value,
+                remaining_ms,
+                stamp,
+                via: self.member.clone(),
+                by: author.to_owned(),
+                unix_secs: unix_time.as_secs(),
+            });
         }
         new.stored.check_growth(&self.stored).map(|()| new)
     }

@@ -9,14 +9,10 @@
 //! **Trials.** A value for a limited time is a second record beside the lasting one, so its end needs no message. It has a
 //! remaining time and no time of day, which each member counts down with its monotonic clock. When it has ended on one member,
 //! it ends on all. Only the time between a stop and the next start is taken from the clock, and never counts backwards.
-//!
-//! **Earlier releases** know only lasting budgets of the whole cluster, with one stamp for each owner and prefix. A [`Document`]
-//! has these fields, too. So such a release can read the file and the backup, and exchange budgets with this one.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd_client::admin::limits::Kind;
-use actd_kit::actor::tuning::{Setting, UNLIMITED};
+use actd_kit::actor::tuning::Setting;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -38,7 +34,7 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remaining_ms: Option<u64>,
     pub(super) stamp: u64,
-    /// The member that has received the change. Empty if it comes from an earlier release.
+    /// The member that has received the change.
     pub(super) via: String,
     pub by: String,
     /// The time of the change, by the clock of `via`. Only for people.
@@ -58,42 +54,18 @@ pub struct Stored {
 
 /// The stored limits as they are in the file, in the backup and in responses to other members.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Document {
-    /// `None` if an earlier release has written the document.
-    limits: Option<Vec<Record>>,
+    limits: Vec<Record>,
     last_stamp: u64,
-    // The fields of earlier releases.
-    version: u64,
-    owners: EarlierBudgets,
-    prefixes: EarlierBudgets,
-    owners_changed_at: BTreeMap<String, u64>,
-    prefixes_changed_at: BTreeMap<String, u64>,
 }
-
-/// For each owner or prefix, the values by their keys.
-type EarlierBudgets = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// The content of the file.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Saved {
     budgets: Document,
+    /// Missing in a file that a restore has created.
     #[serde(default)]
     saved_at_unix_ms: u64,
-    // Earlier releases copied the budgets of the configuration file into `budgets`, and listed them here.
-    #[serde(default, skip_serializing)]
-    configured_owners: EarlierBudgets,
-    #[serde(default, skip_serializing)]
-    configured_prefixes: EarlierBudgets,
-}
-
-/// Returns the keys that earlier releases know. They refuse a document with other ones.
-fn earlier_keys(kind: Kind) -> &'static [&'static str] {
-    match kind {
-        Kind::Owner => &["weight", "requests_per_second", "bytes_per_second"],
-        Kind::Prefix => &["bytes", "keys"],
-        Kind::Actor | Kind::Gate => &[],
-    }
 }
 
 impl Record {
@@ -196,54 +168,11 @@ impl Stored {
 
     pub(super) fn merge(&mut self, other: Document) {
         self.last_stamp = self.last_stamp.max(other.last_stamp);
-        match other.limits {
-            Some(records) => records.into_iter().for_each(|record| self.insert(record)),
-            None => {
-                self.merge_earlier(Kind::Owner, &other.owners, &other.owners_changed_at);
-                self.merge_earlier(Kind::Prefix, &other.prefixes, &other.prefixes_changed_at);
-            }
-        }
-    }
-
-    /// Merges the budgets that a member with an earlier release has changed. Skips those that it only sends back.
-    fn merge_earlier(&mut self, kind: Kind, budgets: &EarlierBudgets, stamps: &BTreeMap<String, u64>) {
-        for (name, &stamp) in stamps {
-            self.last_stamp = self.last_stamp.max(stamp);
-            let keys = earlier_keys(kind).iter().map(|key| (Setting::new(kind, name, key), None, false));
-            if keys.clone().any(|key| self.records.get(&key).is_some_and(|own| own.stamp >= stamp)) {
-                continue;
-            }
-            for key in keys {
-                let value = budgets.get(name).and_then(|budget| budget.get(&key.0.key)).copied();
-                let own = self.records.get(&key).and_then(|own| own.value).filter(|value| *value != UNLIMITED);
-                if value != own || !budgets.contains_key(name) && !self.records.contains_key(&key) {
-                    let (setting, via, by, unix_secs) = (key.0, String::new(), String::new(), stamp / 1_000_000);
-                    self.insert(Record { setting, member: None, value, remaining_ms: None, stamp, via, by, unix_secs });
-                }
-            }
-        }
+        other.limits.into_iter().for_each(|record| self.insert(record));
     }
 
     pub fn document(&self) -> Document {
-        let limits = Some(self.records().cloned().collect());
-        let mut document =
-            Document { limits, last_stamp: self.last_stamp, version: self.version(), ..Document::default() };
-        for record in self.records().filter(|record| record.member.is_none() && record.remaining_ms.is_none()) {
-            let Setting { kind, name, key } = &record.setting;
-            let (budgets, stamps) = match kind {
-                _ if !earlier_keys(*kind).contains(&key.as_str()) => continue,
-                Kind::Owner => (&mut document.owners, &mut document.owners_changed_at),
-                _ => (&mut document.prefixes, &mut document.prefixes_changed_at),
-            };
-            let stamp = stamps.entry(name.clone()).or_default();
-            *stamp = record.stamp.max(*stamp);
-            if let Some(value) =
-                record.value.filter(|value| *value != UNLIMITED && record.setting.check(*value).is_ok())
-            {
-                budgets.entry(name.clone()).or_default().insert(key.clone(), value);
-            }
-        }
-        document
+        Document { limits: self.records().cloned().collect(), last_stamp: self.last_stamp }
     }
 
     /// Returns the document for the backup. A restored cluster does not continue trials.
@@ -256,14 +185,11 @@ impl Stored {
 
 impl Saved {
     pub fn new(stored: &Stored, unix_time: Duration) -> Self {
-        Self { budgets: stored.document(), saved_at_unix_ms: unix_time.as_millis() as u64, ..Self::default() }
+        Self { budgets: stored.document(), saved_at_unix_ms: unix_time.as_millis() as u64 }
     }
 
     /// Returns the stored limits at a start.
-    pub fn into_stored(mut self, unix_time: Duration) -> Stored {
-        // As stored values, the copies would override later changes of the configuration file.
-        self.budgets.owners.retain(|name, budget| self.configured_owners.get(name) != Some(budget));
-        self.budgets.prefixes.retain(|name, budget| self.configured_prefixes.get(name) != Some(budget));
+    pub fn into_stored(self, unix_time: Duration) -> Stored {
         let mut stored = Stored::default();
         stored.merge(self.budgets);
         stored.count_down(unix_time.saturating_sub(Duration::from_millis(self.saved_at_unix_ms)));

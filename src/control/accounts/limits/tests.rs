@@ -17,7 +17,7 @@ fn slots() -> Setting {
 }
 
 fn change(limits: &Limits, change: Value, time: Duration) -> Limits {
-    limits.changed(&[serde_json::from_value(change).unwrap()], "root", time).unwrap()
+    limits.changed(&serde_json::from_value(change).unwrap(), "root", time).unwrap()
 }
 
 /// Sets the slots of the gate `proposals`. `scope` has the fields `member` and `for`, if any.
@@ -145,47 +145,11 @@ fn refused_values_of_members_and_files_are_never_in_force() {
     let limits = merge(&Limits { file, ..member("a") }, hostile);
     assert_eq!((limits.values(), limits.errors().len()), (vec![(slots(), 5)], 2));
     let half_valid = json!({ "kind": "gate", "name": "proposals", "values": { "bytes": "1MiB", "slots": 0 } });
-    assert!(limits.changed(&[serde_json::from_value(half_valid).unwrap()], "root", NOW).is_err());
-}
-
-/// Returns the document as an earlier release passes it on.
-fn through_earlier_release(limits: &Limits) -> Value {
-    let mut document = document(limits);
-    document.as_object_mut().unwrap().retain(|field, _| !["limits", "last_stamp"].contains(&field.as_str()));
-    document
+    assert!(limits.changed(&serde_json::from_value(half_valid).unwrap(), "root", NOW).is_err());
 }
 
 #[test]
-fn the_file_of_an_earlier_release_is_read() {
-    let budgets = json!({
-        "version": 5,
-        "owners": { "alice": { "weight": 7 }, "bob": { "weight": 8 } },
-        "prefixes": {},
-        "owners_changed_at": { "alice": 20, "bob": 0 },
-        "prefixes_changed_at": { "/removed/": 30 },
-    });
-    // The budget of bob is a copy from the configuration file. That of alice has been changed since.
-    let configured = json!({ "alice": { "weight": 1 }, "bob": { "weight": 8 } });
-    let file = json!({ "budgets": budgets, "configured_owners": configured, "configured_prefixes": {} });
-    let limits = Limits { stored: serde_json::from_value::<Saved>(file).unwrap().into_stored(NOW), ..member("a") };
-    let outdated = json!({ "prefixes": { "/removed/": { "keys": 1 } }, "prefixes_changed_at": { "/removed/": 10 } });
-    let limits = merge(&merge(&limits, outdated), budgets);
-    assert_eq!(limits.values(), [(Setting::new(Kind::Owner, "alice", "weight"), 7)]);
-}
-
-#[test]
-fn an_earlier_release_gets_and_changes_only_the_budgets_that_it_knows() {
-    let prefix = |values: Value| json!({ "kind": "prefix", "name": "/a/", "values": values });
-    let lasting = change(&member("a"), prefix(json!({ "keys": 1, "bytes": 9, "requests_per_second": 5 })), NOW);
-    let mut trial = prefix(json!({ "keys": 2 }));
-    trial["for"] = json!("1m");
-    let limits = set(&change(&lasting, trial, NOW), "3", json!({}), NOW);
-    let mut earlier = through_earlier_release(&limits);
-    assert_eq!(earlier["prefixes"], json!({ "/a/": { "keys": 1, "bytes": 9 } }));
-    assert_eq!(merge(&limits, earlier.clone()).stored, limits.stored);
-
-    earlier["prefixes"]["/a/"] = json!({ "keys": 4 });
-    earlier["prefixes_changed_at"]["/a/"] = json!((NOW + MINUTE).as_micros() as u64);
-    let values: Vec<_> = merge(&limits, earlier).values().into_iter().map(|(setting, n)| (setting.key, n)).collect();
-    assert_eq!(json!(values), json!([["slots", 3], ["keys", 4], ["requests_per_second", 5]]));
+fn a_document_in_another_format_is_not_taken_for_an_empty_one() {
+    let other = json!({ "owners": { "alice": { "weight": 7 } }, "owners_changed_at": { "alice": 20 } });
+    assert!(serde_json::from_value::<Document>(other).is_err());
 }

@@ -4,6 +4,7 @@ pub(crate) mod effects;
 
 use std::{sync::Arc, time::Instant};
 
+use actd_config::Config;
 use actd_control::membership::{
     Control, Core, MembershipInbox, MembershipSender, Settings, State, V2Admission, Wiring, identity_file::OwnIdentity,
 };
@@ -14,7 +15,6 @@ use tokio::sync::SetOnce;
 
 use super::{End, join};
 use crate::{
-    config::Config,
     lifecycle::membership::effects::Effects,
     node::{Handles, Node},
 };

@@ -8,7 +8,7 @@ use lsm_tree::{Guard, IterGuardImpl};
 
 use super::{
     super::{Bucket, Error, RowWriter, SlowScan},
-    FjallStorage, KEY_DUMMY, bucket_prefix, scan,
+    FjallStorage, bucket_prefix, scan,
 };
 use crate::storage::fjall::{deleted_rows::DeletedRows, files::is_damage, new_tables::NewTables};
 
@@ -47,7 +47,7 @@ impl FjallStorage {
         let mut last_key = None;
         for row in snapshot.iter(&self.key).rev() {
             let key = row.key().map_err(read_failed)?;
-            if *key != *KEY_DUMMY && !deleted_rows.contains(&key) {
+            if !deleted_rows.contains(&key) {
                 last_key = Some(Bytes::copy_from_slice(&key));
                 break;
             }
@@ -63,7 +63,7 @@ impl FjallStorage {
         Box::new(move |visit| {
             for row in rows {
                 let (key, value) = row.into_inner().map_err(read_failed)?;
-                if *key != *KEY_DUMMY && !deleted_rows.contains(&key) && !visit(&key, &value) {
+                if !deleted_rows.contains(&key) && !visit(&key, &value) {
                     break;
                 }
             }

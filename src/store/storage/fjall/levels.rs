@@ -15,9 +15,6 @@
 //!
 //! Levels overlap only if the engine's tombstones were needed, and the next merge joins them. A tombstone must stay above
 //! its row, so no level ever moves past another one.
-//!
-//! The engine's settings are fixed when a store is created. With those of older stores, it moves tables down on its own,
-//! so merges rewrite more.
 
 use std::ops::RangeInclusive;
 

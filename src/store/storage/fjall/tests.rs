@@ -146,8 +146,11 @@ fn unknown_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     drop(FjallStorage::create(&path, &test_options()).unwrap());
-    for (format, expected_text) in [("actd store 2\n", "format 2 is not supported"), ("bolt\n", "not the format file")]
-    {
+    for (format, expected_text) in [
+        ("actd store 1\n", "format 1 is too old"),
+        ("actd store 3\n", "format 3 is not supported"),
+        ("bolt\n", "not the format file"),
+    ] {
         fs::write(path.join("format"), format).unwrap();
         let text = FjallStorage::open(&path, &test_options()).map(|_| ()).unwrap_err().to_string();
         assert!(text.contains(expected_text) && text.contains("/format:"), "{text}");

@@ -31,7 +31,6 @@ use std::{
     collections::VecDeque,
     fs::{File, OpenOptions},
     io::{self, BufRead, BufReader, Read, Seek, SeekFrom},
-    ops::Range,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
@@ -203,7 +202,7 @@ pub(in crate::storage) struct CheckedJournals {
 }
 
 /// A journal with rows that are not in tables yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::storage) struct NeededJournal {
     id: u64,
     /// The newest rows in this and all earlier journals.
@@ -230,7 +229,7 @@ pub(in crate::storage) fn check(
     if let Some(gap) = ids.windows(2).find(|pair| pair[1] != pair[0] + 1) {
         return Err(damaged_error(&path(rows_dir, gap[0] + 1), "the journal is missing"));
     }
-    if let Some(oldest) = oldest.filter(|oldest| oldest.id < ids[0]) {
+    if oldest.id < ids[0] {
         for (i, newest_row) in oldest.newest_rows.iter().enumerate() {
             if files::newest_row(rows_dir, i)? < *newest_row {
                 return Err(damaged_error(&path(rows_dir, oldest.id), "the journal is missing"));
@@ -390,15 +389,12 @@ pub(in crate::storage) struct SyncPoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::storage) struct SyncRecord {
     pub(in crate::storage) synced: SyncPoint,
-    /// The oldest journal. `None` if an older version has written the file.
-    oldest: Option<NeededJournal>,
+    oldest: NeededJournal,
 }
 
 const SYNC_POINT_MAGIC: &[u8; 8] = b"actdsync";
-const SYNC_POINT_BYTES: usize = 36;
-/// The record of the oldest journal follows the sync point and has a checksum of its own, because older versions write
-/// only the sync point.
-const SYNC_RECORD_BYTES: usize = SYNC_POINT_BYTES + 28;
+/// The magic bytes, six numbers and a checksum.
+const SYNC_RECORD_BYTES: usize = 8 + 6 * 8 + 4;
 /// Distance between the two slots of the file `synced`. Each sync overwrites the older slot. The slots are in different
 /// sectors, so that a torn write damages only one of them.
 const SLOT_DISTANCE: u64 = 4096;
@@ -452,33 +448,23 @@ impl SyncPointFile {
 }
 
 fn encode_sync_record(generation: u64, SyncRecord { synced, oldest }: SyncRecord) -> Vec<u8> {
-    let add_checksum = |mut bytes: Vec<u8>| {
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        bytes
-    };
-    let numbers = [generation, synced.journal, synced.length].map(u64::to_le_bytes);
-    let mut bytes = add_checksum([&SYNC_POINT_MAGIC[..], numbers.as_flattened()].concat());
-    if let Some(NeededJournal { id, newest_rows: [key, rest] }) = oldest {
-        // 0 means that there is no row.
-        let numbers = [id, key.map_or(0, |seqno| seqno + 1), rest.map_or(0, |seqno| seqno + 1)].map(u64::to_le_bytes);
-        bytes.extend(add_checksum(numbers.as_flattened().to_vec()));
-    }
-    bytes.resize(SYNC_RECORD_BYTES, 0);
+    // 0 means that there is no row.
+    let [key, rest] = oldest.newest_rows.map(|row| row.map_or(0, |seqno| seqno + 1));
+    let numbers = [generation, synced.journal, synced.length, oldest.id, key, rest].map(u64::to_le_bytes);
+    let mut bytes = [&SYNC_POINT_MAGIC[..], numbers.as_flattened()].concat();
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
     bytes
 }
 
 fn decode_sync_record(bytes: &[u8; SYNC_RECORD_BYTES]) -> Option<(u64, SyncRecord)> {
-    let read_u64 = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
-    let has_checksum =
-        |range: Range<usize>| bytes[range.end..range.end + 4] == crc32c::crc32c(&bytes[range]).to_le_bytes();
-    if &bytes[..8] != SYNC_POINT_MAGIC || !has_checksum(0..SYNC_POINT_BYTES - 4) {
+    let (content, checksum) = bytes.split_at(SYNC_RECORD_BYTES - 4);
+    if !content.starts_with(SYNC_POINT_MAGIC) || checksum != crc32c::crc32c(content).to_le_bytes() {
         return None;
     }
-    let oldest = has_checksum(SYNC_POINT_BYTES..SYNC_RECORD_BYTES - 4).then(|| NeededJournal {
-        id: read_u64(36),
-        newest_rows: [read_u64(44).checked_sub(1), read_u64(52).checked_sub(1)],
-    });
-    Some((read_u64(8), SyncRecord { synced: SyncPoint { journal: read_u64(16), length: read_u64(24) }, oldest }))
+    let read_u64 = |offset: usize| u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"));
+    let synced = SyncPoint { journal: read_u64(16), length: read_u64(24) };
+    let newest_rows = [read_u64(40).checked_sub(1), read_u64(48).checked_sub(1)];
+    Some((read_u64(8), SyncRecord { synced, oldest: NeededJournal { id: read_u64(32), newest_rows } }))
 }
 
 /// Syncs the newest journal and records the sync in the file `synced`. Does not use the sync function of fjall, which
@@ -554,7 +540,7 @@ impl JournalSyncer {
         let current = NeededJournal { id: self.journal, newest_rows: self.scanned.newest_rows };
         let oldest = *self.completed.front().unwrap_or(&current);
         let synced = SyncPoint { journal: self.journal, length: self.scanned.end };
-        let record = SyncRecord { synced, oldest: Some(oldest) };
+        let record = SyncRecord { synced, oldest };
         if record == self.recorded {
             return Ok(());
         }

@@ -1,0 +1,280 @@
+//! The requests of an API server. Writes and gets are sent at scheduled times, and their latency counts from these.
+
+use std::{
+    mem::take,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::{
+    LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchRequest,
+    compare::{CompareResult::Equal, TargetUnion::ModRevision},
+    watch_request::RequestUnion,
+};
+use common::{
+    Client, Server,
+    calls::{Op, compare, conditional_txn, delete, get, get_range, put, range_of, records, unconditional_txn},
+};
+use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
+use tokio_stream::StreamExt;
+use tonic::Status;
+
+use super::keys::{self, EVENTS, LEASES, PODS};
+use crate::harness::{Latencies, requests::PUTS_PER_TXN};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limit for the requests of each kind that are in flight, as in an API server. Waiting for it counts as latency.
+const IN_FLIGHT_MAX: usize = 2_000;
+const PAGE_KEYS: i64 = 500;
+
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    pub objects: usize,
+    pub nodes: usize,
+    /// Updates of Leases per second. Pods, events and gets each have a twentieth of this rate.
+    pub rate: usize,
+    pub watches: usize,
+    /// Pods and events live this long.
+    pub lifetime: Duration,
+}
+
+/// What has happened since it was last taken.
+#[derive(Default)]
+pub struct Record {
+    pub writes: Latencies,
+    pub gets: Latencies,
+    pub retries: usize,
+}
+
+pub struct Load {
+    sizes: Sizes,
+    /// A client for each member, and the position of the one in use.
+    clients: Vec<Client>,
+    current: AtomicUsize,
+    /// The revision of each node's Lease.
+    lease_revisions: Vec<AtomicI64>,
+    event_lease: AtomicI64,
+    record: Mutex<Record>,
+    pub events: AtomicU64,
+    pub listed: AtomicU64,
+}
+
+impl Load {
+    pub async fn connect(members: &[Server], sizes: Sizes) -> Arc<Self> {
+        let mut clients = Vec::new();
+        for member in members {
+            clients.push(Client::connect(member).await);
+        }
+        let lease_revisions = (0..sizes.nodes).map(|_| AtomicI64::new(0)).collect();
+        let (current, event_lease, record, events, listed) = Default::default();
+        Arc::new(Self { sizes, clients, current, lease_revisions, event_lease, record, events, listed })
+    }
+
+    pub fn take_record(&self) -> Record {
+        take(&mut self.record.lock().expect("no client panics"))
+    }
+
+    /// Repeats a request on the next member until it succeeds.
+    pub async fn send<T, F: Future<Output = Result<T, Status>>>(&self, request: impl Fn(Client) -> F) -> T {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            let current = self.current.load(Relaxed);
+            match request(self.clients[current % self.clients.len()].clone()).await {
+                Ok(response) => return response,
+                Err(error) => assert!(Instant::now() < deadline, "a request keeps failing: {error}"),
+            }
+            let _ = self.current.compare_exchange(current, current + 1, Relaxed, Relaxed);
+            self.record.lock().expect("no client panics").retries += 1;
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn txn(&self, txn: TxnRequest) -> TxnResponse {
+        self.send(|mut client| {
+            let txn = txn.clone();
+            async move { client.kv.txn(txn).await.map(tonic::Response::into_inner) }
+        })
+        .await
+    }
+
+    pub async fn range(&self, range: RangeRequest) -> RangeResponse {
+        self.send(|mut client| {
+            let range = range.clone();
+            async move { client.kv.range(range).await.map(tonic::Response::into_inner) }
+        })
+        .await
+    }
+
+    /// Writes all objects. Neighbours are written far apart, as in a cluster that has grown over time.
+    pub async fn fill(self: &Arc<Self>) {
+        const WRITERS: usize = 16;
+        const PRIME: usize = 15_485_863;
+        let (count, mut writers) = (self.sizes.objects, JoinSet::new());
+        for writer in 0..WRITERS {
+            let load = self.clone();
+            writers.spawn(async move {
+                for first in (writer * PUTS_PER_TXN..count).step_by(WRITERS * PUTS_PER_TXN) {
+                    let numbers = (first..count.min(first + PUTS_PER_TXN)).map(|i| i * PRIME % count);
+                    let puts: Vec<_> = numbers.map(|n| put(keys::object(n), keys::value()).op()).collect();
+                    load.txn(unconditional_txn(puts)).await;
+                }
+            });
+        }
+        writers.join_all().await;
+    }
+
+    /// Starts only the updates of Leases. Dropping the result ends them.
+    pub fn start_leases(self: &Arc<Self>, rate: usize) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.clone().at_rate(rate, |record| &mut record.writes, Self::update_lease));
+        tasks
+    }
+
+    /// Starts the whole load. Dropping the result ends it.
+    pub fn start(self: &Arc<Self>) -> JoinSet<()> {
+        let (mut tasks, rate) = (self.start_leases(self.sizes.rate), self.sizes.rate.div_ceil(20));
+        tasks.spawn(self.clone().at_rate(2 * rate, |record| &mut record.writes, Self::replace_pod));
+        tasks.spawn(self.clone().at_rate(rate, |record| &mut record.writes, Self::create_event));
+        tasks.spawn(self.clone().at_rate(rate, |record| &mut record.gets, Self::get_object));
+        tasks.spawn(self.clone().list());
+        let namespaces = (0..).map(|n| format!("{PODS}{}/", keys::namespace(n)));
+        for prefix in [LEASES, PODS, EVENTS].map(str::to_owned).into_iter().chain(namespaces).take(self.sizes.watches) {
+            tasks.spawn(self.clone().watch(prefix));
+        }
+        tasks
+    }
+
+    async fn at_rate<F: Future<Output = ()> + Send + 'static>(
+        self: Arc<Self>,
+        rate: usize,
+        latencies: fn(&mut Record) -> &mut Latencies,
+        request: fn(Arc<Self>, usize) -> F,
+    ) {
+        let (start, mut requests) = (Instant::now(), JoinSet::new());
+        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+        for n in 0.. {
+            let scheduled = start + Duration::from_secs_f64(n as f64 / rate as f64);
+            if scheduled > Instant::now() {
+                tokio::time::sleep_until(scheduled.into()).await;
+            }
+            let (load, request) = (self.clone(), request(self.clone(), n));
+            let permit = in_flight.clone().acquire_owned().await;
+            requests.spawn(async move {
+                request.await;
+                drop(permit);
+                latencies(&mut load.record.lock().expect("no client panics")).push(scheduled.elapsed());
+            });
+            while let Some(ended) = requests.try_join_next() {
+                ended.expect("no client panics");
+            }
+        }
+    }
+
+    /// Each write of the API server is a transaction that compares the revision of its key.
+    async fn write_if(&self, key: String, revision: i64, write: RequestOp) -> i64 {
+        let unchanged = compare(key.clone(), Equal, ModRevision(revision));
+        let response = self.txn(conditional_txn([unchanged], [write], [get(key).op()])).await;
+        match response.succeeded {
+            true => response.header.expect("a header").revision,
+            false => records(&range_of(&response.responses[0]).kvs).first().map_or(0, |kv| kv.mod_revision),
+        }
+    }
+
+    async fn update_lease(self: Arc<Self>, n: usize) {
+        let (key, revision) = (keys::node_lease(n % self.sizes.nodes), &self.lease_revisions[n % self.sizes.nodes]);
+        let write = put(key.clone(), keys::value()).op();
+        revision.store(self.write_if(key, revision.load(Relaxed), write).await, Relaxed);
+    }
+
+    /// Returns the key of a new object beside an old one.
+    fn new_key(&self, resource: &str, n: usize) -> String {
+        format!("{}-{n}", keys::named(resource, keys::scatter(n) as usize % self.sizes.objects))
+    }
+
+    /// Creates a pod, or deletes the one whose time is over.
+    async fn replace_pod(self: Arc<Self>, n: usize) {
+        let pods_alive = self.sizes.rate.div_ceil(20) * self.sizes.lifetime.as_secs() as usize;
+        match (n / 2).checked_sub(pods_alive).filter(|_| n % 2 == 1) {
+            Some(old) => _ = self.txn(unconditional_txn([delete(self.new_key(PODS, old)).op()])).await,
+            None => {
+                let key = self.new_key(PODS, n / 2);
+                self.write_if(key.clone(), 0, put(key, keys::value()).op()).await;
+            }
+        }
+    }
+
+    async fn create_event(self: Arc<Self>, n: usize) {
+        // The events of one second share a lease.
+        if n.is_multiple_of(self.sizes.rate.div_ceil(20)) {
+            let ttl = self.sizes.lifetime.as_secs().max(60) as i64;
+            let grant = LeaseGrantRequest { ttl, id: 0 };
+            let lease = self.send(|mut client| async move { client.lease.lease_grant(grant).await }).await;
+            self.event_lease.store(lease.into_inner().id, Relaxed);
+        }
+        let key = self.new_key(EVENTS, n);
+        let write = PutRequest { lease: self.event_lease.load(Relaxed), ..put(key.clone(), keys::value()) };
+        self.write_if(key, 0, write.op()).await;
+    }
+
+    async fn get_object(self: Arc<Self>, n: usize) {
+        let key = keys::object(keys::scatter(n) as usize % self.sizes.objects);
+        assert_eq!(self.range(get(key)).await.kvs.len(), 1, "the object exists");
+    }
+
+    /// Lists the pods of one namespace after another, in turn in pages and as a stream.
+    async fn list(self: Arc<Self>) {
+        for n in 0.. {
+            let prefix = format!("{PODS}{}/", keys::namespace(n % keys::namespace_count(self.sizes.objects)));
+            let mut range = get_range(prefix.clone(), keys::end_of(&prefix));
+            let streamed = if n % 2 == 1 { self.stream(range.clone()).await.ok() } else { None };
+            self.listed.fetch_add(streamed.unwrap_or(0), Relaxed);
+            // Releases of etcd before 3.7 have no streams.
+            let mut has_more = streamed.is_none();
+            while has_more {
+                let page = self.range(RangeRequest { limit: PAGE_KEYS, ..range.clone() }).await;
+                self.listed.fetch_add(page.kvs.len() as u64, Relaxed);
+                range.key = records(&page.kvs).last().map_or(range.key, |last| [&last.key[..], &[0]].concat().into());
+                has_more = page.more;
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    async fn stream(&self, range: RangeRequest) -> Result<u64, Status> {
+        let mut client = self.clients[self.current.load(Relaxed) % self.clients.len()].clone();
+        let (mut parts, mut keys) = (client.kv.range_stream(range).await?.into_inner(), 0);
+        while let Some(part) = parts.message().await? {
+            keys += part.range_response.map_or(0, |part| part.kvs.len() as u64);
+        }
+        Ok(keys)
+    }
+
+    /// Continues on another member after the last event, if the stream ends.
+    async fn watch(self: Arc<Self>, prefix: String) {
+        let (key, range_end) = (prefix.clone().into(), keys::end_of(&prefix).into());
+        let mut create =
+            WatchCreateRequest { key, range_end, prev_kv: true, progress_notify: true, ..Default::default() };
+        loop {
+            let mut client = self.clients[self.current.load(Relaxed) % self.clients.len()].clone();
+            let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create.clone())) };
+            let requests = tokio_stream::iter([request]).chain(tokio_stream::pending());
+            if let Ok(mut stream) = client.watch.watch(requests).await.map(tonic::Response::into_inner) {
+                while let Ok(Some(response)) = stream.message().await {
+                    self.events.fetch_add(response.events.len() as u64, Relaxed);
+                    // After a compaction, an API server lists again and then watches from now on.
+                    create.start_revision =
+                        response.header.filter(|_| !response.canceled).map_or(0, |h| h.revision + 1);
+                    if response.canceled {
+                        break;
+                    }
+                }
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}

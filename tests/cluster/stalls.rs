@@ -1,0 +1,107 @@
+//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while, and that they are
+//! served while the reader of the log does.
+
+use std::time::{Duration, Instant};
+
+use actd_client::pb::etcdserverpb::LeaseKeepAliveRequest;
+use common::{
+    Client, Server,
+    calls::{block_on, put},
+    eventually,
+};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{get_json, run, run_successfully, start, wait_for_proposals};
+
+/// Time to live of the leases, in seconds.
+const TTL: i64 = 4;
+const STALL: Duration = Duration::from_secs(6);
+
+/// Renews a lease. Returns its time to live, which is 0 if it has expired, or `None` after an error.
+async fn renew(client: &mut Client, id: i64) -> Option<i64> {
+    let responses = client.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await;
+    Some(responses.ok()?.into_inner().message().await.ok()??.ttl)
+}
+
+#[test]
+fn a_client_keeps_its_lease_if_the_server_was_suspended() {
+    let server = start(&[]);
+    let pid = Pid::from_raw(i32::try_from(server.pid()).expect("a process id")).expect("a process id");
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(TTL).await;
+        kill_process(pid, Signal::STOP).expect("suspend the server");
+        tokio::time::sleep(STALL).await;
+        kill_process(pid, Signal::CONT).expect("continue the server");
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
+    });
+}
+
+#[test]
+fn a_client_keeps_its_lease_while_the_applier_stands_still() {
+    // Renewals then fail while committed entries wait for the applier.
+    let server = start(&["--feature-gates=FastLeaseKeepAlive=false"]);
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(TTL).await;
+        run_successfully(&server, "limit actor apply state=paused");
+        let mut writer = client.clone();
+        tokio::spawn(async move { writer.put(put("a", "")).await });
+        wait_for_proposals(&server, "slots_used", 1).await;
+        tokio::time::sleep(STALL).await;
+        assert_eq!(renew(&mut client, id).await, None);
+        run_successfully(&server, "limit actor apply state=running");
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
+    });
+}
+
+#[test]
+fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
+    let members = common::start_cluster(&common::server_under_test(), 3);
+    let leads = |member: &Server| {
+        let state = get_json(member, "/actors");
+        state["member"]["id"] == state["member"]["leader"]
+    };
+    let stalled = eventually("a leader", || members.iter().position(leads));
+    let other = &members[(stalled + 1) % 3];
+    block_on(async {
+        let mut client = Client::connect(other).await;
+        let id = client.grant(TTL).await;
+        for actor in ["wal", "apply"] {
+            run_successfully(&members[stalled], &format!("limit actor {actor} state=paused"));
+        }
+        let (mut writer, began) = (client.clone(), Instant::now());
+        tokio::spawn(async move { writer.put(put("a", "")).await });
+        while began.elapsed() < STALL {
+            assert_ne!(renew(&mut client, id).await, Some(0), "the lease was lost");
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        assert_eq!(renew(&mut client, id).await, Some(TTL));
+    });
+    eventually("a write", || run(other, "put a 1").status.success().then_some(()));
+    assert!(!leads(&members[stalled]));
+}
+
+#[test]
+fn clients_are_served_while_nobody_reads_the_log() {
+    use std::io::{Read, Write};
+
+    use rustix::fs::{CWD, FileType, Mode, OFlags};
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("log");
+    rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let mut pipe =
+        std::fs::File::from(rustix::fs::open(&path, OFlags::RDWR | OFlags::NONBLOCK, Mode::empty()).unwrap());
+    // The pipe is full from the beginning.
+    while pipe.write(b"\n").is_ok() {}
+    let server = start(&[&format!("--log-outputs={}", path.display())]);
+    run_successfully(&server, "put a 1");
+    let mut log = Vec::new();
+    eventually("the lines that had to wait", || {
+        let _ = pipe.read_to_end(&mut log);
+        ["starting actd", "ready to serve client requests"]
+            .iter()
+            .all(|text| String::from_utf8_lossy(&log).contains(text))
+    });
+}

@@ -1,0 +1,4 @@
+//! Tests the client library `actd-client`, with actd and with a real etcd.
+
+mod client;
+mod recipes;

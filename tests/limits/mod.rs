@@ -1,0 +1,7 @@
+//! Tests how the server is shared and tuned: owners, budgets, and limits that change while it runs.
+
+mod budgets;
+mod causes;
+mod changes;
+mod owners;
+mod tuning;

@@ -1,0 +1,10 @@
+//! Tests what operators see: metrics, logs, traces, problems, incidents and the web page.
+
+mod du;
+mod incidents;
+mod logs;
+pub(crate) mod metrics_table;
+mod problems;
+mod prometheus;
+mod tracing;
+mod web_page;

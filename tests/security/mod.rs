@@ -1,0 +1,8 @@
+//! Tests who may do what: users and roles, TLS, the peer port, the audit log, and published vulnerabilities.
+
+mod advisories;
+mod audit;
+mod auth;
+mod authorities;
+mod peer_port;
+mod tls;

@@ -1,0 +1,90 @@
+//! Helpers for the tests of several folders. Those that the benches need, too, are in the crate `common`.
+
+use std::{
+    net::Ipv4Addr,
+    process::{Command, Output},
+};
+
+use common::{Server, eventually_async};
+use serde_json::Value;
+
+pub const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+pub fn start(flags: &[&str]) -> Server {
+    Server::start(&common::server_under_test(), flags)
+}
+
+/// Runs `actdctl` with `args`, which are separated by spaces.
+pub fn run(server: &Server, args: &str) -> Output {
+    let mut tool = Command::new(common::actdctl());
+    tool.args(["--endpoints", &server.endpoint()]).args(args.split(' ')).output().expect("run the tool")
+}
+
+/// Like [`run`], but fails if the command fails. Returns its output.
+pub fn run_successfully(server: &Server, args: &str) -> String {
+    let output = run(server, args);
+    assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Adds the users `root` and `alice`, who may use all keys, and enables authentication.
+pub fn enable_auth(server: &Server) {
+    for args in [
+        "user add root:pw",
+        "user grant-role root root",
+        "user add alice:pw",
+        "role add all",
+        "role grant-permission all readwrite --prefix=true /",
+        "user grant-role alice all",
+        "auth enable",
+    ] {
+        run_successfully(server, args);
+    }
+}
+
+/// Returns the JSON of an endpoint.
+pub fn get_json(server: &Server, path: &str) -> Value {
+    serde_json::from_str(&common::http_get(server.client_port, path).expect("the endpoint exists")).expect("JSON")
+}
+
+/// Waits until a number in the state of the gate `proposals` is at least `min`. Other tasks run in the meantime.
+pub async fn wait_for_proposals(server: &Server, field: &str, min: u64) {
+    eventually_async(async || {
+        (get_json(server, "/gates/proposals")[field].as_u64() >= Some(min))
+            .then_some(())
+            .ok_or_else(|| format!("{field} stays below {min}"))
+    })
+    .await;
+}
+
+/// Returns the names of the authors of the changes below a prefix, the newest first.
+pub fn authors(server: &Server, prefix: &str) -> Vec<String> {
+    let blame = get_json(server, &format!("/blame?key={prefix}&prefix=true"));
+    let changes = blame["changes"].as_array().expect("a list");
+    changes.iter().map(|change| change["by"].as_str().unwrap_or("?").to_owned()).collect()
+}
+
+/// Runs `actdctl doctor` and returns its output.
+pub fn doctor(server: &Server, flags: &str) -> String {
+    String::from_utf8_lossy(&run(server, &format!("{flags}doctor")).stdout).into_owned()
+}
+
+/// Makes two tests of an `async fn` that takes the path of a server: one with actd, and one with etcd. Further arguments
+/// are those of `tokio::test`.
+macro_rules! with_actd_and_etcd {
+    ($test:ident $(, $($runtime:tt)*)?) => {
+        mod $test {
+            #[tokio::test($($($runtime)*)?)]
+            async fn with_actd() {
+                super::$test(&common::server_under_test()).await;
+            }
+
+            #[tokio::test($($($runtime)*)?)]
+            #[ignore = "needs etcd"]
+            async fn with_etcd() {
+                super::$test(&common::tool("etcd")).await;
+            }
+        }
+    };
+}
+pub(crate) use with_actd_and_etcd;
