@@ -284,3 +284,24 @@ fn with_v2_keys_a_new_member_is_connected_when_it_supports_them() {
     f.send(Message::V2Support(vec![(4, true)]));
     assert_eq!(f.connected.drain().collect::<Vec<_>>(), [vec![1, 2, 3], vec![1, 2, 3, 4]]);
 }
+
+/// The applier and this actor both pass lists of members to the transport, on different threads.
+#[test]
+fn the_admission_of_a_member_does_not_undo_a_membership_change() {
+    let mut f = Fixture::new(false);
+    let old_members = f.members();
+    f.apply(Change::Add(member(4, false)));
+    let (applier_tx, applier) = flume::unbounded::<(Arc<V2Admission>, Members)>();
+    let (connected_tx, connected) = flume::unbounded::<Vec<u64>>();
+    let view = ViewCell::new(View { members: old_members.clone(), ..View::empty() });
+    let admission = Arc::new(V2Admission::new(view, 1, move |members| {
+        // The applier's list overtakes the one that is on its way to the transport.
+        applier.try_iter().for_each(|(admission, members)| admission.set_members(&members));
+        connected_tx.send(members.iter().map(|member| member.id).collect()).unwrap();
+    }));
+    admission.set_members(&old_members);
+    applier_tx.send((admission.clone(), f.members())).unwrap();
+    f.core.wiring.v2_admission = admission;
+    f.send(Message::V2Support(vec![(3, true)]));
+    assert_eq!(connected.drain().last(), Some(vec![1, 2, 3, 4]));
+}

@@ -20,19 +20,34 @@ pub struct V2Admission {
     connect: Connect,
     view: ViewCell,
     member_id: u64,
+    /// The latest list from the applier. It can be newer than the view.
+    members: ArcSwap<Members>,
     /// New members that support v2 keys. Only the actor changes this set. The applier reads it.
     capable_members: ArcSwap<BTreeSet<u64>>,
 }
 
 impl V2Admission {
     pub fn new(view: ViewCell, member_id: u64, connect: impl Fn(Vec<&Member>) + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), view, member_id, capable_members: ArcSwap::default() }
+        let members = ArcSwap::from_pointee(view.load().members.clone());
+        Self { connect: Box::new(connect), view, member_id, members, capable_members: ArcSwap::default() }
     }
 
     /// Connects to all `members`, except for those that must wait until they have shown that they support v2 keys.
     pub fn set_members(&self, members: &Members) {
-        let view = self.view.load();
-        (self.connect)(members.iter().filter(|member| !self.must_wait(&view, member)).collect());
+        self.members.store(Arc::new(members.clone()));
+        self.connect_members();
+    }
+
+    /// The applier and the actor can call this at the same time. Each repeats its call if the other one has changed
+    /// something meanwhile, so that an outdated list is never the last one.
+    fn connect_members(&self) {
+        loop {
+            let (view, members, capable) = (self.view.load(), self.members.load(), self.capable_members.load());
+            (self.connect)(members.iter().filter(|member| !self.must_wait(&view, member)).collect());
+            if Arc::ptr_eq(&members, &self.members.load()) && Arc::ptr_eq(&capable, &self.capable_members.load()) {
+                return;
+            }
+        }
     }
 
     /// Returns whether `member` must stay disconnected for now: v2 keys were written, and this new member has not shown
@@ -45,7 +60,7 @@ impl V2Admission {
     fn admit(&self, id: u64) {
         let capable = self.capable_members.load().iter().copied().chain([id]).collect();
         self.capable_members.store(Arc::new(capable));
-        self.set_members(&self.view.load().members);
+        self.connect_members();
     }
 }
 
