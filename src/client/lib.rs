@@ -113,7 +113,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
@@ -142,7 +142,7 @@ use self::{
     pool::{PickedMember, Pool},
 };
 use crate::pb::{
-    codec::{BytesCodec, decode},
+    codec::{Outgoing, UntypedCodec, decode},
     etcdserverpb::{
         AuthenticateRequest, AuthenticateResponse, MemberListRequest, StatusRequest,
         maintenance_client::MaintenanceClient,
@@ -382,12 +382,13 @@ impl Client {
     fn unary_attempt(&self, path: &'static str, request: Bytes) -> Box<SendAttempt<'static>> {
         let Options { max_request_bytes, max_response_bytes, .. } = self.shared.options;
         Box::new(move |channel, head| {
-            let request = head.map(|()| request.clone());
+            let request = request.clone();
+            let request = head.map(|()| -> Outgoing { Box::new(move |buf| buf.put_slice(&request)) });
             let grpc = Grpc::new(channel).max_encoding_message_size(max_request_bytes);
             let mut grpc = grpc.max_decoding_message_size(max_response_bytes);
             untyped(async move {
                 grpc.ready().await.map_err(|e| Status::unknown(format!("Service was not ready: {e}")))?;
-                grpc.unary(request, http::uri::PathAndQuery::from_static(path), BytesCodec).await
+                grpc.unary(request, http::uri::PathAndQuery::from_static(path), UntypedCodec).await
             })
         })
     }

@@ -155,6 +155,18 @@ fn malformed_messages_and_unknown_paths_get_the_errors_of_grpc_go() {
     });
 }
 
+#[tokio::test]
+async fn an_invalid_request_is_refused_before_its_stream_ends() {
+    let server = start(&[]);
+    let mut grpc = tonic::client::Grpc::new(common::raw::channel(&server).await);
+    grpc.ready().await.expect("the connection works");
+    let messages = futures_util::StreamExt::chain(tokio_stream::once(b"\xff\xff"[..].into()), tokio_stream::pending());
+    let path = "/etcdserverpb.KV/DeleteRange".parse().expect("a path");
+    let call = grpc.client_streaming(tonic::Request::new(messages), path, common::raw::RawCodec);
+    let status = tokio::time::timeout(common::calls::TIMEOUT, call).await.expect("an answer").expect_err("an error");
+    assert_eq!(status.message(), "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data");
+}
+
 fn watch_create_request() -> WatchRequest {
     let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }

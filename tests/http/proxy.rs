@@ -17,7 +17,7 @@ use actd_client::{
     },
 };
 use common::{Server, eventually, eventually_async, free_ports, http_get, start_cluster};
-use tonic::transport::Endpoint;
+use tonic::{Code, transport::Endpoint};
 
 use crate::support::with_actd_and_etcd;
 
@@ -114,6 +114,21 @@ async fn a_trusted_proxy_names_its_clients_and_they_cannot_choose_the_name() {
         KvClient::new(channel.expect("a connection")).put(request).await.expect("a write");
     }
     assert_eq!(crate::support::authors(&server[0], "/a"), ["127.0.0.2", "127.0.0.2"]);
+}
+
+/// Otherwise a client could bypass a rule in front of the proxy that denies the path of a method.
+#[tokio::test]
+async fn the_proxy_runs_a_method_only_at_its_exact_path() {
+    let server = [Server::start(&common::server_under_test(), &[])];
+    let proxy = Proxy::start("grpc-proxy", &server, &[]);
+    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", proxy.port)).expect("the address is valid");
+    let mut grpc = tonic::client::Grpc::new(endpoint.connect().await.expect("a connection"));
+    for (path, expected) in [("/etcdserverpb.KV/x/Put", Err(Code::Unimplemented)), ("/etcdserverpb.KV/Put", Ok(()))] {
+        grpc.ready().await.expect("the connection works");
+        let put = tonic::Request::new(b"\x0a\x01k"[..].into());
+        let result = grpc.unary(put, path.parse().expect("a path"), common::raw::RawCodec).await;
+        assert_eq!(result.map(drop).map_err(|status| status.code()), expected, "{path}");
+    }
 }
 
 #[tokio::test]

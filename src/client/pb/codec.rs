@@ -3,7 +3,7 @@
 
 use std::marker::PhantomData;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use prost::Message;
 use tonic::{
     Status,
@@ -65,13 +65,23 @@ impl<T: Message> Encoder for MessageEncoder<T> {
     }
 }
 
-/// The codec for messages that are encoded already. tonic's code is compiled once for each codec, so with this one, all
-/// methods share one copy.
-#[derive(Clone, Copy, Debug)]
-pub struct BytesCodec;
+/// A message for [`UntypedCodec`]: a function that writes it into tonic's buffer.
+pub type Outgoing = Box<dyn FnOnce(&mut EncodeBuf<'_>) + Send + Sync>;
 
-impl tonic::codec::Codec for BytesCodec {
-    type Encode = Bytes;
+pub fn outgoing(message: impl Message + 'static) -> Outgoing {
+    Box::new(move |buf| {
+        buf.reserve(message.encoded_len());
+        message.encode_raw(buf);
+    })
+}
+
+/// A codec for all types of messages. It receives bytes, see [`decode`]. tonic's code is compiled once for each codec, so
+/// with this one, all methods share one copy.
+#[derive(Clone, Copy, Debug)]
+pub struct UntypedCodec;
+
+impl tonic::codec::Codec for UntypedCodec {
+    type Encode = Outgoing;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
@@ -85,12 +95,12 @@ impl tonic::codec::Codec for BytesCodec {
     }
 }
 
-impl Encoder for BytesCodec {
-    type Item = Bytes;
+impl Encoder for UntypedCodec {
+    type Item = Outgoing;
     type Error = Status;
 
-    fn encode(&mut self, message: Bytes, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buf.put_slice(&message);
+    fn encode(&mut self, write: Outgoing, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        write(buf);
         Ok(())
     }
 
@@ -99,7 +109,7 @@ impl Encoder for BytesCodec {
     }
 }
 
-impl Decoder for BytesCodec {
+impl Decoder for UntypedCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -112,7 +122,7 @@ impl Decoder for BytesCodec {
     }
 }
 
-/// Decodes a message from [`BytesCodec`]. Fails with the same error as [`Codec`].
+/// Decodes a message from [`UntypedCodec`]. Fails with the same error as [`Codec`].
 pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|e| Status::internal(e.to_string()))
 }

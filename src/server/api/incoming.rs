@@ -1,10 +1,10 @@
 //! Runs the handler of a gRPC method, for the server and for the proxy.
 //!
 //! tonic's code for receiving and sending is compiled once for each type of message. To keep the program small, all
-//! methods with one request pass bytes to tonic, and only the conversion is compiled for each of them. The frequent
+//! methods with one request share an untyped path, and only the conversion is compiled for each of them. The frequent
 //! calls have a faster way in [`super::unary`].
 
-use actd_client::pb::codec::{BytesCodec, Codec, decode};
+use actd_client::pb::codec::{Codec, Outgoing, UntypedCodec, decode, outgoing};
 use bytes::Bytes;
 use futures_util::{
     Stream, StreamExt,
@@ -23,9 +23,12 @@ use tower::service_fn;
 pub(crate) type ResponseFuture<'a> = BoxFuture<'a, http::Response<Body>>;
 pub(crate) type ResponseStream<M> = BoxStream<'static, Result<M, Status>>;
 
-/// A handler whose request and responses are encoded.
-type BytesHandler<'a> =
-    Box<dyn Fn(Request<Bytes>) -> BoxFuture<'a, Result<Response<ResponseStream<Bytes>>, Status>> + Send + Sync + 'a>;
+type HandlerFuture<'a> = BoxFuture<'a, Result<Response<ResponseStream<Outgoing>>, Status>>;
+/// Decodes a request, and returns the future that handles it.
+type UntypedHandler<'a> = Box<dyn Fn(Request<Bytes>) -> Result<HandlerFuture<'a>, Status> + Send + Sync + 'a>;
+
+/// The text of the error for a call without a request.
+pub(super) const MISSING_MESSAGE: &str = "Missing request message.";
 
 /// A call whose messages have not been read yet.
 pub(crate) struct IncomingCall {
@@ -42,15 +45,16 @@ impl IncomingCall {
         handle: impl Fn(Request<Q>) -> F + Copy + Send + Sync + 'a,
     ) -> ResponseFuture<'a>
     where
-        Q: Message + Default,
-        R: Message,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
         F: Future<Output = Result<Response<R>, Status>> + Send,
     {
-        self.with_bytes(Box::new(move |request| {
-            Box::pin(async move {
-                let response = handle(decode_request(request)?).await?;
-                Ok(response.map(|message| only_message(message.encode_to_vec())))
-            })
+        self.run_untyped(Box::new(move |request| {
+            let request = decode_request(request)?;
+            Ok(Box::pin(async move {
+                let response = handle(request).await?;
+                Ok(response.map(|message| only_message(outgoing(message))))
+            }))
         }))
     }
 
@@ -60,20 +64,21 @@ impl IncomingCall {
         handle: impl Fn(Request<Q>) -> F + Copy + Send + Sync + 'a,
     ) -> ResponseFuture<'a>
     where
-        Q: Message + Default,
-        R: Message,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
         S: Stream<Item = Result<R, Status>> + Send + 'static,
         F: Future<Output = Result<Response<S>, Status>> + Send,
     {
-        self.with_bytes(Box::new(move |request| {
-            Box::pin(async move {
-                let response = handle(decode_request(request)?).await?;
-                Ok(response.map(|messages| messages.map(|message| Ok(message?.encode_to_vec().into())).boxed()))
-            })
+        self.run_untyped(Box::new(move |request| {
+            let request = decode_request(request)?;
+            Ok(Box::pin(async move {
+                let response = handle(request).await?;
+                Ok(response.map(|messages| messages.map(|message| message.map(outgoing)).boxed()))
+            }))
         }))
     }
 
-    /// Runs a method with streams in both directions. Such methods have many messages, so tonic converts them without a copy.
+    /// Runs a method with streams in both directions. Such methods have many messages, so they get their own copy of tonic's code.
     pub(crate) fn stream<'a, Q, R, F>(
         self,
         handle: impl Fn(Request<Streaming<Q>>) -> F + Send + 'a,
@@ -91,8 +96,20 @@ impl IncomingCall {
         Box::pin(ready(Status::unimplemented("").into_http()))
     }
 
-    fn with_bytes(self, handle: BytesHandler<'_>) -> ResponseFuture<'_> {
-        Box::pin(async move { self.grpc(BytesCodec).server_streaming(service_fn(handle), self.request).await })
+    fn run_untyped(self, decode_and_handle: UntypedHandler<'_>) -> ResponseFuture<'_> {
+        Box::pin(async move {
+            let decode_and_handle = &decode_and_handle;
+            let run = move |request: Request<Streaming<Bytes>>| async move {
+                let (metadata, extensions, mut messages) = request.into_parts();
+                let message = messages.message().await?.ok_or_else(|| Status::internal(MISSING_MESSAGE))?;
+                // Like etcd, reject an invalid request at once. A valid one waits for the end of the client's stream.
+                let response = decode_and_handle(Request::from_parts(metadata, extensions, message))?;
+                messages.trailers().await?;
+                drop(messages);
+                response.await
+            };
+            self.grpc(UntypedCodec).streaming(service_fn(run), self.request).await
+        })
     }
 
     fn grpc<C: codec::Codec>(&self, codec: C) -> Grpc<C> {
@@ -110,6 +127,6 @@ fn decode_request<Q: Message + Default>(request: Request<Bytes>) -> Result<Reque
     Ok(Request::from_parts(metadata, extensions, decode(message)?))
 }
 
-fn only_message(message: Vec<u8>) -> ResponseStream<Bytes> {
-    tokio_stream::once(Ok(message.into())).boxed()
+fn only_message(message: Outgoing) -> ResponseStream<Outgoing> {
+    tokio_stream::once(Ok(message)).boxed()
 }

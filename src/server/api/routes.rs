@@ -16,7 +16,7 @@ use tonic::{Code, Status, body::Body};
 
 use super::{
     Handler, headers,
-    incoming::{IncomingCall, ResponseFuture},
+    incoming::{IncomingCall, MISSING_MESSAGE, ResponseFuture},
     long_response,
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress},
     overload, reflection, services, status, unary,
@@ -235,7 +235,7 @@ impl Routes {
             (Code::Unimplemented, "") => {
                 Some(Status::unimplemented(format!("unknown method {method} for service {service}")))
             }
-            (Code::Internal, "Missing request message.") => Some(status::missing_message_error(is_server_stream)),
+            (Code::Internal, MISSING_MESSAGE) => Some(status::missing_message_error(is_server_stream)),
             _ if is_server_stream => {
                 status::from_tonic_error(&found, status::STREAM_DECODE_ERROR, self.receive_bytes_max)
             }

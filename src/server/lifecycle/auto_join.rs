@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_config::Config;
 use actd_control::membership::json_file;
 use actd_kit::sim::{self, Bug};
 use actd_replica::{
@@ -37,7 +38,6 @@ use super::{
     join::{self, InitialLog},
     standby::StandbyFile,
 };
-use actd_config::Config;
 
 /// Time limit per URL for asking another member whether the cluster runs.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,6 +6,7 @@ use actd_client::pb::{
     etcdserverpb::Metadata,
     raftpb::{ConfChange, Entry, EntryType},
 };
+use actd_config::Config;
 use actd_control::membership::{identity_file, recovery_file};
 use actd_kit::actor::jobs;
 use actd_replica::{
@@ -29,7 +30,6 @@ use anyhow::{Context, bail};
 use prost::Message;
 
 use super::{auto_join::FirstStartFile, etcd_files, join, standby};
-use actd_config::Config;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ids {

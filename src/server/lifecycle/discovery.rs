@@ -16,6 +16,7 @@ use actd_client::{
     prefix_end,
     tls::{self, Connector},
 };
+use actd_config::Discovery;
 use actd_kit::go::Url;
 use actd_store::cluster::{
     bootstrap::InitialCluster,
@@ -23,8 +24,6 @@ use actd_store::cluster::{
     discovery::{DiscoveryKeys, Registrations},
 };
 use tokio::time::sleep;
-
-use actd_config::Discovery;
 
 /// Maximum number of times that the pause between retries is doubled.
 const DOUBLINGS_MAX: u32 = 8;

@@ -4,12 +4,11 @@
 
 use std::time::{Duration, Instant};
 
+use actd_config::Config;
 use actd_kit::actor::jobs;
 use actd_replica::backup::{self, catalog::SeriesId, target::Target};
 use actd_store::cluster::first_start::Backup;
 use anyhow::Context;
-
-use actd_config::Config;
 
 /// A backup that cannot be read delays the creation of a cluster by this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);

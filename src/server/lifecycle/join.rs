@@ -11,6 +11,7 @@ use actd_client::{
     names,
     pb::raftpb::{Entry, HardState},
 };
+use actd_config::Config;
 use actd_kit::{go::Url, logs::LogRateLimiter};
 use actd_replica::{
     discovery::dns::Resolver,
@@ -32,7 +33,6 @@ use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{RETRY_PAUSE, auto_join, data::Ids, discovery, srv, standby};
-use actd_config::Config;
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

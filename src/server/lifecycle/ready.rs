@@ -2,10 +2,9 @@
 
 use std::{io, path::PathBuf, time::Duration};
 
+use actd_config::Config;
 use actd_kit::go::Url;
 use socket2::{Domain, SockAddr, Socket, Type};
-
-use actd_config::Config;
 
 /// Tells systemd that a service of `Type=notify` is ready. Does nothing if systemd does not wait for this message.
 pub fn notify_systemd() {

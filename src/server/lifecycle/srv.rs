@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use actd_config::Config;
 use actd_kit::go::Url;
 use actd_replica::discovery::{dns, dns::Resolver};
 use actd_store::cluster::{
@@ -9,8 +10,6 @@ use actd_store::cluster::{
     srv,
     srv::{AdvertisedUrl, SrvRecord},
 };
-
-use actd_config::Config;
 
 /// Returns the settings with the initial members from the SRV records of the domain `--discovery-srv`.
 pub(crate) async fn with_members(config: &Config, resolver: &Resolver) -> Result<Config, String> {

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use actd_config::Config;
 use actd_control::membership::json_file;
 use actd_replica::peer::client::{Client, Error, ask_all};
 use actd_store::cluster::{
@@ -18,7 +19,6 @@ use super::{
     auto_join::{FirstStartFile, set_data_aside},
     data::Ids,
 };
-use actd_config::Config;
 
 /// Time limit for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);

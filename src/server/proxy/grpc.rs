@@ -190,8 +190,7 @@ impl Proxy {
             return self.respond_http(&request).await.map(Body::new);
         }
         let (path, request) = (request.uri().path().to_owned(), request.map(Body::new));
-        let (service, method) =
-            (path.split('/').nth(1).unwrap_or_default(), path.rsplit('/').next().unwrap_or_default());
+        let (service, method) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
         let (proxy, call) = (&self, IncomingCall { request, receive_bytes_max: REQUEST_BYTES_MAX, allows_gzip: false });
         /// A handler that only calls the client. Unlike [`Self::forward`], this uses the namespace and repeats the call.
         macro_rules! ask_cluster {

@@ -723,7 +723,8 @@ pub(super) fn check_format(dir: &Path) -> Result<(), Error> {
         Some(FORMAT_VERSION) => return Ok(()),
         Some(version @ ..FORMAT_VERSION) => format!(
             "format {version} is too old for this version of actd; start the program that wrote it, save a snapshot \
-             (`actdctl snapshot save`), and restore the snapshot with this version"
+             (`actdctl snapshot save`), and restore the snapshot with this version; it does not contain the limits \
+             that `actdctl limit` shows, so set them again"
         ),
         Some(version) => format!("format {version} is not supported by this version of actd; use a newer version"),
         None => "this is not the format file of a store of actd".into(),
