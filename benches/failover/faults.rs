@@ -1,20 +1,20 @@
 //! The leader crashes, falls silent or has a slow disk, while clients use the other members.
 
 use common::{calls::block_on, disk::SlowSyncs};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::harness::{Latencies, find_leader, format_number, sleep};
 use crate::{
     Run,
     cluster::{Cluster, Setup},
-    load::{Load, Report, Request, latencies, now},
+    load::{Clients, Load, Report, Request, latencies, now},
     print_distributions,
 };
 
 /// Writes per second.
 const RATE: usize = 200;
 /// A follower trusts its measurements after three seconds under one leader.
-const SETTLE_SECONDS: f64 = 3.5;
+pub const SETTLE_SECONDS: f64 = 3.5;
 const SYNC_DELAY_MICROS: u64 = 300_000;
 /// Writes are normal again when their p99 is at most twice that before the fault, for this many seconds in a row.
 const NORMAL_SECONDS: usize = 3;
@@ -26,16 +26,15 @@ pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String
     while times.len() < run.faults() {
         let leader = cluster.leader();
         run.wait(if signal == Signal::STOP { SETTLE_SECONDS } else { 1.0 });
-        let load = Load::start(run.options, &cluster, Some(leader.position), RATE);
+        let load = Load::start(run.options, &cluster, Clients::OnePerMemberExcept(Some(leader.position)), RATE);
         run.wait(0.3);
         if cluster.leader() != leader {
             println!("  the leader has changed without a fault");
             total.add(load.finish());
             continue;
         }
-        let pid = Pid::from_raw(cluster.members[leader.position].pid().cast_signed()).expect("a process id");
         let fault = now();
-        kill_process(pid, signal).expect("signal the leader");
+        cluster.signal(leader.position, signal);
         // Requests for the status would slow down a fast election.
         run.wait(0.7);
         block_on(find_leader(&cluster.members, Some(leader.position)));
@@ -75,7 +74,7 @@ pub fn slow_disk(run: &Run) -> Result<(), String> {
     let strace = common::find_tool("strace").ok_or("needs `strace`")?;
     let cluster = Cluster::start(run, Setup::Three, &[])?;
     let leader = cluster.leader();
-    let load = Load::start(run.options, &cluster, Some(leader.position), RATE / 2);
+    let load = Load::start(run.options, &cluster, Clients::OnePerMemberExcept(Some(leader.position)), RATE / 2);
     run.wait(5.0);
     let (fault, duration) = (now(), run.options.duration(20.0));
     let slow = SlowSyncs::start(&strace, &cluster.members[leader.position], SYNC_DELAY_MICROS);

@@ -1,5 +1,5 @@
 // Sends transactions that count and linearizable gets with etcd's Go client, until the standard input ends. Then it
-// checks the counters and prints a report as JSON. The arguments are the endpoints; each has a client of its own.
+// checks the counters and prints a report as JSON. The arguments are the endpoints; by default, each has a client of its own.
 package main
 
 import (
@@ -25,6 +25,7 @@ var (
 	rate    = flag.Int("rate", 200, "writes per second, and as many reads")
 	timeout = flag.Duration("timeout", 15*time.Second, "deadline of each request")
 	caFile  = flag.String("cacert", "", "certificate of the authority, for TLS")
+	isOne   = flag.Bool("one-client", false, "use one client for all endpoints, whose requests require a leader")
 )
 
 type request struct {
@@ -61,8 +62,13 @@ func main() {
 	flag.Parse()
 	l := &load{Errors: map[string]int{}, prefix: fmt.Sprintf("/counters/%d/", time.Now().UnixNano())}
 	var clients []*clientv3.Client
-	for _, endpoint := range flag.Args() {
-		clients = append(clients, l.connect(endpoint))
+	base := context.Background()
+	if *isOne {
+		clients, base = append(clients, l.connect(flag.Args()...)), clientv3.WithRequireLeader(base)
+	} else {
+		for _, endpoint := range flag.Args() {
+			clients = append(clients, l.connect(endpoint))
+		}
 	}
 	running, stop := context.WithCancel(context.Background())
 	go func() {
@@ -80,7 +86,7 @@ func main() {
 			pending.Add(1)
 			go func() {
 				defer pending.Done()
-				ctx, cancel := context.WithTimeout(context.Background(), *timeout)
+				ctx, cancel := context.WithTimeout(base, *timeout)
 				defer cancel()
 				send(ctx, client)
 			}()
@@ -94,9 +100,9 @@ func main() {
 	must(json.NewEncoder(os.Stdout).Encode(l))
 }
 
-func (l *load) connect(endpoint string) *clientv3.Client {
+func (l *load) connect(endpoints ...string) *clientv3.Client {
 	options := []grpc.DialOption{grpc.WithChainUnaryInterceptor(l.countError)}
-	config := clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop(), DialOptions: options}
+	config := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop(), DialOptions: options}
 	if *caFile != "" {
 		tls, err := transport.TLSInfo{TrustedCAFile: *caFile}.ClientConfig()
 		must(err)

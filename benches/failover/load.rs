@@ -16,6 +16,13 @@ use crate::harness::{Latencies, Options};
 
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("failover-load"));
 
+#[derive(Clone, Copy, PartialEq)]
+pub enum Clients {
+    OnePerMemberExcept(Option<usize>),
+    /// One client knows all endpoints, and its requests require a leader.
+    OneForAll,
+}
+
 pub struct Load {
     child: Child,
     output: BufReader<ChildStdout>,
@@ -54,13 +61,15 @@ pub fn now() -> f64 {
 }
 
 impl Load {
-    /// Starts a client for each member except `excluded`, and waits until all are connected.
-    pub fn start(options: &Options, cluster: &Cluster, excluded: Option<usize>, default_rate: usize) -> Self {
+    /// Waits until all clients are connected.
+    pub fn start(options: &Options, cluster: &Cluster, clients: Clients, default_rate: usize) -> Self {
         let mut command = Command::new(&*PROGRAM);
         command.arg(format!("-rate={}", options.number("--rate", 20, default_rate)));
         command.args(options.tiny.then_some("-timeout=500ms"));
         command.args(cluster.tls.iter().map(|tls| format!("-cacert={}", tls.file("ca", "crt").display())));
-        for (_, member) in cluster.members.iter().enumerate().filter(|(position, _)| Some(*position) != excluded) {
+        command.args((clients == Clients::OneForAll).then_some("-one-client"));
+        let is_used = |position| clients != Clients::OnePerMemberExcept(Some(position));
+        for (_, member) in cluster.members.iter().enumerate().filter(|(position, _)| is_used(*position)) {
             command.arg(if cluster.tls.is_some() { member.tls_endpoint() } else { member.endpoint() });
         }
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the load");

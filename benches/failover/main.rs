@@ -2,12 +2,14 @@
 //! `benches/scenarios.md`.
 
 mod cluster;
+mod comparison;
 mod faults;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod kubernetes;
 mod load;
 mod network;
+mod proxy;
 mod stability;
 
 use std::{path::PathBuf, thread, time::Duration};
@@ -38,7 +40,7 @@ const ROWS: [(&str, Row); 11] = [
 ];
 
 /// Each row needs seconds to start its cluster, so a run with small inputs has only these by default.
-const TINY_ROWS: [&str; 2] = ["silence-plain", "lossy"];
+const TINY_ROWS: [&str; 3] = ["beside-etcd", "silence-plain", "lossy"];
 
 /// The settings for one row with one server.
 struct Run<'a> {
@@ -57,6 +59,9 @@ fn main() {
     println!("{}", processor());
     let is_short_check = options.tiny && !options.has("--rows");
     let is_selected = |name| if is_short_check { TINY_ROWS.contains(&name) } else { options.selects(name) };
+    if is_selected("beside-etcd") {
+        comparison::print_table(&options);
+    }
     for (name, row) in ROWS.into_iter().filter(|(name, _)| is_selected(*name)) {
         for server in options.list::<String>("--servers", options.pick("actd", "actd,etcd")) {
             println!("\n{name}, {server}");

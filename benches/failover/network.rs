@@ -1,15 +1,16 @@
 //! A network that delays and drops packets. Unlike with a TCP relay, the port of a dead member refuses connections.
 //!
 //! Members listen on [`LOCAL`] and advertise [`REMOTE`]. Packets for that address arrive at a TUN device. A thread swaps
-//! their source and destination, which leaves the checksums valid, and writes them back later. Not all kernels have netem.
+//! their source and destination, which leaves the checksums valid, and writes them back later. Not all kernels have netem
+//! or a firewall.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     fs::File,
     io::{Read, Write},
     os::fd::AsRawFd,
     process::Command,
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, Weak},
     thread,
     time::{Duration, Instant},
 };
@@ -30,9 +31,22 @@ pub struct Link {
     pub loss: f64,
 }
 
+/// What happens to the packets of one member.
+#[derive(Clone, Copy, PartialEq)]
+pub enum PacketFault {
+    Drop,
+    Delay(u64),
+    /// Packets to its peer port are answered with a reset, as by a firewall.
+    Reset,
+}
+
 /// Forwards packets until it is dropped.
-pub struct Network {
-    _device: Arc<File>,
+pub struct Network(Arc<Shared>);
+
+struct Shared {
+    device: File,
+    /// With the peer port of the member.
+    fault: Mutex<Option<(u16, PacketFault)>>,
 }
 
 impl Network {
@@ -41,13 +55,19 @@ impl Network {
     pub fn enter(link: Link) -> Option<Self> {
         // SAFETY: The call accesses no memory.
         (unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0).then_some(())?;
-        let device = Arc::new(create_device()?);
+        let shared = Arc::new(Shared { device: create_device()?, fault: Mutex::new(None) });
         for args in ["link set lo up", &format!("addr add {LOCAL}/24 dev {DEVICE}"), &format!("link set {DEVICE} up")] {
             Command::new("ip").args(args.split(' ')).status().ok()?.success().then_some(())?;
         }
-        let weak = Arc::downgrade(&device);
+        let weak = Arc::downgrade(&shared);
         thread::spawn(move || forward(&weak, link));
-        Some(Self { _device: device })
+        Some(Self(shared))
+    }
+
+    pub fn disturb(&self, peer_port: u16, fault: PacketFault, length: Duration) {
+        *self.0.fault.lock().expect("no panic") = Some((peer_port, fault));
+        crate::harness::sleep(length);
+        *self.0.fault.lock().expect("no panic") = None;
     }
 }
 
@@ -61,30 +81,75 @@ fn create_device() -> Option<File> {
     (unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &mut request) } == 0).then_some(device)
 }
 
-fn forward(device: &Weak<File>, link: Link) {
+fn forward(shared: &Weak<Shared>, link: Link) {
     // A real network does not wait for a core.
     let _ = rustix::process::setpriority_process(None, -20);
     let mut random = StdRng::seed_from_u64(std::process::id().into());
     let mut queue: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
-    while let Some(mut device) = device.upgrade() {
-        let now = Instant::now();
+    // For the port of each outgoing connection, the peer port of its member.
+    let mut callers = HashMap::new();
+    while let Some(shared) = shared.upgrade() {
+        let (mut device, now) = (&shared.device, Instant::now());
         for (_, packet) in queue.drain(..queue.partition_point(|(due, _)| *due <= now)) {
             device.write_all(&packet).expect("write a packet");
         }
-        if !wait_for_packet(&device, queue.front().map_or(Duration::from_secs(1), |(due, _)| *due - now)) {
+        if !wait_for_packet(device, queue.front().map_or(Duration::from_secs(1), |(due, _)| *due - now)) {
             continue;
         }
         let mut packet = [0; PACKET_BYTES_MAX];
         let length = device.read(&mut packet).expect("read a packet");
-        let is_ipv4 = packet[0] >> 4 == 4;
-        if is_ipv4 && !random.random_bool(link.loss) {
-            // The source and the destination.
-            packet[12..20].rotate_left(4);
-            let delay = random.random_range(link.delay_ms - link.jitter_ms..=link.delay_ms + link.jitter_ms);
-            let due = Instant::now() + Duration::from_millis(delay);
-            queue.insert(queue.partition_point(|(other, _)| *other <= due), (due, packet[..length].to_vec()));
+        let is_tcp = packet[0] == 0x45 && packet[9] == 6;
+        if !is_tcp || random.random_bool(link.loss) {
+            continue;
         }
+        // The source and the destination.
+        packet[12..20].rotate_left(4);
+        let mut packet = packet[..length].to_vec();
+        let ports = [20, 22].map(|at| u16::from_be_bytes([packet[at], packet[at + 1]]));
+        callers.extend(caller_of(&packet).map(|peer_port| (ports[0], peer_port)));
+        let belongs_to = |member| ports.iter().any(|port| *port == member || callers.get(port) == Some(&member));
+        let mut delay = random.random_range(link.delay_ms - link.jitter_ms..=link.delay_ms + link.jitter_ms);
+        match *shared.fault.lock().expect("no panic") {
+            Some((member, PacketFault::Drop)) if belongs_to(member) => continue,
+            Some((member, PacketFault::Delay(ms))) if belongs_to(member) => delay += ms,
+            Some((member, PacketFault::Reset)) if ports[1] == member && packet[33] & RST != 0 => continue,
+            Some((member, PacketFault::Reset)) if ports[1] == member => packet = reset_for(&packet),
+            _ => {}
+        }
+        let due = Instant::now() + Duration::from_millis(delay);
+        queue.insert(queue.partition_point(|(other, _)| *other <= due), (due, packet));
     }
+}
+
+/// If a packet has the head of a request between members, returns the peer port of the sender.
+fn caller_of(packet: &[u8]) -> Option<u16> {
+    let text = String::from_utf8_lossy(packet).to_lowercase();
+    text.split_once(&format!("x-peerurls: http://{REMOTE}:"))?.1.lines().next()?.parse().ok()
+}
+
+const RST: u8 = 0x04;
+const ACK: u8 = 0x10;
+
+/// Returns the reset that answers a TCP packet whose addresses are already swapped.
+fn reset_for(packet: &[u8]) -> Vec<u8> {
+    let mut reset = [&packet[..20], &packet[22..24], &packet[20..22], &packet[28..32], &[0; 12]].concat();
+    (reset[2], reset[3], reset[10], reset[11], reset[32], reset[33]) = (0, 40, 0, 0, 5 << 4, RST);
+    if packet[33] & ACK == 0 {
+        // The first packet of a connection must be acknowledged.
+        let sequence = u32::from_be_bytes([packet[24], packet[25], packet[26], packet[27]]);
+        reset[28..32].copy_from_slice(&sequence.wrapping_add(1).to_be_bytes());
+        reset[33] |= ACK;
+    }
+    let (ip, tcp) = (checksum(&reset[..20]), checksum(&[&reset[12..], &[0, 6, 0, 20]].concat()));
+    reset[10..12].copy_from_slice(&ip);
+    reset[36..38].copy_from_slice(&tcp);
+    reset
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    let sum: u32 = bytes.chunks(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let sum = (sum & 0xffff) + (sum >> 16);
+    (!((sum + (sum >> 16)) as u16)).to_be_bytes()
 }
 
 fn wait_for_packet(device: &File, timeout: Duration) -> bool {

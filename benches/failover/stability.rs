@@ -14,7 +14,7 @@ use crate::harness::{cpu_time, sleep};
 use crate::{
     Run,
     cluster::{Cluster, Setup},
-    load::{Load, latencies},
+    load::{Clients, Load, latencies},
     print_distributions,
 };
 
@@ -68,7 +68,7 @@ pub fn light_load(run: &Run, setup: Setup) -> Result<(), String> {
 
 /// Repeats `step` beside a light load. Each new term counts as an election, including a hand-over.
 fn count_elections(run: &Run, cluster: &Cluster, mut step: impl FnMut(Duration)) {
-    let load = Load::start(run.options, cluster, None, RATE);
+    let load = Load::start(run.options, cluster, Clients::OnePerMemberExcept(None), RATE);
     let first_term = cluster.leader().term;
     let (mut term, start) = (first_term, Instant::now());
     while let Some(left) = run.options.duration(600.0).checked_sub(start.elapsed()) {

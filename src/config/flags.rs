@@ -402,6 +402,8 @@ pub static TABLE: &[Group] = &[
             flag("pre-vote", Bool(|c| &mut c.pre_vote), "true",
                 "check that an election can be won before starting it; a member that returns after a network partition \
                  then does not disrupt the leader"),
+            flag("early-elections", Bool(|c| &mut c.early_elections), "true",
+                "replace a leader that has crashed or is silent before the election timeout; set it on all members"),
             flag("auto-compaction-retention", Text(|c| &mut c.auto_compaction_retention), "0",
                 "history to keep when compacting automatically: a duration like 10m, a number of hours, or with \
                  --auto-compaction-mode=revision a number of revisions; 0 disables automatic compaction"),

@@ -75,6 +75,7 @@ with_empty! {
         pub election_timeout_ms: u64,
         /// Whether the operator has set the heartbeat interval or the election timeout. A silent leader is then never replaced early.
         pub timing_is_set: bool,
+        pub early_elections: bool,
         pub initial_election_tick_advance: bool,
         pub listen_peer_urls: Vec<Url>,
         pub listen_client_urls: Vec<Url>,

@@ -90,8 +90,7 @@ pub enum Bug {
     EarlyEvents,
     /// H-16: after a member has installed a snapshot, it still writes to the old store.
     InstallKeepsOldStore,
-    /// H-17: a read round that is retried uses the same id as before. An outdated answer to the first try is then
-    /// accepted.
+    /// H-17: a read round that is retried also answers newer reads, and an outdated answer to the first try is accepted.
     ReusedReadRoundId,
     /// H-24: applied entries are deleted from the log, although the store has not synced their effects yet.
     LogDroppedTooEarly,
@@ -120,6 +119,8 @@ pub enum Bug {
     ProposalRepeatedTooEarly,
     /// A former leader passes a proposal on, although its sender repeats it.
     FormerLeaderPassesOn,
+    /// A leader appends both copies of a proposal that was repeated after a lost connection.
+    DuplicateAppended,
     /// A former leader repeats its lost revocation of a lease, which the new leader may have renewed.
     RevocationRepeated,
     /// A new leader extends leases by only one election timeout, although it may have been elected early.
@@ -154,7 +155,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs that `tests/simulation` must find.
-    pub const ALL: [Bug; 33] = [
+    pub const ALL: [Bug; 34] = [
         Bug::AppliedIndexBeforeData,
         Bug::AckBeforeSync,
         Bug::SnapshotKeepsOldUsers,
@@ -186,6 +187,7 @@ impl Bug {
         Bug::ReturnedMemberVotes,
         Bug::ProposalRepeatedTooEarly,
         Bug::FormerLeaderPassesOn,
+        Bug::DuplicateAppended,
         Bug::RevocationRepeated,
         Bug::ShortLeaseExtension,
     ];

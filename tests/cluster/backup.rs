@@ -63,13 +63,13 @@ async fn disturb_the_shipper(link: Link) {
 #[test]
 #[ignore = "slow"]
 fn a_voter_ships_the_backup_while_the_standby_is_cut_off() {
-    run(|| disturb_the_shipper(Link { is_cut: true, delay: Duration::ZERO, reset_probability: 0.0 }));
+    run(|| disturb_the_shipper(Link { is_cut: true, ..Link::default() }));
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_voter_ships_the_backup_while_the_link_of_the_standby_is_slow() {
-    run(|| disturb_the_shipper(Link { is_cut: false, delay: Duration::from_millis(700), reset_probability: 0.0 }));
+    run(|| disturb_the_shipper(Link { delay: Duration::from_millis(700), ..Link::default() }));
 }
 
 #[test]

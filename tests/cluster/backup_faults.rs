@@ -128,7 +128,7 @@ impl Scene {
             Fault::SlowLink => {
                 let delay = Duration::from_millis(self.rng.random_range(100..1500));
                 for (from, to) in (0..3).flat_map(|other| [(other, victim as u64), (victim as u64, other)]) {
-                    self.site.network.set_link(from, to, Link { is_cut: false, delay, reset_probability: 0.0 });
+                    self.site.network.set_link(from, to, Link { delay, ..Link::default() });
                 }
             }
             Fault::Partition => self.site.cut_off(&[victim]),

@@ -6,16 +6,26 @@ use std::{
 };
 
 use actd_client::pb::{
-    etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MoveLeaderRequest},
+    etcdserverpb::{
+        LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberRemoveRequest, MoveLeaderRequest,
+        WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
+    },
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
-use common::{Client, calls::put, eventually_async};
+use common::{
+    Client,
+    calls::{get_range, put},
+    eventually_async,
+};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
+use tokio_stream::StreamExt;
+use tonic::Code;
 
 use crate::cluster::{
     disk_errors::DiskFault,
     members::{Cluster, TIMEOUT},
+    relay::Link,
     run,
 };
 
@@ -74,10 +84,9 @@ fn clients_do_not_notice_a_crash_of_the_leader() {
         // With this flag, only the refused connection can make the election early.
         expect_no_errors(&["--election-timeout=3000"], async |cluster, leader| {
             // Without this, the relay would still accept connections.
-            cluster.members[leader].pause();
             cluster.members[leader].relay.abort();
-            await_log_line(cluster, "the leader refuses connections").await;
             cluster.members[leader].kill();
+            await_log_line(cluster, "the leader refuses connections").await;
         })
     });
 }
@@ -123,16 +132,28 @@ fn a_leader_that_is_cut_off_does_not_renew_a_revoked_lease() {
         let [old, other, third] = [0, 1, 2].map(|n| &cluster.members[(leader + n) % 3]);
         let id = old.client().grant(600).await;
         renew(&mut old.client(), id).await.expect("a renewal");
-        cluster.network.split(&[old.id], &[other.id, third.id]);
         old.relay.abort();
+        cluster.network.reset_all(old.id, &[other.id, third.id]);
+        await_log_line(&cluster, "the leader refuses connections").await;
         other.client().lease.lease_revoke(LeaseRevokeRequest { id }).await.expect("a revocation");
         let renewal = timeout(Duration::from_secs(1), renew(&mut old.client(), id)).await;
         assert!(!matches!(renewal, Ok(Ok(1..))), "{renewal:?}");
     });
 }
 
+/// How a leader loses its cluster.
+#[derive(Clone, Copy, PartialEq)]
+enum Cut {
+    Dropped,
+    Rejected,
+    /// Its process then gets little CPU time, so it counts few ticks.
+    Throttled,
+    /// Old responses still reach it for seconds.
+    AfterDelay,
+}
+
 /// The first holder of a lock keeps renewing its lease with a leader that is cut off.
-async fn expect_one_lock_holder(are_packets_rejected: bool) {
+async fn expect_one_lock_holder(cut: Cut) {
     const TTL: Duration = Duration::from_secs(5);
     let cluster = Cluster::start_program(common::server_under_test(), 3, &[]).await;
     let (leader, _) = cluster.wait_for_agreement().await;
@@ -157,12 +178,33 @@ async fn expect_one_lock_holder(are_packets_rejected: bool) {
         eventually_async(async || (renewals.load(Relaxed) >= 100).then_some(()).ok_or("too few renewals")).await;
         let current = &cluster.members[cluster.wait_for_agreement().await.0];
         current.client().maintenance.move_leader(MoveLeaderRequest { target_id: old.id }).await.expect("it leads");
-        let cut_at = Instant::now();
-        cluster.network.split(&[old.id], &[other.id, third.id]);
-        if are_packets_rejected {
-            old.relay.abort();
+        if cut == Cut::AfterDelay {
+            // The delay grows slowly, so that the leader never misses its followers.
+            for step in 1..=60 {
+                let link = Link { latency: step * Duration::from_millis(50), ..Link::default() };
+                [other, third].iter().for_each(|follower| cluster.network.set_link(follower.id, old.id, link));
+                sleep(Duration::from_millis(100)).await;
+            }
         }
-        timeout(TIMEOUT, lock(second)).await.expect("in time").expect("the lock");
+        let cut_at = Instant::now();
+        if cut == Cut::Rejected {
+            old.relay.abort();
+            cluster.network.reset_all(old.id, &[other.id, third.id]);
+        } else {
+            cluster.network.split(&[old.id], &[other.id, third.id]);
+        }
+        let throttle = async {
+            loop {
+                old.pause();
+                sleep(Duration::from_millis(240)).await;
+                old.resume();
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::select! {
+            locked = timeout(TIMEOUT, lock(second)) => locked.expect("in time").expect("the lock"),
+            _ = throttle, if cut == Cut::Throttled => unreachable!(),
+        };
         (cut_at, Instant::now())
     };
     let (cut_at, locked_at) = tokio::select! {
@@ -171,17 +213,90 @@ async fn expect_one_lock_holder(are_packets_rejected: bool) {
     };
     println!("promised until {:?} after the cut, locked after {:?}", promised_until - cut_at, locked_at - cut_at);
     assert!(locked_at >= promised_until, "two clients have held the lock for {:?}", promised_until - locked_at);
+    assert!(promised_until <= cut_at + TTL + Duration::from_secs(1), "renewed an election timeout after the cut");
     assert!(locked_at >= cut_at + TTL + Duration::from_secs(2), "the lease was not extended by two election timeouts");
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_lock_has_one_holder_while_packets_to_the_leader_are_dropped() {
-    run(|| expect_one_lock_holder(false));
+    run(|| expect_one_lock_holder(Cut::Dropped));
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_lock_has_one_holder_while_packets_to_the_leader_are_rejected() {
-    run(|| expect_one_lock_holder(true));
+    run(|| expect_one_lock_holder(Cut::Rejected));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_has_one_holder_while_the_leader_is_cut_off_and_throttled() {
+    run(|| expect_one_lock_holder(Cut::Throttled));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_has_one_holder_while_old_responses_reach_a_leader_that_is_cut_off() {
+    run(|| expect_one_lock_holder(Cut::AfterDelay));
+}
+
+#[test]
+fn a_removed_follower_ends_its_calls_before_it_stops() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]).await;
+        let (leader, _) = cluster.wait_for_agreement().await;
+        let removed = (leader + 1) % 3;
+        let (mut client, id) = (cluster.members[removed].client(), cluster.members[removed].id);
+        let create = WatchCreateRequest { key: "other".into(), ..Default::default() };
+        let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let requests = tokio_stream::once(create).chain(tokio_stream::pending());
+        let mut watch = client.watch.watch(requests).await.expect("a stream").into_inner();
+        watch.message().await.expect("the watch is created");
+        let calls = (0..4).map(async |n| {
+            let mut client = client.clone();
+            loop {
+                let outcome = match n {
+                    0 => client.kv.range(get_range("a", "b")).await.map(drop),
+                    _ => client.kv.put(put("k", "")).await.map(drop),
+                };
+                if let Err(status) = outcome {
+                    return status;
+                }
+            }
+        });
+        let remove = async {
+            let request = MemberRemoveRequest { id };
+            cluster.members[leader].client().cluster.member_remove(request).await.expect("the member is removed");
+        };
+        let (errors, watch, ()) = tokio::join!(join_all(calls), watch.message(), remove);
+        assert!(!cluster.members[removed].log().contains(r#""msg":"stopping""#), "{errors:?}");
+        assert_eq!(watch.expect_err("the watch ends").code(), Code::Unavailable);
+        assert_eq!(cluster.members[removed].wait_until_ended().await, Some(0));
+    });
+}
+
+#[test]
+fn a_follower_confirms_its_own_removal_even_if_it_misses_the_entry() {
+    run(|| async {
+        let cluster = Cluster::start(3, &["--strict-reconfig-check=false", "--election-timeout=5000"]).await;
+        let (leader, _) = cluster.wait_for_agreement().await;
+        let [leader, removed] = [0, 1].map(|n| &cluster.members[(leader + n) % 3]);
+        removed.client().set("k", "v").await;
+        cluster.network.cut_link(leader.id, removed.id);
+        let response = removed.client().cluster.member_remove(MemberRemoveRequest { id: removed.id }).await;
+        assert_eq!(response.expect("the member is removed").into_inner().members.len(), 2);
+    });
+}
+
+#[test]
+fn early_elections_can_be_switched_off() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &["--early-elections=false"]).await;
+        let (leader, _) = cluster.wait_for_agreement().await;
+        cluster.members[leader].relay.abort();
+        cluster.members[leader].kill();
+        cluster.members[(leader + 1) % 3].client().set("k", "v").await;
+        assert!(!cluster.members.iter().any(|member| member.log().contains("asks for an early election")));
+    });
 }

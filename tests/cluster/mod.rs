@@ -290,8 +290,8 @@ fn slow_and_lossy_links_cause_no_errors() {
             for a in &ids {
                 for b in ids.iter().filter(|b| *b != a) {
                     let link = match round % 2 {
-                        0 => Link { is_cut: false, delay: Duration::from_millis(30), reset_probability: 0.0 },
-                        _ => Link { is_cut: false, delay: Duration::from_millis(2), reset_probability: 0.02 },
+                        0 => Link { delay: Duration::from_millis(30), ..Link::default() },
+                        _ => Link { delay: Duration::from_millis(2), reset_probability: 0.02, ..Link::default() },
                     };
                     cluster.network.set_link(*a, *b, link);
                 }

@@ -12,28 +12,31 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::OptionFuture;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use socket2::{SockFilter, SockRef};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::watch,
+    sync::{mpsc, watch},
     task::{AbortHandle, JoinSet},
+    time::{Instant, sleep_until},
 };
 
 use crate::cluster::sockets::{self, Owner};
 
-/// The state of a link from one member to another.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// The state of a link from one member to another. By default, it works.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Link {
     /// If true, the relay forwards no data. Connections stay open.
     pub is_cut: bool,
+    /// Each piece of data waits this long, and the next one waits behind it.
     pub delay: Duration,
+    /// Each piece of data is on its way for this long. It still arrives if the link is cut meanwhile.
+    pub latency: Duration,
     /// Probability, for each piece of data, that the relay closes the connection instead of forwarding the data.
     pub reset_probability: f64,
 }
-
-const WORKING_LINK: Link = Link { is_cut: false, delay: Duration::ZERO, reset_probability: 0.0 };
 
 #[derive(Clone, Default)]
 pub struct Network(Arc<Mutex<Inner>>);
@@ -54,7 +57,7 @@ impl Network {
     /// Returns a channel through which the state of a link can be read and changed.
     fn link_state(&self, from_id: u64, to_id: u64) -> watch::Sender<Link> {
         let mut inner = self.0.lock().unwrap();
-        inner.links.entry((from_id, to_id)).or_insert_with(|| watch::Sender::new(WORKING_LINK)).clone()
+        inner.links.entry((from_id, to_id)).or_insert_with(|| watch::Sender::new(Link::default())).clone()
     }
 
     /// Stores the process id of a member, so that the relay can recognize the member's connections.
@@ -71,7 +74,7 @@ impl Network {
     }
 
     pub fn cut_link(&self, from_id: u64, to_id: u64) {
-        self.set_link(from_id, to_id, Link { is_cut: true, ..WORKING_LINK });
+        self.set_link(from_id, to_id, Link { is_cut: true, ..Link::default() });
     }
 
     /// Cuts all links between the two sides in both directions.
@@ -84,9 +87,16 @@ impl Network {
         }
     }
 
+    /// Closes the connections between the member `id` and `others` at once, and new ones, too.
+    pub fn reset_all(&self, id: u64, others: &[u64]) {
+        for (from_id, to_id) in others.iter().flat_map(|other| [(id, *other), (*other, id)]) {
+            self.set_link(from_id, to_id, Link { reset_probability: 1.0, ..Link::default() });
+        }
+    }
+
     pub fn heal(&self) {
         for link in self.0.lock().unwrap().links.values() {
-            link.send_replace(WORKING_LINK);
+            link.send_replace(Link::default());
         }
         for is_unreachable in self.0.lock().unwrap().unreachable.values() {
             is_unreachable.send_replace(false);
@@ -146,15 +156,17 @@ impl Network {
         }
         let (request_link, response_link) = match from_id {
             Some(from_id) => (self.link_state(from_id, to_id), self.link_state(to_id, from_id)),
-            None => (watch::Sender::new(WORKING_LINK), watch::Sender::new(WORKING_LINK)),
+            None => (watch::Sender::new(Link::default()), watch::Sender::new(Link::default())),
         };
         let is_unreachable = if from_id.is_some() { self.unreachable_state(to_id) } else { watch::Sender::default() };
         let mut is_unreachable = is_unreachable.subscribe();
         let both_ends = [dup(&incoming)?, dup(&member)?];
         let (incoming_read, incoming_write) = incoming.into_split();
         let (member_read, member_write) = member.into_split();
+        let mut link = request_link.subscribe();
         let forward = async {
             tokio::select! {
+                _ = link.wait_for(|link| link.reset_probability == 1.0) => Ok(()),
                 done = forward_bytes(incoming_read, member_write, request_link.subscribe()) => done,
                 done = forward_bytes(member_read, incoming_write, response_link.subscribe()) => done,
             }
@@ -203,11 +215,27 @@ async fn forward_bytes(
     // The seed differs between connections. The result is not reproducible anyway, because it depends on timing.
     let mut rng = StdRng::seed_from_u64(read.peer_addr().map_or(0, |address| u64::from(address.port())));
     let mut buffer = vec![0; 64 << 10];
-    loop {
-        let n = read.read(&mut buffer).await?;
-        if n == 0 || !wait_for_link(&mut link, &mut rng).await {
-            return Ok(());
+    let (sender, mut on_their_way) = mpsc::channel(256);
+    let receive = async move {
+        loop {
+            let n = read.read(&mut buffer).await?;
+            if n == 0 || !wait_for_link(&mut link, &mut rng).await {
+                return io::Result::Ok(());
+            }
+            let latency = link.borrow().latency;
+            let _ = sender.send(((!latency.is_zero()).then(|| Instant::now() + latency), buffer[..n].to_vec())).await;
+            if latency.is_zero() {
+                // Wait until the data is written, so that a slow receiver slows the sender down.
+                drop(sender.reserve_many(sender.max_capacity()).await);
+            }
         }
-        write.write_all(&buffer[..n]).await?;
-    }
+    };
+    let deliver = async {
+        while let Some((arrival, bytes)) = on_their_way.recv().await {
+            OptionFuture::from(arrival.map(sleep_until)).await;
+            write.write_all(&bytes).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(receive, deliver).map(drop)
 }

@@ -245,7 +245,7 @@ fn a_voter_that_receives_a_slow_snapshot_is_not_replaced() {
         site.write(0, 100).await;
         wait_for_log_bytes(&site, 1.0..1e5).await;
         site.wait_for_log(3, "The disk is almost full").await;
-        site.network.set_link(0, 2, Link { is_cut: false, delay: Duration::from_millis(100), reset_probability: 0.0 });
+        site.network.set_link(0, 2, Link { delay: Duration::from_millis(100), ..Link::default() });
         site.members[2].start();
         site.wait_for_log(2, "receiving a database snapshot").await;
         site.members[3].remove_flag(&format!("--disk-reserve-bytes={}", i64::MAX));

@@ -301,7 +301,7 @@ fn a_snapshot_continues_after_its_connection_was_reset() {
         writers.write_until_truncated(Duration::ZERO).await;
         writers.finish().await;
         // The relay forwards at most 64 KiB at a time, so no connection carries all 8 MiB.
-        let link = Link { is_cut: false, delay: Duration::ZERO, reset_probability: 0.1 };
+        let link = Link { reset_probability: 0.1, ..Link::default() };
         cluster.ids().into_iter().for_each(|id| cluster.network.set_link(id, cluster.members[follower].id, link));
         cluster.restart(follower);
         eventually_async(async || count_snapshot_logs(&cluster.members[follower], 0, "received") > 0).await;

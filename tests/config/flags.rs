@@ -65,6 +65,7 @@ fn actd_has_the_flags_of_etcd() {
         "backup-url",
         "discovery-kubernetes",
         "disk-reserve-bytes",
+        "early-elections",
         "enable-v2",
         "ignore-stored-limits",
         "limits-file",

@@ -10,6 +10,7 @@ mod machine;
 mod network;
 mod operator;
 mod process;
+mod short_faults;
 mod system_calls;
 mod world;
 
@@ -127,7 +128,11 @@ fn run_in_this_process() {
 fn run_and_exit(seed: u64, bug: Option<Bug>, dir: PathBuf) {
     sim::start_run(bug);
     let mut world = World::new(seed, bug, dir);
-    let result = catch_unwind(AssertUnwindSafe(|| world.run(seed)));
+    let result = catch_unwind(AssertUnwindSafe(|| match seed {
+        short_faults::FIRST_SEED.. => world.run_short_fault(seed),
+        short_faults::LEASE_BESIDE_RESETS | short_faults::LEASE_BESIDE_PAUSES => world.run_lease_beside_faults(seed),
+        _ => world.run(seed),
+    }));
     println!();
     if result.is_err() || setting("SIM_LINES").is_some() {
         log::print_last(setting("SIM_LINES").unwrap_or(300) as usize);
@@ -168,6 +173,30 @@ fn no_seed_breaks_a_guarantee() {
     let required = required.chain([&checks::SNAPSHOT_CONTINUED]);
     let missing: Vec<_> = required.filter(|text| !seen.contains_key(**text)).collect();
     assert!(count < LONG_RUN_SEEDS || missing.is_empty(), "this has never happened: {missing:?}");
+}
+
+#[test]
+fn writes_go_on_soon_after_a_fault_of_any_length() {
+    use short_faults::{FIRST_SEED, SEED_COUNT};
+    // In a short run, the step visits each kind of fault.
+    let (count, step) = if is_full_run() { (setting("SIM_SEEDS").unwrap_or(SEED_COUNT), 1) } else { (9, 37) };
+    let mut failures = Vec::new();
+    run_seeds((0..count).map(|n| FIRST_SEED + n * step), None, |report| {
+        failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
+        true
+    });
+    assert!(failures.is_empty(), "{} of {count} seeds have failed: {failures:#?}", failures.len());
+}
+
+#[test]
+fn short_faults_do_not_keep_a_lease_alive() {
+    let seeds = [short_faults::LEASE_BESIDE_RESETS, short_faults::LEASE_BESIDE_PAUSES];
+    // The second one simulates more than an hour.
+    for seed in &seeds[..if is_full_run() { 2 } else { 1 }] {
+        let report = run_seed(*seed, None);
+        report.values("a lease of ").for_each(|text| println!("a lease of {text}"));
+        assert_eq!(report.failure(), None, "seed {seed}");
+    }
 }
 
 #[test]

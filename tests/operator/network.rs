@@ -1,7 +1,7 @@
 //! TCP connections in memory. A site is a network of its own, so two sites can use the same addresses.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     io,
     pin::Pin,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -24,6 +24,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     pipes: Vec::new(),
     sending: Vec::new(),
     links: BTreeMap::new(),
+    refused: BTreeSet::new(),
     delay: Duration::ZERO,
     snapshot_resets: None,
 });
@@ -43,6 +44,8 @@ pub struct Network {
     sending: Vec<usize>,
     /// The faults between two machines, by sender and receiver.
     pub links: BTreeMap<(usize, usize), Link>,
+    /// Pairs of machines, of which the second refuses connections of the first.
+    pub refused: BTreeSet<(usize, usize)>,
     pub delay: Duration,
     /// If set, chooses which connections with a snapshot break, and where. Other faults rarely hit such a short transfer.
     pub snapshot_resets: Option<StdRng>,
@@ -66,6 +69,8 @@ struct Pipe {
     /// Whether the sender has closed the pipe, and whether the receiver knows this.
     is_closed: bool,
     has_ended: bool,
+    /// Whether writes succeed, but never arrive.
+    is_discarding: bool,
 }
 
 impl Network {
@@ -90,6 +95,26 @@ impl Network {
         backlogs
     }
 
+    /// Lets a machine refuse the connections of a caller, and resets those that are open. Their data in flight is lost. The
+    /// called machine notices this only if `do_both_notice` is true.
+    pub fn refuse(&mut self, (caller, called): (usize, usize), do_both_notice: bool) {
+        self.refused.insert((caller, called));
+        for index in 0..self.pipes.len() {
+            let (request, is_request) = (&self.pipes[index & !1], index.is_multiple_of(2));
+            if (request.from.machine, request.to.machine) == (caller, called) && !self.pipes[index].is_closed {
+                self.pipes[index].in_flight.clear();
+                self.sending.retain(|pipe| *pipe != index);
+                if is_request && !do_both_notice {
+                    self.pipes[index].is_closed = true;
+                } else {
+                    self.send(index, Bytes::new());
+                    // The sender finds out when the other direction ends.
+                    (self.pipes[index].is_closed, self.pipes[index].is_discarding) = (is_request, true);
+                }
+            }
+        }
+    }
+
     /// Sends what a process has written, unless the connection breaks in the middle of it.
     fn write(&mut self, index: usize, bytes: &[u8]) {
         let is_snapshot = bytes.starts_with(b"POST /raft/snapshot/records");
@@ -106,7 +131,7 @@ impl Network {
 
     fn send(&mut self, index: usize, bytes: Bytes) {
         let pipe = &mut self.pipes[index];
-        if pipe.is_closed {
+        if pipe.is_closed || pipe.is_discarding {
             return;
         }
         let previous = pipe.in_flight.back().map_or(now(), |(arrival, _)| now().max(*arrival));
@@ -171,6 +196,9 @@ fn open_pipes(from: ProcessId, address: &str) -> io::Result<Option<(Backlog, usi
     let mut network = network();
     let listener = network.listeners.get(&(from.site, address.to_owned())).cloned();
     let (to, accepted) = listener.ok_or(io::ErrorKind::ConnectionRefused)?;
+    if network.refused.contains(&(from.machine, to.machine)) {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
     if [(from, to), (to, from)].iter().any(|(a, b)| network.links.get(&(a.machine, b.machine)) == Some(&Link::Cut)) {
         return Ok(None);
     }

@@ -578,6 +578,6 @@ impl World {
 }
 
 /// Returns a value for `--initial-cluster`.
-fn list_members(numbers: impl Iterator<Item = usize>) -> String {
+pub fn list_members(numbers: impl Iterator<Item = usize>) -> String {
     numbers.map(|number| format!("m{number}={}", peer_url(number))).collect::<Vec<_>>().join(",")
 }

@@ -28,10 +28,8 @@ use crate::{
     system_calls::{advance, now},
 };
 
-/// Timers fire up to this time late.
+/// The usual value of [`World::tick`].
 pub const TICK: Duration = Duration::from_millis(20);
-/// On average, clients write at every this many ticks.
-const TICKS_PER_WRITE: u32 = 12;
 
 pub fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -47,7 +45,13 @@ pub struct World {
     pub history: History,
     pub quorums: Quorums,
     pub faults: Faults,
+    /// Timers fire up to this time late.
+    pub tick: Duration,
+    /// On average, clients write at every this many ticks.
+    pub ticks_per_write: u32,
     next_write: WriteId,
+    /// With their machines and times.
+    pub begun_writes: Vec<(WriteId, usize, Duration)>,
     /// Writes that were acknowledged in this tick, with the site and identity of the cluster.
     responses: Rc<RefCell<Vec<(WriteId, usize, u64)>>>,
     /// Whether any clock was ever wrong.
@@ -69,7 +73,10 @@ impl World {
             history: History::default(),
             quorums: Quorums::default(),
             faults: Faults::default(),
+            tick: TICK,
+            ticks_per_write: 12,
             next_write: 0,
+            begun_writes: Vec::new(),
             responses: Rc::default(),
             had_wrong_clock: false,
             had_only_wrong_clock: false,
@@ -181,9 +188,9 @@ impl World {
     }
 
     fn tick(&mut self) {
-        advance(TICK);
+        advance(self.tick);
         self.update_faults();
-        if self.rng.random_ratio(1, TICKS_PER_WRITE) {
+        if self.rng.random_ratio(1, self.ticks_per_write) {
             self.begin_write();
         }
         let mut due: Vec<usize> = (0..self.machines.len()).collect();
@@ -243,6 +250,7 @@ impl World {
         let (node, site, responses) = (process.node().unwrap().clone(), id.site, self.responses.clone());
         self.next_write += 1;
         let write = self.next_write;
+        self.begun_writes.push((write, id.machine, now()));
         process.spawn(async move {
             let request =
                 PutRequest { key: history::KEY.into(), value: write.to_string().into(), ..PutRequest::default() };

@@ -111,6 +111,7 @@ fn start_member(world: &World, dir: &Path) -> Member {
         id,
         election_ticks: 10,
         election_timeout: std::time::Duration::from_secs(1),
+        early_elections: true,
         adapts_timeout: true,
         pre_vote: true,
         apply_lag_max: 5_000,

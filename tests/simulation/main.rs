@@ -206,7 +206,7 @@ const RARE_BRANCHES: [&str; 46] = [
     "lease expired",
     "lease checkpoint",
     "leadership is transferred",
-    "leadership confirmed after a pause",
+    "a renewal waits for a read round",
     "a rejected append is repeated",
     "a watch is resumed",
     "a watch is cancelled by a compaction",
@@ -281,7 +281,8 @@ const SEEDS_PER_BUG_MAX: u64 = 1_500;
 
 /// Known bugs that appear only in rare situations, each with the focus that makes its situation more likely. Builds
 /// without optimisation skip these bugs, because finding them takes too long.
-const RARE_BUGS: [(Bug, Focus); 15] = [
+const RARE_BUGS: [(Bug, Focus); 16] = [
+    (Bug::DuplicateAppended, Focus::Balanced),
     (Bug::ProposalRepeatedTooEarly, Focus::Failover),
     (Bug::FormerLeaderPassesOn, Focus::Failover),
     (Bug::RevocationRepeated, Focus::Leases),
@@ -324,7 +325,7 @@ fn failure_texts(bug: Bug) -> &'static [&'static str] {
         Bug::MemberChangeAnsweredTooEarly => &["before it is in force"],
         Bug::IgnoredLeaseCheckpoint => &["but its time was over"],
         Bug::RenewalKeepsCheckpoint | Bug::RevocationByFormerLeader | Bug::RevocationRepeated => &["ran out at"],
-        Bug::ProposalRepeatedTooEarly | Bug::FormerLeaderPassesOn => &["is in the log twice"],
+        Bug::ProposalRepeatedTooEarly | Bug::FormerLeaderPassesOn | Bug::DuplicateAppended => &["is in the log twice"],
         Bug::ShortLeaseExtension => &["ran out at", "but it must live until"],
         Bug::LockWithoutLease => &["but has no key"],
         Bug::FailedReadRefusesWrite => &["differ in", "which differs from", "request ", "a watch of"],

@@ -317,6 +317,7 @@ impl Member {
             id: self.id,
             election_ticks: ELECTION_TICKS,
             election_timeout: Duration::from_micros(ELECTION_TIMEOUT),
+            early_elections: true,
             adapts_timeout: true,
             pre_vote: config.pre_vote,
             apply_lag_max: 5_000,
@@ -339,7 +340,7 @@ impl Member {
 
         // Connects the actors in the same way as `src/server/lifecycle/wiring.rs`.
         let applied = Arc::new(AtomicU64::new(applied_index));
-        let status = Arc::new(raft::Status::new(Duration::from_micros(TICK)));
+        let status = Arc::new(raft::Status::default());
         let is_removed = Arc::new(AtomicBool::new(false));
         let (answer_queues, mut answer_receivers) = AnswerQueues::new(1);
         let (raft_tx, raft_rx) = Inbox::new("raft", 100_000, 1 << 30);
@@ -473,7 +474,6 @@ impl Member {
             inherited_leases: BTreeMap::new(),
             started: instant,
             revocations: Vec::new(),
-            pauses_at_confirmation: 0,
             waiters: Vec::new(),
             index_waiters: Vec::new(),
             readers: Vec::new(),
@@ -791,16 +791,15 @@ pub enum RenewalStep {
     WaitForApply { commit: u64, until: u64 },
     /// The leader waits for the response of its lease expirer.
     WaitForExpirer { answer: oneshot::Receiver<RenewalAnswer>, is_applied: bool },
-    /// The leader confirms with a quorum that it still leads. `pauses` is the number of pauses of its process so far.
+    /// The leader confirms with a quorum that it still leads.
     ConfirmLeadership {
         answer: oneshot::Receiver<Result<u64, apply::Error>>,
         term: u64,
-        pauses: Option<u64>,
         renewed: RenewalAnswer,
         is_applied: bool,
     },
     /// The leader waits until it has applied this index, which the read round has returned.
-    WaitForReadIndex { index: u64, term: u64, pauses: Option<u64>, renewed: RenewalAnswer, is_applied: bool },
+    WaitForReadIndex { index: u64, term: u64, renewed: RenewalAnswer, is_applied: bool },
     /// The leader deletes the checkpoint of the lease's remaining time, so that the renewed lease has its full time
     /// again.
     ClearCheckpoint { answer: oneshot::Receiver<Outcome>, ttl: i64 },
@@ -876,8 +875,6 @@ pub struct Process {
     pub started: Instant,
     /// The leases whose revocation the lease expirer has requested, with the pending results.
     pub revocations: Vec<(i64, oneshot::Receiver<Outcome>)>,
-    /// How often the process had been paused when its leadership was last confirmed.
-    pub pauses_at_confirmation: u64,
     pub waiters: Vec<Waiter>,
     /// Linearizable reads that wait for their read index from raft.
     pub index_waiters: Vec<(oneshot::Receiver<Result<u64, apply::Error>>, OpId)>,

@@ -335,27 +335,24 @@ impl World {
                 Ok(renewed) => {
                     self.ops[op].renewal_term = raft.term;
                     let process = self.process(m);
-                    let pauses = process.status.pause_count(instant);
                     let is_unknown = renewed == RenewalAnswer::Unknown && ttl_if_exists(process, 1) == 0;
                     if !is_applied && matches!(renewed, RenewalAnswer::Ttl { .. }) {
                         // As in etcd, the leader renews leases even if it has not applied all entries.
                         self.ops[op].leader_is_behind = true;
                     }
                     let process = self.process(m);
-                    if raft.is_only_member || !is_unknown && pauses == Some(process.pauses_at_confirmation) {
+                    if raft.is_only_member || !is_unknown && process.status.is_leadership_confirmed(instant) {
                         return complete(self, renewed, is_applied);
                     }
-                    // After a pause of the process, another member may be leader. So the leadership must be confirmed.
                     let Some(permit) = gate.try_enter(1) else { return retry() };
                     let (reply, answer) = ReplySender::new(0, permit);
                     let deadline = instant + Duration::from_micros(REQUEST_TIMEOUT);
                     let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline }));
                     assert!(sent.is_ok(), "raft is running");
-                    self.count_branch("leadership confirmed after a pause");
+                    self.count_branch("a renewal waits for a read round");
                     Ok(RenewalProgress::Continue(RenewalStep::ConfirmLeadership {
                         answer,
                         term: raft.term,
-                        pauses,
                         renewed,
                         is_applied,
                     }))
@@ -364,30 +361,20 @@ impl World {
                     Ok(RenewalProgress::Wait(RenewalStep::WaitForExpirer { answer, is_applied }))
                 }
             },
-            RenewalStep::ConfirmLeadership { mut answer, term, pauses, renewed, is_applied } => match answer.try_recv()
-            {
-                Ok(Ok(index)) => Ok(RenewalProgress::Continue(RenewalStep::WaitForReadIndex {
-                    index,
-                    term,
-                    pauses,
-                    renewed,
-                    is_applied,
-                })),
+            RenewalStep::ConfirmLeadership { mut answer, term, renewed, is_applied } => match answer.try_recv() {
+                Ok(Ok(index)) => {
+                    Ok(RenewalProgress::Continue(RenewalStep::WaitForReadIndex { index, term, renewed, is_applied }))
+                }
                 Ok(_) | Err(TryRecvError::Closed) => Err(node::Error::NotPrimaryLessor),
-                Err(TryRecvError::Empty) => Ok(RenewalProgress::Wait(RenewalStep::ConfirmLeadership {
-                    answer,
-                    term,
-                    pauses,
-                    renewed,
-                    is_applied,
-                })),
+                Err(TryRecvError::Empty) => {
+                    Ok(RenewalProgress::Wait(RenewalStep::ConfirmLeadership { answer, term, renewed, is_applied }))
+                }
             },
-            RenewalStep::WaitForReadIndex { index, term, pauses, renewed, is_applied } => {
-                if process.applied_index() < index {
+            RenewalStep::WaitForReadIndex { index, term, renewed, is_applied } => {
+                if renewed == RenewalAnswer::Unknown && process.applied_index() < index {
                     return Ok(RenewalProgress::Wait(RenewalStep::WaitForReadIndex {
                         index,
                         term,
-                        pauses,
                         renewed,
                         is_applied,
                     }));
@@ -397,7 +384,6 @@ impl World {
                 if !raft.is_leader || raft.term != term {
                     return retry();
                 }
-                process.pauses_at_confirmation = pauses.unwrap_or(process.pauses_at_confirmation);
                 complete(self, renewed, is_applied)
             }
             RenewalStep::ClearCheckpoint { mut answer, ttl } => match answer.try_recv() {

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_kit::actor::{
-    Actor, NoEffect, Stats, Turn,
+    Actor, NoEffect, Sender, Stats, Turn,
     shell::{Flow, exit_on_panic},
     stats::Refusal,
 };
@@ -73,6 +73,10 @@ pub(crate) enum Control {
     },
     /// The connection of a stream was closed.
     StreamClosed(StreamKind),
+    /// This member has opened a stream, or the port of its last stream has refused a connection.
+    Dialled {
+        is_refused: bool,
+    },
     /// [`PeerMetrics::hints`] has a hint for this prefix.
     Hint(PrefixId),
     /// The prefixes that are watched on this member have changed.
@@ -87,6 +91,7 @@ pub(crate) struct PeerParts {
     pub urls: Arc<PeerUrls>,
     pub metrics: Arc<PeerMetrics>,
     pub stats: Arc<Stats>,
+    pub actor: Sender<PeerMessage, Control>,
 }
 
 pub(crate) struct PeerActor {
@@ -100,6 +105,7 @@ pub(crate) struct PeerActor {
     target: PostTarget,
     /// True if a message may have been lost since the member was last reported as unreachable.
     has_lost_messages: bool,
+    is_refused: bool,
     /// The prefixes that were last announced on the message stream. `None` unless an actd member has opened this stream.
     announced: Option<Vec<PrefixId>>,
     is_announcement_due: bool,
@@ -113,7 +119,7 @@ pub(crate) struct PeerActor {
 impl PeerActor {
     /// Creates the actor and starts its tasks. Must be called on the thread that runs the actor.
     pub(crate) fn start(parts: PeerParts) -> Self {
-        let PeerParts { shared, id, urls, metrics, stats } = parts;
+        let PeerParts { shared, id, urls, metrics, stats, actor } = parts;
         let target = PostTarget { shared: shared.clone(), metrics: metrics.clone(), urls: urls.clone(), id };
         let (pipeline, worker) = post::new_pipeline();
         let mut tasks = JoinSet::new();
@@ -123,8 +129,8 @@ impl PeerActor {
             actix_rt::spawn(exit_on_panic("peer pipeline", worker.clone().run(target.clone())));
         }
         for kind in [StreamKind::Append, StreamKind::Message] {
-            let (shared, metrics, urls) = (shared.clone(), metrics.clone(), urls.clone());
-            tasks.spawn(exit_on_panic("peer stream", StreamReader { shared, metrics, urls, id, kind }.run()));
+            let (shared, metrics, urls, actor) = (shared.clone(), metrics.clone(), urls.clone(), actor.clone());
+            tasks.spawn(exit_on_panic("peer stream", StreamReader { shared, metrics, urls, actor, id, kind }.run()));
         }
         let prober = Prober { shared: shared.clone(), metrics: metrics.clone(), urls, id };
         tasks.spawn(exit_on_panic("peer prober", prober.run()));
@@ -138,6 +144,7 @@ impl PeerActor {
             pipeline,
             target,
             has_lost_messages: false,
+            is_refused: false,
             announced: None,
             is_announcement_due: false,
             hints: Vec::new(),
@@ -196,6 +203,13 @@ impl PeerActor {
         self.stats.count_refusal(Refusal::Dropped);
     }
 
+    /// A refusal alone is no crash: while the member's own connections are open, a proxy or a firewall is more likely.
+    fn report_if_crashed(&self) {
+        if self.is_refused && self.append_stream.is_none() && self.message_stream.is_none() {
+            self.shared.events.on_connection_refused(self.id);
+        }
+    }
+
     fn stream_mut(&mut self, kind: StreamKind) -> &mut Option<StreamQueue> {
         match kind {
             StreamKind::Append => &mut self.append_stream,
@@ -244,7 +258,12 @@ impl Actor for PeerActor {
                     *stream = None;
                     self.metrics.status.mark_disconnected();
                     self.has_lost_messages = true;
+                    self.report_if_crashed();
                 }
+            }
+            Control::Dialled { is_refused } => {
+                self.is_refused = is_refused;
+                self.report_if_crashed();
             }
             Control::Hint(prefix) => self.hints.extend(self.metrics.hints.take(prefix)),
             Control::PrefixesChanged => self.announce_soon(turn),

@@ -39,14 +39,14 @@
 //! **When a queue is full**, further messages are dropped and counted, and raft is told that the other member is
 //! unreachable. No sender waits.
 //!
-//! **When the other member is down**, its streams are dialled again every 100 ms, each time with the next URL of the
-//! member. Until a stream is open, messages are sent as POST requests. If a request fails, its message is dropped.
-//! If the member refuses a connection right after the end of a stream, raft is told, and need not wait for a timeout.
+//! **When the other member is down**, its streams are dialled again, first after 5 ms and later every 100 ms, each time with the
+//! next URL of the member. Until a stream is open, messages are sent as POST requests. If a request fails, its message is dropped.
+//! If the member refuses connections and its own streams have closed, raft is told, and need not wait for a timeout.
 //!
 //! **Invariants.**
 //! 1. Raft's thread never waits for the network.
 //! 2. A message with entries never delays a heartbeat.
-//! 3. A message that may have arrived is not sent again: a forwarded proposal must not take effect twice.
+//! 3. A message that may have arrived is not sent again. Only raft knows whether it is safe to repeat a proposal.
 //! 4. Received messages that wait for raft are limited in number and size. Further messages are dropped.
 //! 5. While a stream from a member is open, no other actd process can send or receive messages with this member's id.
 //! 6. No request of a member of another cluster is served, even if both clusters have the same id.
@@ -102,7 +102,7 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_message(&self, message: raftpb::Message);
     /// A message to the member `id` may have been lost.
     fn on_unreachable(&self, id: u64);
-    /// A stream from the member `id` has closed, and its port refuses a new one. So its process has probably ended.
+    /// The streams of the member `id` have closed, and its port refuses new ones. So its process has probably ended.
     fn on_connection_refused(&self, _id: u64) {}
     /// The transfer of a database snapshot to the member `to` has ended. `delivered` is false if the transfer failed.
     fn on_snapshot_sent(&self, to: u64, delivered: bool);

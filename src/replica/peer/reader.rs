@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use actd_kit::go::Url;
+use actd_kit::{actor::Sender, go::Url};
 use actd_store::cluster::ids::hex;
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
@@ -15,6 +15,7 @@ use hyper::body;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
+    actor::{Control, PeerMessage},
     codec::{Decoder, StreamKind, is_link_heartbeat},
     dial,
     hints::HintMessage,
@@ -24,12 +25,11 @@ use super::{
     wire::{self, STREAM_IO_TIMEOUT, TransportState},
 };
 
-/// Shortest time between two attempts to open a stream.
+/// Time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of fast redials after a stream ends. They stop at the first refused connection. One is not enough, because an
-/// exiting process may still accept a connection after it has closed others.
-const QUICK_REDIALS: u32 = 5;
-const QUICK_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
+/// After the end of a stream, the interval begins with this value, and grows by a quarter with each attempt. An exiting process
+/// may still accept a connection, and a short fault should be over before the leader counts as silent.
+const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`StreamFailure::OwnCopy`] in a row, this process concludes that it runs on a copied disk. A
 /// restarted member is refused, too, but only until its old stream times out, which takes half as long.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
@@ -40,6 +40,7 @@ pub(crate) struct StreamReader {
     pub shared: Arc<TransportState>,
     pub metrics: Arc<PeerMetrics>,
     pub urls: Arc<PeerUrls>,
+    pub actor: Sender<PeerMessage, Control>,
     pub id: u64,
     pub kind: StreamKind,
 }
@@ -59,34 +60,31 @@ impl StreamReader {
     pub(crate) async fn run(self) {
         let mut log_filter = StreamLogFilter::default();
         let (peer, stream) = (hex(self.id), self.kind.path());
-        let (mut refusals_as_copy, mut quick_redials, mut stream_url) = (0, 0, None);
+        let (mut refusals_as_copy, mut next_interval, mut stream_url) = (0, REDIAL_INTERVAL, None);
         loop {
-            let (attempt_time, mut interval) = (Instant::now(), REDIAL_INTERVAL);
+            let (attempt_time, mut interval) = (Instant::now(), next_interval);
+            next_interval = REDIAL_INTERVAL.min(interval * 5 / 4);
             if let Some(url) = self.urls.current() {
                 let failure = match self.dial(&url).await {
                     Ok(response) => {
                         self.metrics.update_report(response.headers());
                         self.set_process_id(Some(wire::header_text(response.headers(), wire::PROCESS_ID)));
                         self.metrics.status.mark_connected();
+                        self.actor.control(Control::Dialled { is_refused: false });
                         if log_filter.should_log_connected() {
                             tracing::info!(peer, stream, url = url.as_str(), "stream to a peer connected");
                         }
                         let failure = self.read(response.into_body()).await;
                         self.set_process_id(None);
                         self.on_hint_message(HintMessage::Prefixes(Vec::new()));
-                        (quick_redials, stream_url) = (QUICK_REDIALS, Some(url.clone()));
+                        (interval, next_interval) = (REDIAL_INTERVAL, FIRST_REDIAL_INTERVAL);
+                        stream_url = Some(url.clone());
                         failure
                     }
                     // Only a refusal at the stream's own URL suggests a crash: other URLs may never have worked.
-                    Err(failure @ StreamFailure::Refused(_))
-                        if quick_redials > 0 && stream_url.as_ref() == Some(&url) =>
-                    {
-                        self.shared.events.on_connection_refused(self.id);
-                        quick_redials = 0;
-                        failure
-                    }
-                    Err(failure) if quick_redials > 0 => {
-                        (quick_redials, interval) = (quick_redials - 1, QUICK_REDIAL_INTERVAL);
+                    Err(failure @ StreamFailure::Refused(_)) if stream_url.as_ref() == Some(&url) => {
+                        self.actor.control(Control::Dialled { is_refused: true });
+                        stream_url = None;
                         failure
                     }
                     Err(failure) => failure,

@@ -254,6 +254,7 @@ impl Transport {
             urls: urls.clone(),
             metrics: metrics.clone(),
             stats: inbox.stats.clone(),
+            actor: actor.clone(),
         };
         shell::spawn(&self.arbiter, inbox, move || PeerActor::start(parts));
         PeerHandle { actor, metrics, urls, is_unlisted }

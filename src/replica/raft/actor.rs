@@ -63,6 +63,7 @@ pub struct RaftActor {
     dropped_message_log_limiter: LogRateLimiter,
     /// Whether this member was a candidate at the end of the last turn.
     was_candidate: bool,
+    is_removed: bool,
     leader_changes: LeaderChanges,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that raft sends no
     /// more messages to the log writer and the applier, and can stop them, too.
@@ -85,6 +86,7 @@ impl RaftActor {
             write_times: WriteTimes::default(),
             dropped_message_log_limiter: LogRateLimiter::default(),
             was_candidate: false,
+            is_removed: false,
             leader_changes: LeaderChanges::default(),
             stopped_tx: None,
             send_commit_at: None,
@@ -181,11 +183,6 @@ impl RaftActor {
     fn tick_if_due(&mut self, now: Instant) -> bool {
         let is_due = self.clock.take_tick(now);
         if is_due {
-            // A leader that is cut off records no tick and so counts as paused. It then stops renewing leases well
-            // before it steps down, so the next leader's lease extension suffices even if ticks are late.
-            if !self.core.is_cut_off() {
-                self.wiring.status.record_tick(now);
-            }
             self.core.tick(now);
         }
         for _ in 0..self.clock.take_advance(now, self.core.has_leader(), &self.wiring.count_connected) {
@@ -219,6 +216,7 @@ impl Actor for RaftActor {
                 self.leader_changes.on_connection_refused(id, turn.now);
                 self.core.on_connection_refused(id);
             }
+            Input::Removed => self.is_removed = true,
         }
     }
 
@@ -281,6 +279,11 @@ impl Actor for RaftActor {
             self.collect_until = Some(turn.now + delay);
         }
         self.core.poll(applied, room, &mut self.output);
+        // Only now, because the last messages may have committed proposals, such as the removal itself.
+        if std::mem::take(&mut self.is_removed) {
+            self.core.stop();
+            self.core.poll(applied, room, &mut self.output);
+        }
         if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
             self.send_commit_at = Some(turn.now + COMMIT_DELAY);
         }
@@ -292,6 +295,7 @@ impl Actor for RaftActor {
             self.wiring.status.add_leader_change(change);
         }
         self.wiring.status.update(&state, turn.now);
+        self.wiring.status.set_leads_until(self.core.leads_until());
         self.carry_out_effects(turn.now);
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);

@@ -28,7 +28,7 @@ use prost::Message as _;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
-use super::{Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, core::Recovered, tests::options};
+use super::{Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, Recovered, tests::options};
 
 /// The response to each proposal in these tests.
 const DONE: Response = Response::ClusterVersionSet(());

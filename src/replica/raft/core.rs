@@ -12,7 +12,7 @@ use raft::{
 };
 
 use super::{
-    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Proposal, convert,
+    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Options, Proposal, Recovered, convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
     election::{self, Election, Suspicion},
     group_commit::GroupCommit,
@@ -28,45 +28,6 @@ use super::{
     transfer::{self, Transfer},
     writes::LogWrites,
 };
-
-/// Raft settings of a member.
-#[derive(Debug, Clone)]
-pub struct Options {
-    pub id: u64,
-    pub election_ticks: usize,
-    pub election_timeout: Duration,
-    /// Whether a silent leader may be replaced before the election timeout.
-    pub adapts_timeout: bool,
-    pub pre_vote: bool,
-    /// Proposals are rejected while the applier is more than this many entries behind the commit index.
-    pub apply_lag_max: u64,
-    /// Lease revocations are rejected while the applier is more than this many entries behind. The limit is higher than
-    /// `apply_lag_max`, because revocations free resources.
-    pub revoke_lag_max: u64,
-    /// Number of applied entries to keep in memory for slow followers.
-    pub catch_up_entries: u64,
-    /// Limit for the bytes of applied entries that are kept in memory.
-    pub catch_up_bytes: usize,
-    /// Limit for the bytes of entries that wait for the log writer or for the applier. Above this limit, proposals
-    /// wait, and entries from the leader are dropped.
-    pub backlog_bytes_max: usize,
-    /// Random seed for election timeouts and for the ids of read rounds. Must differ between members and between
-    /// restarts.
-    pub seed: u64,
-}
-
-/// The content of the log and the store at startup.
-#[derive(Debug, Default)]
-pub struct Recovered {
-    /// Index and term of the newest valid snapshot record in the WAL. The log in `entries` begins after this index.
-    pub last_compacted: (u64, u64),
-    pub entries: Vec<raftpb::Entry>,
-    pub hard_state: raftpb::HardState,
-    /// The membership that the store contains. It includes all changes up to `applied`.
-    pub conf_state: raftpb::ConfState,
-    /// Index of the last entry that the store has applied.
-    pub applied: u64,
-}
 
 /// The result of a [`ReadRequest`], and the handle that passes it to the caller. The result is the index that must be
 /// applied before the read.
@@ -145,8 +106,6 @@ const FORWARD_BYTES_MAX: usize = 1 << 20;
 const DISK_STUCK_ELECTION_TIMEOUTS: u64 = 2;
 /// Minimum time between two changes of the leader because of a slow disk.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
-/// A read round without a response is retried after this many ticks: 500 ms with the default tick.
-const READ_RETRY_TICKS: u64 = 5;
 
 impl Core {
     pub fn new(options: Options, recovered: Recovered) -> Result<Self, String> {
@@ -182,7 +141,7 @@ impl Core {
         let node = RawNode::new(&config, log, &logger).map_err(|e| format!("cannot start raft from this log: {e}"))?;
         Ok(Self {
             node,
-            proposals: Proposals::default(),
+            proposals: Proposals::new(options.id, options.seed),
             group_commit: GroupCommit::default(),
             reads: PendingReads::new(options.seed),
             writes: LogWrites::new(last_index),
@@ -215,8 +174,9 @@ impl Core {
         self.node.raft.state == StateRole::Leader
     }
 
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.silence.is_cut_off(&self.node.raft)
+    /// Until this time, a leader may assume that it still leads. See [`PendingReads::confirmed_at`].
+    pub(crate) fn leads_until(&self) -> Option<Instant> {
+        self.reads.confirmed_at.map(|at| at + self.options.election_timeout)
     }
 
     /// Whether a write of the log has taken an election timeout so far.
@@ -291,10 +251,7 @@ impl Core {
                 if message.msg_type == MessageType::MsgHeartbeat && self.is_from_leader(&message) {
                     lost_entries::assert_none_here(&self.node.raft.raft_log, &message);
                 }
-                if self.election.on_message(&message, &mut self.node.raft) {
-                    // raft-rs returns errors only for proposals, and proposals are handled above.
-                    let _ = self.node.raft.step(message);
-                }
+                self.election.step(message, &mut self.node.raft);
             }
         }
         Ok(())
@@ -379,8 +336,12 @@ impl Core {
     pub fn tick(&mut self, now: Instant) {
         self.ticks += 1;
         self.silence.tick(&self.node.raft);
-        self.election.tick();
-        let election_ticks = self.options.election_ticks as u64;
+        // A vote needs a sync here and one on another member. With slow disks, a timeout that included both would never suffice.
+        let waits_for_own_vote = self.writes.is_vote_in_flight() && !self.is_leader();
+        if !waits_for_own_vote {
+            self.election.tick();
+        }
+        let (election_ticks, was_leader) = (self.options.election_ticks as u64, self.is_leader());
         let is_disk_stuck = self.writes.is_disk_stuck(self.ticks, DISK_STUCK_ELECTION_TIMEOUTS * election_ticks);
         if self.is_leader() && self.is_disk_stalled() {
             self.hand_over_from_slow_disk(now);
@@ -395,10 +356,13 @@ impl Core {
                 let term = self.node.raft.term;
                 self.node.raft.become_follower(term, raft::INVALID_ID);
             }
-        } else if self.can_campaign() {
+        } else if self.can_campaign() && !waits_for_own_vote {
             // The tick starts an election if the election timeout has passed, so set the timeout first.
             election::set_random_timeout(&mut self.node.raft, self.options.seed);
             self.node.tick();
+        }
+        if was_leader && !self.is_leader() {
+            self.election.begin(&self.node.raft);
         }
         self.campaign_if_sole_voter();
         self.membership.send_commit_if_removed(&mut self.node.raft);
@@ -438,7 +402,7 @@ impl Core {
         let is_able = self.can_campaign() && self.node.raft.promotable() && !self.dispatch.has_conf_change();
         // A member with a stuck applier must not lead: it could neither renew nor expire leases.
         let is_stuck = self.dispatch.is_applier_stuck(self.ticks, self.options.election_ticks as u64);
-        if is_able && !is_stuck && !self.is_stopping {
+        if is_able && !is_stuck && !self.is_disk_stalled() && !self.is_stopping {
             let _ = self.node.campaign();
         }
         if self.node.raft.state == StateRole::Follower {
@@ -450,7 +414,7 @@ impl Core {
         self.election.suspect_at(&self.node.raft)
     }
 
-    /// Called when a stream from the member `id` has closed, and its port refuses a new one.
+    /// Called when the streams of the member `id` have closed, and its port refuses new ones.
     pub(crate) fn on_connection_refused(&mut self, id: u64) {
         self.election.suspect(id, Suspicion::Refused, &mut self.node.raft);
     }
@@ -530,6 +494,10 @@ impl Core {
         if id == self.node.raft.leader_id {
             self.unreachable_leader = Some(id);
         }
+        // A leader that is only suspected may return.
+        if [id, raft::INVALID_ID].contains(&self.node.raft.leader_id) {
+            self.proposals.on_message_lost();
+        }
     }
 
     /// Called when the transfer of a snapshot to the member `to` has ended.
@@ -594,6 +562,7 @@ impl Core {
         self.send_heartbeats(output);
         if room.log {
             if !self.has_backlog() && !self.group_commit.is_collecting() {
+                self.repeat_lost_proposals();
                 if room.apply > 0 {
                     self.propose_queued(applied);
                 }
@@ -623,6 +592,10 @@ impl Core {
         } else if self.node.has_ready() {
             sim::count_branch("raft waited for the log writer");
             self.node.raft.msgs.truncate(UNSENT_MESSAGES_MAX);
+        }
+        // A successor needs no timeout, and clients do not wait for its predecessor.
+        if !self.is_leader() || self.node.raft.lead_transferee.is_some() {
+            self.reads.confirmed_at = None;
         }
         if room.apply == 0 && self.can_dispatch() {
             sim::count_branch("raft waited for the applier");
@@ -700,18 +673,20 @@ impl Core {
         let bytes_max = if self.is_leader() { usize::MAX } else { FORWARD_BYTES_MAX };
         let term = self.node.raft.term;
         let attempt = Attempt { term, is_loss_detectable: self.is_leader() || self.election.has_announced(term) };
-        while let Some(ProposalBatch { entries, request_ids }) = self.proposals.next_batch(bytes_max, attempt) {
-            let message = rs::Message {
-                msg_type: MessageType::MsgPropose,
-                from: self.options.id,
-                log_term: if attempt.is_loss_detectable { term } else { 0 },
-                entries: entries.into(),
-                ..Default::default()
-            };
+        while let Some(ProposalBatch { message, request_ids }) = self.proposals.next_batch(bytes_max, attempt) {
             // An error means that raft-rs accepted none of the entries.
             let dropped = self.step_proposal(message).unwrap_or_else(|_| (0..request_ids.len()).collect());
             let dropped = dropped.into_iter().map(|position| request_ids[position]);
             self.proposals.reject_dropped(dropped, &mut self.answers);
+        }
+    }
+
+    fn repeat_lost_proposals(&mut self) {
+        if self.has_leader() && !self.is_leader() {
+            for message in self.proposals.take_repeats(self.node.raft.term, self.ticks) {
+                sim::count_branch("a proposal is repeated to the same leader");
+                let _ = self.node.raft.step(message);
+            }
         }
     }
 
@@ -789,7 +764,7 @@ impl Core {
         if leader == raft::INVALID_ID || self.is_leader() && !self.node.raft.commit_to_current_term() {
             return;
         }
-        if let Some(context) = self.reads.start_round(term, self.ticks, READ_RETRY_TICKS) {
+        if let Some(context) = self.reads.start_round(term, self.ticks, self.election.now) {
             self.step_read(rs::Message {
                 msg_type: MessageType::MsgReadIndex,
                 from: self.options.id,
@@ -884,7 +859,7 @@ impl Core {
     fn answer_reads(&mut self, confirmed: Vec<ReadState>) {
         for ReadState { index, request_ctx } in confirmed {
             let original = self.reads.take_original_context(&request_ctx);
-            let requests = self.reads.finish_round(original.as_deref().unwrap_or(&request_ctx));
+            let requests = self.reads.finish_round(original.as_deref().unwrap_or(&request_ctx), self.node.raft.term);
             self.read_answers.extend(requests.into_iter().map(|read| (read.reply, Ok(index))));
         }
         if !self.is_leader() {

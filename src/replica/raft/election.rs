@@ -1,27 +1,25 @@
 //! Early elections: a new leader within milliseconds, instead of after the election timeout.
 //!
-//! A voter *suspects* its leader in three cases: the leader's port refuses a connection, the leader was removed, or it has
-//! been silent for longer than the [`SilenceTimeout`]. The voter then forgets the leader and asks for pre-votes. Members that
-//! still have their leader ignore this, so one broken link causes no election. A message of the leader ends the suspicion.
+//! A voter *suspects* its leader for one of the reasons in [`Suspicion`]. It then forgets the leader and asks for pre-votes, as
+//! `candidacy` describes. Members that still have their leader ignore this, so one broken link causes no election. A message of
+//! the leader ends the suspicion. Nothing here is needed for raft's safety, and nothing is early without pre-votes.
 //!
-//! All voters that suspect the leader ask at once. The longest log goes first, then the lowest id. A member withdraws for a
-//! better candidate, and answers a worse one with its own request. So votes rarely split. If no leader is elected, raft-rs's
-//! random timeout applies as usual. Nothing here is needed for raft's safety, and nothing is early without pre-votes.
+//! **An election that has begun, ends at once.** A leader may return when one member is already a candidate. The others then
+//! follow it again, until the candidate's term deposes it. So a member that loses its leader or its leadership asks for pre-votes
+//! at once, except during a transfer. The followers of a leader take its request as its resignation.
 //!
 //! **The announcement.** Heartbeats, appends and requests for votes carry the sender's silence timeout in milliseconds. It is in
 //! the field `reject_hint`, which etcd neither sets nor reads in these messages. With it, the sender promises
 //! two things as a leader:
 //!
-//! 1. It appends a proposal that names a term only in that term, and never passes it on (see `proposals`).
+//! 1. It appends a proposal that names a term only in that term, and never passes it on. It drops the duplicates
+//!    of a numbered proposal (see `proposals`).
 //! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see `lease::expirer`).
 //!
 //! A candidate without the announcement gets no early vote. A leader without it is never suspected for its silence, because
 //! etcd sends no heartbeats while it waits for its disk.
 
-use std::{
-    cmp::Reverse,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use actd_kit::sim;
 use raft::{
@@ -29,28 +27,42 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-use super::{Options, log::MemLog, membership, silence_timeout::SilenceTimeout};
+use super::{
+    Options,
+    candidacy::{Candidacy, forget_leader},
+    log::MemLog,
+    membership,
+    silence_timeout::SilenceTimeout,
+};
 
 /// Announced by a member that must not be suspected for its silence.
 const NEVER_MS: u64 = u32::MAX as u64;
+/// The upper half of an announcement is the version of its promises.
+const VERSION_1: u64 = 1 << 32;
 
 /// Why a member suspects its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Suspicion {
+    /// Its connections have closed, and its port refuses new ones.
     Refused,
-    Removed,
+    /// For longer than the [`SilenceTimeout`].
     Silent,
+    Removed,
+    Resigned,
 }
 
 pub(crate) struct Election {
+    /// If false, a leader that may still lead is never suspected.
+    is_early: bool,
     election_timeout: Duration,
     heartbeat: Duration,
     silence_timeout: SilenceTimeout,
     leader: LastLeader,
     /// The time of the last [`Self::update`].
-    now: Option<Instant>,
-    /// A leader that was suspected for its silence. If it sends a message before this time, its replacement was needless.
-    silent_leader: Option<(u64, Instant)>,
+    pub now: Option<Instant>,
+    /// A leader that was suspected after a silence of this length. If it sends a message before the given time, its replacement
+    /// was needless.
+    silent_leader: Option<(u64, Duration, Instant)>,
 }
 
 /// The last known leader, which may be this member.
@@ -64,29 +76,19 @@ struct LastLeader {
     is_heard: bool,
     /// A removed leader still sends its commit index. This must not end the election of its successor.
     is_removed: bool,
-    /// Set while this leader is suspected.
+    /// Set during the election of its successor.
     candidacy: Option<Candidacy>,
-    /// This member asks for pre-votes only in this term. In a later one, a candidate already collects real votes.
-    candidacy_term: u64,
-}
-
-/// This member's part in an early election.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Candidacy {
-    MustAsk,
-    HasAsked,
-    /// This member cannot be a candidate at the moment, so it also votes for worse candidates.
-    Unable,
-    Withdrawn,
 }
 
 impl Election {
     pub(crate) fn new(options: &Options) -> Self {
         let heartbeat = options.election_timeout / options.election_ticks as u32;
+        let adapts_timeout = options.early_elections && options.adapts_timeout;
         Self {
+            is_early: options.early_elections,
             election_timeout: options.election_timeout,
             heartbeat,
-            silence_timeout: SilenceTimeout::new(options.adapts_timeout, heartbeat, options.election_timeout),
+            silence_timeout: SilenceTimeout::new(adapts_timeout, heartbeat, options.election_timeout),
             leader: LastLeader::default(),
             now: None,
             silent_leader: None,
@@ -97,7 +99,8 @@ impl Election {
     pub(crate) fn announce(&self, message: &mut Message) {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote};
         if matches!(message.msg_type, MsgAppend | MsgHeartbeat | MsgRequestPreVote | MsgRequestVote) {
-            message.reject_hint = self.silence_timeout.get().map_or(NEVER_MS, |timeout| timeout.as_millis() as u64);
+            let timeout_ms = self.silence_timeout.get().map_or(NEVER_MS, |timeout| timeout.as_millis() as u64);
+            message.reject_hint = VERSION_1 + timeout_ms;
         }
     }
 
@@ -106,14 +109,30 @@ impl Election {
         self.leader.term == term && self.leader.announced_timeout.is_some()
     }
 
-    /// Must be called before raft-rs gets a message. Returns false if the message must be ignored.
-    pub(crate) fn on_message(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
-        if let Some((_, at)) = self.silent_leader.take_if(|(id, _)| *id == message.from)
+    /// Passes a message of another member to raft-rs, unless it must be ignored.
+    pub(crate) fn step(&mut self, message: Message, raft: &mut Raft<MemLog>) {
+        if !self.accepts(&message, raft) {
+            return;
+        }
+        let is_transfer = raft.lead_transferee.is_some() || message.context == raft::CAMPAIGN_TRANSFER;
+        let (leader, term_and_vote) = (raft.leader_id, (raft.term, raft.vote));
+        // raft-rs returns errors only for proposals.
+        let _ = raft.step(message);
+        if leader != INVALID_ID && raft.leader_id == INVALID_ID && !is_transfer {
+            self.begin(raft);
+        }
+        if let Some(candidacy) = self.leader.candidacy.as_mut().filter(|_| term_and_vote != (raft.term, raft.vote)) {
+            candidacy.on_term_or_vote(raft);
+        }
+    }
+
+    fn accepts(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
+        if let Some((_, timeout, _)) = self.silent_leader.take_if(|(id, ..)| *id == message.from)
             && (raft.term > self.leader.term || self.leader.id != message.from)
         {
             sim::count_branch("an election was needless");
             tracing::info!("the last leader was only slow, so this member waits longer before the next election");
-            self.silence_timeout.on_needless_election(at);
+            self.silence_timeout.on_needless_election(timeout);
         }
         match message.msg_type {
             _ if self.leader.is_removed && message.from == self.leader.id => false,
@@ -122,14 +141,10 @@ impl Election {
             {
                 self.hear_from(message.from, message.term);
                 // Most appends are sent in a short form without this field.
-                if message.reject_hint > 0 {
-                    self.leader.announced_timeout = Some(Duration::from_millis(message.reject_hint));
-                }
+                self.leader.announced_timeout = announced_timeout(message).or(self.leader.announced_timeout);
                 true
             }
-            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote if self.leader.candidacy.is_some() => {
-                self.on_vote_request(message, raft)
-            }
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => self.on_vote_request(message, raft),
             _ => true,
         }
     }
@@ -142,53 +157,44 @@ impl Election {
     }
 
     fn on_vote_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
-        if request.reject_hint == 0 {
-            return request.context == raft::CAMPAIGN_TRANSFER || self.silence() >= self.election_timeout;
+        if announced_timeout(request).is_none() {
+            let is_in_time = self.leader.candidacy.is_none() || self.silence() >= self.election_timeout;
+            return is_in_time || request.context == raft::CAMPAIGN_TRANSFER;
         }
-        if request.msg_type != MessageType::MsgRequestPreVote || request.term != raft.term + 1 {
-            return true;
+        if request.from == raft.leader_id && request.term > raft.term {
+            self.suspect(request.from, Suspicion::Resigned, raft);
         }
-        let own_rank = (raft.raft_log.last_term(), raft.raft_log.last_index(), Reverse(raft.id));
-        let is_better = (request.log_term, request.index, Reverse(request.from)) > own_rank;
-        if raft.term != self.leader.candidacy_term || self.leader.candidacy == Some(Candidacy::Withdrawn) {
-            return true;
-        }
-        if is_better {
-            forget_leader(raft);
-        } else if self.leader.candidacy == Some(Candidacy::Unable) {
-            return true;
-        }
-        // The sender may have ignored this member's request, because it still had its leader then.
-        self.leader.candidacy = Some(if is_better { Candidacy::Withdrawn } else { Candidacy::MustAsk });
-        is_better
+        self.leader.candidacy.as_mut().is_none_or(|candidacy| candidacy.on_request(request, raft))
     }
 
-    /// Starts an early election if the member `id` is the leader. Restarts a running election if `id` is another
-    /// member, because that member may have been the best candidate.
+    /// Starts an early election if the member `id` is the leader.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
-        if self.leader.candidacy.is_some() && id != self.leader.id && raft.state == StateRole::Follower {
-            (self.leader.candidacy, self.leader.candidacy_term) = (Some(Candidacy::MustAsk), raft.term);
+        if let Some(candidacy) = self.leader.candidacy.as_mut().filter(|_| id != self.leader.id) {
+            candidacy.on_crash(raft);
         }
-        if raft.leader_id != id || !can_suspect(raft) {
+        if raft.leader_id != id || !can_suspect(raft) || reason == Suspicion::Refused && !self.is_early {
             return;
         }
         let text = match reason {
             Suspicion::Refused => "the leader refuses connections",
-            Suspicion::Removed => "the leader was removed",
             Suspicion::Silent => "the leader is silent",
+            Suspicion::Removed => "the leader was removed",
+            Suspicion::Resigned => "the leader has resigned",
         };
         sim::count_branch(text);
         tracing::info!(leader = format!("{id:x}"), silent_for = ?self.silence(), "{text}, so this member asks for an early election");
         forget_leader(raft);
         self.leader.is_removed = reason == Suspicion::Removed;
-        (self.leader.candidacy, self.leader.candidacy_term) = (Some(Candidacy::MustAsk), raft.term);
+        self.begin(raft);
     }
 
-    /// Lets a candidate ask again, because messages can be lost, and etcd answers only after its own timeout.
+    /// Called when this member has lost its leader, or its own leadership.
+    pub(crate) fn begin(&mut self, raft: &Raft<MemLog>) {
+        self.leader.candidacy = (raft.pre_vote && raft.promotable()).then(|| Candidacy::new(raft));
+    }
+
     pub(crate) fn tick(&mut self) {
-        if matches!(self.leader.candidacy, Some(Candidacy::HasAsked | Candidacy::Unable)) {
-            self.leader.candidacy = Some(Candidacy::MustAsk);
-        }
+        self.leader.candidacy.take_if(|candidacy| !candidacy.tick());
     }
 
     /// Must be called after each batch of messages, after each tick, and at [`Self::suspect_at`]. Returns true if this member
@@ -207,24 +213,18 @@ impl Election {
             }
             self.leader.heard_at = Some(now);
         }
-        self.silent_leader.take_if(|(_, until)| now >= *until);
+        self.silent_leader.take_if(|(.., until)| now >= *until);
         if self.suspect_at(raft).is_some_and(|at| now >= at) {
-            self.silent_leader = self.leader.heard_at.map(|at| (self.leader.id, at + self.election_timeout));
+            let until = self.leader.heard_at.map(|at| at + self.election_timeout);
+            self.silent_leader = until.map(|until| (self.leader.id, self.timeout(), until));
             self.suspect(raft.leader_id, Suspicion::Silent, raft);
         }
-        if self.is_overdue() {
-            self.leader.candidacy = None;
-        }
-        let must_ask = self.leader.candidacy == Some(Candidacy::MustAsk) && raft.term == self.leader.candidacy_term;
-        if must_ask {
-            self.leader.candidacy = Some(Candidacy::HasAsked);
-        }
-        must_ask
+        self.leader.candidacy.as_mut().is_some_and(|candidacy| candidacy.must_ask(self.leader.id, raft))
     }
 
     /// Called if this member could not ask for pre-votes. It tries again after the next tick.
     pub(crate) fn on_unable(&mut self) {
-        self.leader.candidacy = Some(Candidacy::Unable);
+        self.leader.candidacy.iter_mut().for_each(Candidacy::on_unable);
     }
 
     /// Returns the time at which this member will suspect its leader if the leader stays silent.
@@ -243,33 +243,29 @@ impl Election {
         self.now.zip(self.leader.heard_at).map_or(Duration::ZERO, |(now, at)| now.saturating_duration_since(at))
     }
 
-    /// Whether the early election has timed out. The limit is just above the election timeout, when etcd votes, too.
-    fn is_overdue(&self) -> bool {
-        self.silence() >= self.election_timeout + 2 * self.heartbeat
-    }
-
-    /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes.
+    /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes, so requests are
+    /// accepted as long as with etcd.
     pub(crate) fn visible_leader(&self, raft: &Raft<MemLog>) -> u64 {
-        let is_only_suspected = self.leader.candidacy.is_some() && raft.term == self.leader.term;
-        if is_only_suspected && raft.prs().get(self.leader.id).is_some() { self.leader.id } else { raft.leader_id }
+        let LastLeader { id, term, ref candidacy, .. } = self.leader;
+        let is_only_suspected = candidacy.is_some() && raft.term == term && id != raft.id;
+        if is_only_suspected && raft.prs().get(id).is_some() { id } else { raft.leader_id }
     }
 
-    /// Whether an early election or a transfer of the leadership is in progress.
+    /// Whether an early election or a transfer of the leadership is in progress. A leader that has stepped down for lack of a
+    /// quorum expects no quick result.
     pub(crate) fn is_in_progress(&self, raft: &Raft<MemLog>) -> bool {
-        let has_begun = self.leader.candidacy.is_some() || raft.term > self.leader.term;
-        raft.leader_id == INVALID_ID && has_begun && self.leader.heard_at.is_some() && !self.is_overdue()
+        let is_recent = self.leader.heard_at.is_some() && self.silence() < self.election_timeout + 2 * self.heartbeat;
+        let has_begun = raft.term > self.leader.term || self.leader.is_removed;
+        raft.leader_id == INVALID_ID && has_begun && (is_recent || self.leader.candidacy.is_some())
     }
+}
+
+fn announced_timeout(message: &Message) -> Option<Duration> {
+    (message.reject_hint >= VERSION_1).then(|| Duration::from_millis(message.reject_hint % VERSION_1))
 }
 
 fn can_suspect(raft: &Raft<MemLog>) -> bool {
     raft.pre_vote && raft.promotable() && raft.state == StateRole::Follower && raft.leader_id != INVALID_ID
-}
-
-/// Makes this member a follower without a leader. Its regular election timeout keeps running.
-fn forget_leader(raft: &mut Raft<MemLog>) {
-    let elapsed = raft.election_elapsed;
-    raft.become_follower(raft.term, INVALID_ID);
-    raft.election_elapsed = elapsed;
 }
 
 /// Computes the regular election timeout from the seed and the term. Otherwise raft-rs would use its own random numbers, and a

@@ -1,7 +1,9 @@
-//! A queue for requests that other members have forwarded to this member, and that this member cannot process yet.
+//! A queue for requests that other members have forwarded to this member, and that this member cannot process yet. Also finds
+//! the proposals that arrive twice.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use actd_kit::sim::{self, Bug};
 use raft::eraftpb as rs;
 
 /// Maximum number of queued messages. Further messages are dropped, which the raft protocol allows.
@@ -65,6 +67,35 @@ impl ForwardedRequests {
     }
 }
 
+/// The numbered messages that this leader has appended in its term.
+#[derive(Default)]
+pub(crate) struct AppendedNumbers {
+    term: u64,
+    /// By the id of the sender's process: the number up to which all count as appended, and the appended ones above it. An id is
+    /// kept for the whole term, because a copy can arrive late.
+    senders: BTreeMap<u64, (u64, BTreeSet<u64>)>,
+}
+
+impl AppendedNumbers {
+    /// Returns false if the message may have been appended before. A message that [`MESSAGES_MAX`] others have overtaken counts as
+    /// appended, so its proposals time out.
+    pub(crate) fn insert(&mut self, message: &rs::Message) -> bool {
+        if message.log_term != self.term {
+            *self = Self { term: message.log_term, ..Self::default() };
+        }
+        let (floor, above) = self.senders.entry(message.commit).or_default();
+        let is_new = message.index > *floor && above.insert(message.index);
+        while let Some(first) =
+            above.first().copied().filter(|first| *first == *floor + 1 || above.len() > MESSAGES_MAX)
+        {
+            above.remove(&first);
+            *floor = first;
+        }
+        // A member that numbers no messages repeats none.
+        is_new || message.index == 0 || sim::has(Bug::DuplicateAppended)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use actd_client::pb::raftpb;
@@ -77,6 +108,18 @@ mod tests {
         let bytes = message_bytes(&raftpb::Message { entries: vec![entry], ..Default::default() });
         let entry = rs::Entry { data, ..Default::default() };
         queue.push(rs::Message { entries: vec![entry].into(), ..Default::default() }, bytes, tick)
+    }
+
+    #[test]
+    fn each_number_is_appended_once_and_gaps_need_no_memory_in_the_end() {
+        let mut numbers = AppendedNumbers::default();
+        let mut insert =
+            |log_term, commit, index| numbers.insert(&rs::Message { log_term, commit, index, ..Default::default() });
+        assert_eq!([1, 3, 1, 3, 2, 2].map(|number| insert(1, 7, number)), [true, true, false, false, true, false]);
+        assert!(insert(1, 8, 1), "another process");
+        assert!((5..6 + MESSAGES_MAX as u64).all(|number| insert(1, 7, number)));
+        assert!(!insert(1, 7, 4) && !insert(1, 7, 5));
+        assert!(numbers.senders.values().all(|(_, above)| above.is_empty()));
     }
 
     #[test]

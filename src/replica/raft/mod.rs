@@ -12,16 +12,18 @@
 //! |---|---|
 //! | `actor` | the shell: passes messages to the core and carries out the core's effects |
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
-//! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader |
+//! | `options` | what the core starts with |
+//! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader or a connection |
 //! | `group_commit` | lets a busy leader collect proposals |
 //! | `reads` | linearizable reads |
-//! | `forwarded` | queues requests of other members until this member can process them |
+//! | `forwarded` | queues requests of other members until this member can process them, and finds duplicates |
 //! | `writes` | log writes that are not durable yet, and the messages that wait for them |
 //! | `write_times` | measures how long entries wait for the disk and for other members |
 //! | `dispatch` | the queue of committed entries for the applier, and the reasons why it is blocked |
 //! | `membership` | proposes and applies membership changes, and makes a removed leader step down |
 //! | `silence` | counts how long the other members have not responded to this leader, or have stored nothing |
-//! | `election`, `silence_timeout` | notices early that the leader is gone, and orders the candidates |
+//! | `election`, `silence_timeout` | notices early that the leader is gone |
+//! | `candidacy` | orders the candidates, and ends split votes |
 //! | `transfer` | transfers of the leadership |
 //! | `leader_changes` | finds out why the leader has changed |
 //! | `snapshots` | snapshots that are being sent to other members |
@@ -72,6 +74,7 @@
 //!   proposal is committed twice (`proposals`).
 
 mod actor;
+mod candidacy;
 mod clock;
 #[cfg(test)]
 mod cluster_tests;
@@ -87,6 +90,7 @@ mod log;
 mod logger;
 mod lost_entries;
 mod membership;
+mod options;
 mod proposals;
 mod reads;
 mod silence;
@@ -99,8 +103,9 @@ mod transfer;
 mod write_times;
 mod writes;
 
-pub use core::{Core, InboxRoom, Options, Output, Recovered};
+pub use core::{Core, InboxRoom, Output};
 pub use leader_changes::{ChangeCause, LeaderChange};
+pub use options::{Options, Recovered};
 
 use actd_client::pb::raftpb;
 use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
@@ -140,9 +145,12 @@ pub enum Input {
     Read(ReadRequest),
     /// A raft message with log entries, from another member.
     Step(Box<raftpb::Message>, Permit),
-    /// A stream from the member with this id has closed, and its port refuses a new one. This uses the data lane, so that it
-    /// comes after the last messages of that stream.
+    /// The streams of the member with this id have closed, and its port refuses new ones. This uses the data lane, so that it
+    /// comes after the last messages of those streams.
     ConnectionRefused(u64),
+    /// This member was removed, so its pending and later requests fail. This also comes after the last messages, which may
+    /// commit some of them.
+    Removed,
 }
 
 impl Message for Input {
@@ -152,7 +160,7 @@ impl Message for Input {
         match self {
             Input::Propose(_) => 0,
             Input::Read(_) => 1,
-            Input::Step(..) | Input::ConnectionRefused(_) => 2,
+            Input::Step(..) | Input::ConnectionRefused(_) | Input::Removed => 2,
         }
     }
 
@@ -160,7 +168,7 @@ impl Message for Input {
         match self {
             Input::Propose(proposal) => proposal.data.len(),
             Input::Read(_) => size_of::<ReadRequest>(),
-            Input::ConnectionRefused(_) => 0,
+            Input::ConnectionRefused(_) | Input::Removed => 0,
             Input::Step(message, _) => message_bytes(message),
         }
     }

@@ -16,6 +16,12 @@
 //! | a leader has decided it, such as the revocation of an expired lease | `NotLeader`: the decision may be outdated |
 //! | a membership change | `LeaderChanged`: the caller checks it again |
 //! | a snapshot may contain it, or its leader has not announced this rule | `Timeout`, unless it is committed within an election timeout |
+//!
+//! **A proposal that may be lost with its connection is repeated, too.** Each forwarded message has the id of the sender's process
+//! in the field `commit`, and a number in `index`. Request ids would not do, because they can recur after a restart. After a loss,
+//! the sender repeats its pending messages with their numbers, and the leader of that term appends each number once (see
+//! `forwarded`). Nothing is repeated to a leader that has not announced this rule. Neither are membership changes, and requests
+//! whose caller is gone.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -26,10 +32,15 @@ use actd_kit::sim::{self, Bug};
 use actd_store::request::{Error, Ticket};
 use raft::eraftpb as rs;
 
-use super::{Answer, NOT_LEADER, Proposal, convert, forwarded::ForwardedRequests};
+use super::{
+    Answer, NOT_LEADER, Proposal, convert,
+    forwarded::{AppendedNumbers, ForwardedRequests},
+};
 
 #[derive(Default)]
 pub(crate) struct Proposals {
+    member_id: u64,
+    process_id: u64,
     /// Proposals that were not passed to raft-rs yet, because the leader is unknown or unreachable, or because the log
     /// writer or the applier has too much work.
     queued: VecDeque<Proposal>,
@@ -39,11 +50,20 @@ pub(crate) struct Proposals {
     forwarded: ForwardedRequests,
     /// The term of the newest committed entry.
     committed_term: u64,
+    /// The number of the newest message.
+    last_number: u64,
+    /// The messages up to this number may be lost.
+    lost_number: Option<u64>,
+    /// Messages are repeated at most once per tick, because a full queue also counts as a loss.
+    repeat_tick: u64,
+    appended: AppendedNumbers,
 }
 
 struct PendingProposal {
     proposal: Proposal,
     attempt: Attempt,
+    /// The number of its message.
+    number: u64,
     /// Set if the proposal may have been lost with its leader. It then times out at this tick.
     timeout_tick: Option<u64>,
 }
@@ -58,12 +78,16 @@ pub(crate) struct Attempt {
 
 /// Proposals that are passed to raft-rs in one message.
 pub(crate) struct ProposalBatch {
-    pub entries: Vec<rs::Entry>,
+    pub message: rs::Message,
     /// The request id of each entry.
     pub request_ids: Vec<u64>,
 }
 
 impl Proposals {
+    pub(crate) fn new(member_id: u64, process_id: u64) -> Self {
+        Self { member_id, process_id, ..Self::default() }
+    }
+
     pub(crate) fn queue(&mut self, proposal: Proposal) {
         self.queued.push_back(proposal);
     }
@@ -118,7 +142,9 @@ impl Proposals {
         if self.queued.is_empty() {
             return None;
         }
-        let mut batch = ProposalBatch { entries: Vec::new(), request_ids: Vec::new() };
+        self.last_number += 1;
+        let number = self.last_number;
+        let mut batch = ProposalBatch { message: self.new_message(attempt, number), request_ids: Vec::new() };
         let mut bytes = 0;
         while bytes < bytes_max
             && let Some(proposal) = self.queued.pop_front()
@@ -126,11 +152,39 @@ impl Proposals {
             let Proposal { ref data, is_conf_change, id, .. } = proposal;
             bytes += data.len();
             let entry_type = if is_conf_change { rs::EntryType::EntryConfChange } else { rs::EntryType::EntryNormal };
-            batch.entries.push(rs::Entry { entry_type, data: data.clone(), ..Default::default() });
+            batch.message.entries.push(rs::Entry { entry_type, data: data.clone(), ..Default::default() });
             batch.request_ids.push(id);
-            self.pending.insert(id, PendingProposal { proposal, attempt, timeout_tick: None });
+            self.pending.insert(id, PendingProposal { proposal, attempt, number, timeout_tick: None });
         }
         Some(batch)
+    }
+
+    fn new_message(&self, attempt: Attempt, number: u64) -> rs::Message {
+        let (log_term, commit, index) =
+            if attempt.is_loss_detectable { (attempt.term, self.process_id, number) } else { (0, 0, 0) };
+        let (msg_type, from) = (rs::MessageType::MsgPropose, self.member_id);
+        rs::Message { msg_type, from, log_term, commit, index, ..Default::default() }
+    }
+
+    /// Called when a message to the leader may be lost.
+    pub(crate) fn on_message_lost(&mut self) {
+        self.lost_number = Some(self.last_number);
+    }
+
+    /// Returns the messages to send again to the leader of `term`, the oldest first.
+    pub(crate) fn take_repeats(&mut self, term: u64, tick: u64) -> impl Iterator<Item = rs::Message> + use<> {
+        let mut messages = BTreeMap::new();
+        if let Some(lost_number) = self.lost_number.take_if(|_| tick > self.repeat_tick) {
+            self.repeat_tick = tick;
+            for &PendingProposal { ref proposal, attempt, number, .. } in self.pending.values() {
+                let is_safe = attempt.term == term && attempt.is_loss_detectable && !proposal.is_conf_change;
+                if is_safe && number <= lost_number && proposal.ticket.reply.is_awaited() {
+                    let message = messages.entry(number).or_insert_with(|| self.new_message(attempt, number));
+                    message.entries.push(rs::Entry { data: proposal.data.clone(), ..Default::default() });
+                }
+            }
+        }
+        messages.into_values()
     }
 
     /// Rejects proposals that raft-rs did not accept.
@@ -238,10 +292,13 @@ impl Proposals {
         self.forwarded.drop_before(tick);
     }
 
-    /// Returns the proposals of other members. Drops those for another leader or term, which their senders retry.
+    /// Returns the proposals of other members. Drops duplicates, and those for another leader or term, which their senders retry.
     /// `leader_term` is the current term if this member leads.
-    pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> impl Iterator<Item = rs::Message> + use<> {
-        self.forwarded.take_all().filter(move |message| message.log_term == 0 || Some(message.log_term) == leader_term)
+    pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> Vec<rs::Message> {
+        let is_wanted = |message: &rs::Message| {
+            message.log_term == 0 || Some(message.log_term) == leader_term && self.appended.insert(message)
+        };
+        self.forwarded.take_all().filter(is_wanted).collect()
     }
 }
 
@@ -297,9 +354,9 @@ mod tests {
         let other = rs::Entry { data: other_data.into(), ..Default::default() };
         assert_eq!(convert::request_id(&other), 1);
         assert!(proposals.take_ticket(&other).is_none(), "the id is the same, the request is not");
-        assert!(proposals.take_ticket(&copy(&batch.entries[0])).is_some());
-        assert!(proposals.take_ticket(&batch.entries[0]).is_none(), "already taken");
-        assert!(proposals.take_ticket(&batch.entries[2]).is_some());
+        assert!(proposals.take_ticket(&copy(&batch.message.entries[0])).is_some());
+        assert!(proposals.take_ticket(&batch.message.entries[0]).is_none(), "already taken");
+        assert!(proposals.take_ticket(&batch.message.entries[2]).is_some());
         assert_eq!(proposals.count(), 1);
     }
 

@@ -1,7 +1,8 @@
 //! Linearizable reads. In a read round, the leader asks a quorum whether it still leads. This file assigns read
 //! requests to rounds, and gives each round a unique id, which raft-rs calls context.
 //!
-//! Each member has at most one round in flight. The round answers all requests that were queued when it started.
+//! Each member has at most one round in flight. The round answers all requests that were queued when it started. Until it
+//! has a response, it is sent again at each tick. Each copy has a new context, and a response to any of them counts.
 //!
 //! The member that starts a round chooses the context. If two rounds had the same context, a late response to the old
 //! round could confirm the new one. Therefore the leader replaces the context of every round with a new one, including
@@ -24,9 +25,11 @@ pub struct ReadRequest {
 }
 
 struct ReadRound {
-    context: Bytes,
+    /// The context of its first copy. All later contexts of this member's requests belong to it, too.
+    first_context: u64,
     requests: Vec<ReadRequest>,
-    start_tick: u64,
+    sent_tick: u64,
+    started_at: Option<Instant>,
     /// The term of the leader that was asked.
     term: u64,
 }
@@ -42,6 +45,9 @@ pub(super) struct PendingReads {
     original_contexts: HashMap<Bytes, Bytes>,
     /// Read requests of other members. They wait until this leader has committed an entry of its term.
     forwarded: ForwardedRequests,
+    /// On a leader, the start of its last successful round. No other leader was elected before that. The end of the round says
+    /// nothing, because responses can be late.
+    pub confirmed_at: Option<Instant>,
 }
 
 impl PendingReads {
@@ -54,6 +60,7 @@ impl PendingReads {
             last_context: seed,
             original_contexts: HashMap::default(),
             forwarded: ForwardedRequests::default(),
+            confirmed_at: None,
         }
     }
 
@@ -71,32 +78,38 @@ impl PendingReads {
         Bytes::copy_from_slice(&self.last_context.to_be_bytes())
     }
 
-    /// Starts a read round if requests are queued and no round is in flight. Restarts the round in flight if it got no
-    /// response for `retry_ticks`, or if the leader has changed. Returns the id (context) of the round, which the caller
-    /// must send to the leader of `term`.
-    pub(crate) fn start_round(&mut self, term: u64, tick: u64, retry_ticks: u64) -> Option<Bytes> {
-        let retried = match &mut self.in_flight {
-            Some(round) if round.term == term && tick - round.start_tick < retry_ticks => return None,
-            Some(round) => std::mem::take(&mut round.requests),
-            None => Vec::new(),
-        };
+    /// Starts a read round if requests are queued and no round is in flight. Retries the round in flight, and restarts it if the
+    /// leader has changed. Returns the id (context) that the caller must send to the leader of `term`. `now` may be in the past.
+    pub(crate) fn start_round(&mut self, term: u64, tick: u64, now: Option<Instant>) -> Option<Bytes> {
+        if let Some(round) = self.in_flight.as_mut().filter(|round| round.term == term && !round.requests.is_empty()) {
+            if std::mem::replace(&mut round.sent_tick, tick) == tick {
+                return None;
+            }
+            if sim::has(Bug::ReusedReadRoundId) {
+                round.requests.append(&mut self.queued);
+            }
+            return Some(self.new_context());
+        }
+        let retried = self.in_flight.take().map(|round| round.requests).unwrap_or_default();
         // A restarted round also answers the requests that were queued since its first start. All these requests are
         // older than the restart, so the result of the restarted round is new enough for them.
         let requests: Vec<_> = retried.into_iter().chain(self.queued.drain(..)).collect();
         if requests.is_empty() {
-            self.in_flight = None;
             return None;
         }
-        let old_context = self.in_flight.as_ref().map(|round| round.context.clone());
-        let context = old_context.filter(|_| sim::has(Bug::ReusedReadRoundId)).unwrap_or_else(|| self.new_context());
-        self.in_flight = Some(ReadRound { context: context.clone(), requests, start_tick: tick, term });
-        Some(context)
+        let first_context = self.last_context + 1;
+        self.in_flight = Some(ReadRound { first_context, requests, sent_tick: tick, started_at: now, term });
+        Some(self.new_context())
     }
 
     /// Ends the read round with the id `context` and returns the requests that it answers. Returns no requests if the
-    /// id belongs to an older round.
-    pub(crate) fn finish_round(&mut self, context: &[u8]) -> Vec<ReadRequest> {
-        self.in_flight.take_if(|round| round.context == context).map_or_else(Vec::new, |round| round.requests)
+    /// id belongs to an older round. `term` is the current term.
+    pub(crate) fn finish_round(&mut self, context: &[u8], term: u64) -> Vec<ReadRequest> {
+        let number = context.try_into().map_or(0, u64::from_be_bytes);
+        let is_answered = |round: &mut ReadRound| (round.first_context..=self.last_context).contains(&number);
+        let Some(round) = self.in_flight.take_if(is_answered) else { return Vec::new() };
+        self.confirmed_at = round.started_at.filter(|_| round.term == term);
+        round.requests
     }
 
     pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
@@ -160,30 +173,32 @@ mod tests {
         // Reference: semantics.md D-11
         let now = Instant::now();
         let mut reads = PendingReads::new(100);
-        assert_eq!(reads.start_round(1, 0, 5), None, "no request is queued");
+        assert_eq!(reads.start_round(1, 0, None), None, "no request is queued");
         reads.queue(request(now));
         reads.queue(request(now));
-        let first = reads.start_round(1, 0, 5).unwrap();
+        let first = reads.start_round(1, 0, None).unwrap();
         reads.queue(request(now));
-        assert_eq!(reads.start_round(1, 1, 5), None, "one round at a time");
-        assert_eq!(reads.finish_round(&first).len(), 2);
-        assert!(reads.finish_round(&first).is_empty(), "a second response has no effect");
-        let second = reads.start_round(1, 1, 5).unwrap();
+        assert_eq!(reads.start_round(1, 0, None), None, "one round at a time");
+        assert_eq!(reads.finish_round(&first, 1).len(), 2);
+        assert!(reads.finish_round(&first, 1).is_empty(), "a second response has no effect");
+        let second = reads.start_round(1, 1, None).unwrap();
         assert_ne!(first, second);
-        assert_eq!(reads.finish_round(&second).len(), 1);
+        assert_eq!(reads.finish_round(&second, 1).len(), 1);
     }
 
     #[test]
-    fn retried_round_has_a_new_context() {
+    fn retried_round_has_a_new_context_and_takes_no_further_requests() {
         // Reference: semantics.md D-11, H-17
         let now = Instant::now();
         let mut reads = PendingReads::new(100);
         reads.queue(request(now));
-        let first = reads.start_round(1, 0, 5).unwrap();
+        let first = reads.start_round(1, 0, None).unwrap();
         reads.queue(request(now));
-        let second = reads.start_round(1, 5, 5).unwrap();
-        assert!(reads.finish_round(&first).is_empty(), "too late: another request has joined since");
-        assert_eq!(reads.finish_round(&second).len(), 2);
+        let second = reads.start_round(1, 5, None).unwrap();
+        assert_ne!(first, second);
+        assert_eq!(reads.finish_round(&first, 1).len(), 1);
+        reads.start_round(1, 5, None).unwrap();
+        assert!(reads.finish_round(&second, 1).is_empty(), "it was sent for the older round");
     }
 
     #[test]
@@ -191,9 +206,9 @@ mod tests {
         let now = Instant::now();
         let mut reads = PendingReads::new(100);
         reads.queue(request(now));
-        reads.start_round(1, 0, 5).unwrap();
+        reads.start_round(1, 0, None).unwrap();
         reads.queue(request(now));
-        assert!(reads.start_round(2, 1, 5).is_some(), "both requests go to the new leader");
+        assert!(reads.start_round(2, 1, None).is_some(), "both requests go to the new leader");
         assert_eq!(reads.take_expired(now + Duration::from_secs(8)).len(), 2);
         assert_eq!(reads.count(), 0);
     }

@@ -58,13 +58,6 @@ impl Silence {
         }
     }
 
-    /// Whether this member leads, but no quorum has responded for an election timeout.
-    pub(crate) fn is_cut_off(&self, raft: &Raft<MemLog>) -> bool {
-        let responds = |id: &u64| self.ticks_of(*id, raft.term).silent < raft.election_timeout() as u64;
-        let voters = raft.prs().conf().voters().ids();
-        raft.state == StateRole::Leader && voters.iter().filter(responds).count() <= voters.len() / 2
-    }
-
     /// Returns the numbers of the member `id` in `term`.
     pub(crate) fn ticks_of(&self, id: u64, term: u64) -> Ticks {
         self.members.get(&id).copied().filter(|_| term == self.term).unwrap_or_default()

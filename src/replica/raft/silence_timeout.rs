@@ -1,5 +1,8 @@
 //! How long a leader may be silent before an early election. This follows the longest recent gap between its messages, so a
 //! busy machine or a lossy network gets more time.
+//!
+//! Pauses that are rarer than that would cause one needless election each, and each election restarts the time of all leases. So
+//! a needless election doubles the timeout, and it halves again only after [`RECOVERY`] without such a pause.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +12,7 @@ const HEARTBEATS_MIN: u32 = 4;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Gaps between messages are remembered for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(30);
-/// After a needless election, only the configured timeout applies for this time.
-const BACKOFF: Duration = Duration::from_secs(600);
+const RECOVERY: Duration = Duration::from_secs(3600);
 
 pub(crate) struct SilenceTimeout {
     is_enabled: bool,
@@ -20,6 +22,9 @@ pub(crate) struct SilenceTimeout {
     longest_gaps: [Duration; 2],
     period_end: Option<Instant>,
     valid_from: Option<Instant>,
+    /// The lower limit of the timeout, and when it is halved.
+    floor: Duration,
+    halve_floor_at: Option<Instant>,
     timeout: Option<Duration>,
 }
 
@@ -33,6 +38,8 @@ impl SilenceTimeout {
             longest_gaps,
             period_end: None,
             valid_from: None,
+            floor: Duration::ZERO,
+            halve_floor_at: None,
             timeout: None,
         }
     }
@@ -49,15 +56,20 @@ impl SilenceTimeout {
         // A longer gap was an outage, and says nothing about normal delays.
         if gap < self.election_timeout {
             self.longest_gaps[0] = self.longest_gaps[0].max(gap);
+            self.halve_floor_at.take_if(|_| gap > self.floor / 2);
+        }
+        if now >= *self.halve_floor_at.get_or_insert(now + RECOVERY) {
+            (self.floor, self.halve_floor_at) = (self.floor / 2, Some(now + RECOVERY));
         }
         let measured = 2 * self.longest_gaps[0].max(self.longest_gaps[1]) + self.heartbeat;
         let is_valid = self.is_enabled && now >= *self.valid_from.get_or_insert(now + WARM_UP);
-        let timeout = measured.max(HEARTBEATS_MIN * self.heartbeat);
+        let timeout = measured.max(HEARTBEATS_MIN * self.heartbeat).max(self.floor);
         self.timeout = (is_valid && timeout < self.election_timeout).then_some(timeout);
     }
 
-    pub(crate) fn on_needless_election(&mut self, at: Instant) {
-        (self.valid_from, self.timeout) = (Some(at + BACKOFF), None);
+    /// `timeout` is the silence after which the election has begun.
+    pub(crate) fn on_needless_election(&mut self, timeout: Duration) {
+        (self.floor, self.halve_floor_at) = (self.floor.max(2 * timeout), None);
     }
 }
 
@@ -82,6 +94,30 @@ mod tests {
         for (second, gap, expected) in steps {
             timeout.add_gap(ms(gap), start + ms(1000 * second));
             assert_eq!(timeout.get(), expected.map(ms), "at {second} s");
+        }
+    }
+
+    #[test]
+    fn a_needless_election_doubles_the_timeout_until_such_pauses_have_ended() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let mut timeout = SilenceTimeout::new(true, ms(100), ms(1000));
+        timeout.add_gap(ms(100), start);
+        timeout.on_needless_election(ms(400));
+        timeout.on_needless_election(ms(800));
+        // The minute of a gap, its length, and the timeout two minutes later.
+        let steps = [
+            (1, 100, None),
+            (58, 100, None),
+            (61, 100, Some(800)),
+            (100, 600, Some(800)),
+            (157, 100, Some(800)),
+            (160, 100, Some(400)),
+        ];
+        for (minute, gap, expected) in steps {
+            for (later, gap) in [(0, gap), (1, 100), (2, 100)] {
+                timeout.add_gap(ms(gap), start + ms(60_000 * (minute + later)));
+            }
+            assert_eq!(timeout.get(), expected.map(ms), "at {minute} min");
         }
     }
 }

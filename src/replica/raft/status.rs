@@ -10,7 +10,7 @@ use std::{
             Ordering::{Acquire, Relaxed, Release},
         },
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use actd_store::apply::ViewCell;
@@ -20,18 +20,11 @@ use tokio::sync::Notify;
 
 use super::LeaderChange;
 
-/// If raft got no tick for this many tick intervals, this process was paused. During the pause, the other members may
-/// have elected another leader (L-11).
-const PAUSE_TICKS: u32 = 3;
 /// The monitor reads the changes of the leader once a second.
 const RECENT_CHANGES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Status {
-    /// Configured time between two ticks.
-    tick_interval: Duration,
-    /// Number of times that this process was paused for so long that ticks were late.
-    pause_count: AtomicU64,
     term: AtomicU64,
     leader: AtomicU64,
     is_electing: AtomicBool,
@@ -64,8 +57,7 @@ pub struct Status {
     leader_since: ArcSwapOption<Instant>,
     /// The last changes of the leader, the oldest first.
     recent_changes: ArcSwap<Vec<LeaderChange>>,
-    /// Time of the last raft tick.
-    last_tick: ArcSwapOption<Instant>,
+    leads_until: ArcSwapOption<Instant>,
     /// Notified when there has been no leader for several election timeouts, and again after each further election
     /// timeout without a leader. Streams that require a leader then end.
     pub no_leader: Arc<Notify>,
@@ -106,28 +98,16 @@ impl CurrentState {
 }
 
 impl Status {
-    pub fn new(tick_interval: Duration) -> Self {
-        Self { tick_interval, ..Self::default() }
+    /// Whether a quorum has confirmed this leader in a read round that began at most an election timeout ago. A successor may
+    /// exist nevertheless, but it allows for so much overlap (L-11).
+    pub fn is_leadership_confirmed(&self, now: Instant) -> bool {
+        self.leads_until.load().as_deref().is_some_and(|until| now < *until)
     }
 
-    /// Records the time of a raft tick, and counts a pause if the tick is late.
-    pub(crate) fn record_tick(&self, now: Instant) {
-        if self.last_tick.load().as_deref().is_some_and(|last| self.is_pause(*last, now)) {
-            self.pause_count.fetch_add(1, Release);
+    pub(crate) fn set_leads_until(&self, until: Option<Instant>) {
+        if self.leads_until.load().as_deref() != until.as_ref() {
+            self.leads_until.store(until.map(Arc::new));
         }
-        // Store the tick time after the counter. So a thread that reads the new tick time also reads the new counter.
-        self.last_tick.store(Some(Arc::new(now)));
-    }
-
-    fn is_pause(&self, last_tick: Instant, now: Instant) -> bool {
-        now.saturating_duration_since(last_tick) >= PAUSE_TICKS * self.tick_interval
-    }
-
-    /// Returns how many times raft was paused so far, or `None` if it is paused now. If two calls return the same
-    /// number, there was no pause between them.
-    pub fn pause_count(&self, now: Instant) -> Option<u64> {
-        let is_ticking = self.last_tick.load().as_deref().is_some_and(|last| !self.is_pause(*last, now));
-        is_ticking.then(|| self.pause_count.load(Acquire))
     }
 
     pub fn leader_since(&self) -> Option<Instant> {
@@ -254,32 +234,14 @@ impl Status {
 mod tests {
     use super::*;
 
-    const TICK: Duration = Duration::from_millis(100);
-
     /// A new member learns its leader from the first message, and its role only from the log.
     #[test]
     fn becoming_a_learner_ends_a_wait() {
         use futures_util::FutureExt;
-        let status = Status::new(TICK);
+        let status = Status::default();
         let mut learner = pin!(status.until(|now| now.is_learner));
         assert!(learner.as_mut().now_or_never().is_none());
         status.update(&CurrentState { is_learner: true, ..status.read() }, Instant::now());
         assert!(learner.now_or_never().is_some());
-    }
-
-    #[test]
-    fn pauses_are_counted_after_ticks_resume() {
-        // Reference: semantics.md L-11
-        let (status, start) = (Status::new(TICK), Instant::now());
-        assert_eq!(status.pause_count(start), None, "raft has not ticked yet");
-        status.record_tick(start);
-        status.record_tick(start + TICK);
-        assert_eq!(status.pause_count(start + 3 * TICK), Some(0), "a delay of two ticks is normal");
-        assert_eq!(status.pause_count(start + 4 * TICK), None, "raft is paused now");
-        status.record_tick(start + 5 * TICK);
-        assert_eq!(status.pause_count(start + 5 * TICK), Some(1), "still counted after the next tick");
-        status.record_tick(start + 6 * TICK);
-        status.record_tick(start + 20 * TICK);
-        assert_eq!(status.pause_count(start + 20 * TICK), Some(2));
     }
 }

@@ -21,8 +21,8 @@ use actd_store::{
 use bytes::Bytes;
 
 use super::{
-    Append, ClockSettings, Control, Core, InboxRoom, Input, Options, Output, Proposal, RaftActor, RaftSender, Status,
-    Wiring, core::Recovered,
+    Append, ClockSettings, Control, Core, InboxRoom, Input, Options, Output, Proposal, RaftActor, RaftSender,
+    Recovered, Wiring,
 };
 use crate::wal;
 
@@ -42,6 +42,7 @@ pub(super) fn options(id: u64) -> Options {
         id,
         election_ticks: 10,
         election_timeout: Duration::from_secs(1),
+        early_elections: true,
         adapts_timeout: true,
         pre_vote: true,
         apply_lag_max: 5_000,
@@ -407,7 +408,7 @@ fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
         apply: apply_tx,
         send_to_members: Box::new(|_| ()),
         answer_queues: AnswerQueues::new(1).0,
-        status: Arc::new(Status::new(Duration::from_millis(100))),
+        status: Arc::default(),
         applied: Arc::new(AtomicU64::new(1)),
         clock: ClockSettings {
             heartbeat: Duration::from_millis(100),

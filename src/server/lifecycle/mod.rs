@@ -70,7 +70,7 @@ use actd_replica::{
 use actd_store::{
     apply::{self, AnswerQueues},
     auth::Logins,
-    lease,
+    lease, request,
     storage::{Storage, fjall},
 };
 use anyhow::bail;
@@ -88,6 +88,7 @@ use security::Security;
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use crate::{
+    api::status::to_status,
     http::{
         allow_lists::AllowLists,
         runtime::{RuntimeParts, Runtimes, ServedEndpoints},
@@ -387,9 +388,13 @@ impl RunningMember {
         if self.membership.end().await == End::Restart {
             return Ok(End::Restart);
         }
-        // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
-        let (end, ()) = tokio::join!(
+        // No further entry arrives here, so requests would wait in vain, and watchers would miss events.
+        self.node.replica.fail_requests();
+        let (end, ..) = tokio::join!(
             after_removal(config, &self.node, &self.transport),
+            self.clients.drain(STOP_TIMEOUT, || false),
+            async { self.node.watches.hubs.iter().for_each(|hub| hub.end_streams(to_status(request::Error::Stopped))) },
+            // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
             tokio::time::sleep(Duration::from_secs(1))
         );
         end

@@ -80,7 +80,7 @@ pub(crate) fn handles(
         view: ViewCell::new(opened.apply_core.view()),
         storage: opened.storage.clone(),
         raft,
-        raft_status: Arc::new(raft::Status::new(Duration::from_millis(config.heartbeat_interval_ms))),
+        raft_status: Arc::default(),
         leases,
         snapshotter,
         monitor: Arc::default(),
@@ -151,6 +151,7 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
         id: ids.member,
         election_ticks: config.election_ticks() as usize,
         election_timeout: Duration::from_millis(config.election_timeout_ms),
+        early_elections: config.early_elections,
         adapts_timeout: !config.timing_is_set,
         pre_vote: config.pre_vote,
         apply_lag_max: APPLY_LAG_MAX,
@@ -161,7 +162,8 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
         catch_up_entries: config.snapshot_catchup_entries,
         catch_up_bytes: CATCH_UP_BYTES_MAX,
         backlog_bytes_max: BACKLOG_BYTES_MAX,
-        seed: ids.member.rotate_left(48) ^ (unix_ms() << 8),
+        // Read rounds count up from here.
+        seed: actd_replica::peer::identity::random() / 2,
     };
     raft::Core::new(options, recovered).map_err(|e| anyhow!(e))
 }

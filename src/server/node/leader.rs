@@ -27,7 +27,7 @@ impl Replica {
     {
         let deadline = Instant::now() + self.settings.request_timeout;
         let time_left = || deadline.saturating_duration_since(Instant::now());
-        loop {
+        while !self.removed.initialized() {
             match try_here(time_left()).await {
                 Err(Error::Request(request::Error::NotLeader | request::Error::LeaderChanged)) => {}
                 answer => return answer,
@@ -59,6 +59,7 @@ impl Replica {
                 return answer;
             }
         }
+        Err(request::Error::Stopped.into())
     }
 
     /// Returns whether there is a leader. During an early election or a transfer, waits for the result, but at most for `timeout`.

@@ -54,12 +54,9 @@ pub struct Leases {
     pub actor: LeaseSender,
     /// Deadlines are in milliseconds since this instant.
     pub clock_start: Instant,
-    /// The value of [`actd_replica::raft::Status::pause_count`] when a quorum last confirmed that this member leads. If the
-    /// process was paused since then, for example together with its machine, another member may lead now.
-    pause_count_at_confirmation: AtomicU64,
     /// Until this time since `clock_start`, the applier counts as late. See [`NO_WAIT_MS`].
     late_until_ms: AtomicU64,
-    /// A renewal holds a clone while it waits for a read round or a proposal, which both need the applier.
+    /// A renewal holds a clone while it waits for a linearizable read or a proposal, which both need the applier.
     blocked_renewals: Arc<()>,
 }
 
@@ -69,7 +66,6 @@ impl Leases {
             replica,
             actor,
             clock_start: Instant::now(),
-            pause_count_at_confirmation: AtomicU64::new(0),
             late_until_ms: AtomicU64::new(0),
             blocked_renewals: Arc::default(),
         }
@@ -237,24 +233,24 @@ impl Leases {
         }
     }
 
-    /// Returns whether this member leads. If the process was paused for a while, another member may have become leader.
-    /// So the first call after each pause asks a quorum (L-11). If `must_ask_quorum` is true, the call asks a quorum
-    /// even if there was no pause.
-    async fn confirm_leadership(&self, caller: &Caller, must_ask_quorum: bool) -> Result<bool, Error> {
-        let (raft, pauses) = (self.replica.raft_status.read(), self.replica.raft_status.pause_count(Instant::now()));
-        let is_confirmed = !must_ask_quorum && pauses == Some(self.pause_count_at_confirmation.load(Ordering::Relaxed));
-        if !raft.is_leader || raft.is_only_member || is_confirmed {
+    /// Returns whether this member leads, and asks a quorum unless one has confirmed it recently (L-11). If `must_read` is true,
+    /// always asks, and also waits until all earlier writes are applied.
+    async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
+        let (status, raft) = (&self.replica.raft_status, self.replica.raft_status.read());
+        if !raft.is_leader || raft.is_only_member || !must_read && status.is_leadership_confirmed(Instant::now()) {
             return Ok(raft.is_leader);
         }
-        let _blocked = self.blocked_renewals.clone();
-        self.replica.linearizable_view(&caller.ahead_of_clients()).await.map_err(|_| Error::NotPrimaryLessor)?;
-        // The read also succeeds if another member has become leader, so check again whether this member leads.
-        let now = self.replica.raft_status.read();
-        let leads = now.is_leader && now.term == raft.term;
-        if leads && let Some(pauses) = pauses {
-            self.pause_count_at_confirmation.store(pauses, Ordering::Relaxed);
-        }
-        Ok(leads)
+        let caller = &caller.ahead_of_clients();
+        let is_confirmed = if must_read {
+            let _blocked = self.blocked_renewals.clone();
+            self.replica.linearizable_view(caller).await.is_ok()
+        } else {
+            let deadline = caller.deadline_within(self.replica.settings.request_timeout);
+            self.replica.read_index(caller, deadline, || ()).await.is_ok()
+        };
+        // The round also succeeds if another member has become leader, so check again whether this member leads.
+        let now = status.read();
+        is_confirmed.then_some(now.is_leader && now.term == raft.term).ok_or(Error::NotPrimaryLessor)
     }
 
     /// Waits until this member has applied every entry that it knows to be committed.

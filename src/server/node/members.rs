@@ -106,8 +106,14 @@ impl Membership {
             self.check_reconfig(|voters| voters.may_remove(id))?;
             self.replica.change_members(caller, Change::Remove(id)).await
         };
-        let members = repeat_if_lost(check_and_remove).await?;
-        Ok(MemberRemoveResponse { header: self.member_header(), members: members.list() })
+        let is_own_removal = || id == self.replica.settings.member_id && self.replica.removed.initialized();
+        let mut members = match repeat_if_lost(check_and_remove).await {
+            // Another member can report the removal before this one knows that its entry is committed.
+            Err(Error::Request(request::Error::Stopped)) if is_own_removal() => self.replica.view.load().members.list(),
+            removed => removed?.list(),
+        };
+        members.retain(|member| member.id != id);
+        Ok(MemberRemoveResponse { header: self.member_header(), members })
     }
 
     pub async fn member_update(

@@ -155,6 +155,7 @@ impl Node {
             logins: handles.logins,
             monitor: handles.monitor,
             is_stopping: handles.is_stopping,
+            removed: removed.clone(),
             metrics: handles.metrics,
             limits: wiring.limits,
             accounts: wiring.accounts,

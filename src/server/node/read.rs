@@ -15,8 +15,7 @@ use actd_store::{
 
 use super::{Caller, Error, Replica};
 
-/// A linearizable read counts as slow if it takes longer than this. With the default tick, this is also the time after
-/// which raft repeats a read round that got no response.
+/// A linearizable read counts as slow if it takes longer than this.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
 impl Replica {
@@ -43,15 +42,13 @@ impl Replica {
         let timer = self.metrics.stages.start(RequestKind::Range, began);
         let stages = &timer.stages;
         let read = async {
-            let permit = self.limits.reads.enter_from(caller.source(), 1).await?;
-            stages.end(Stage::Gate, Instant::now());
-            let (reply, answer) = caller.reply_channel(permit);
-            if self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).is_err() {
-                return Err(request::Error::Stopped);
-            }
-            // Reads do not use the log, so this stage ends at once. The read now waits for other members.
-            stages.end(Stage::Wal, Instant::now());
-            let index = answer.await.unwrap_or(Err(request::Error::Stopped))?;
+            let on_admitted = || {
+                let now = Instant::now();
+                // Reads do not use the log, so that stage ends at once. The read now waits for other members.
+                stages.end(Stage::Gate, now);
+                stages.end(Stage::Wal, now);
+            };
+            let index = self.read_index(caller, deadline, on_admitted).await?;
             stages.end(Stage::Replicate, Instant::now());
             let view = self.view.until(|view| view.applied_index >= index).await;
             stages.end(Stage::Apply, Instant::now());
@@ -67,6 +64,20 @@ impl Replica {
         Ok(view?)
     }
 
+    /// Runs a read round. Returns the index that includes all writes that were acknowledged before the call.
+    pub(super) async fn read_index(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+        on_admitted: impl FnOnce(),
+    ) -> Result<u64, request::Error> {
+        let permit = self.limits.reads.enter_from(caller.source(), 1).await?;
+        on_admitted();
+        let (reply, answer) = caller.reply_channel(permit);
+        self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).map_err(|_| request::Error::Stopped)?;
+        answer.await.unwrap_or(Err(request::Error::Stopped))
+    }
+
     /// Returns whether this member applies all writes that were acknowledged before the call, within `timeout`. Unlike
     /// [`Self::linearizable_view`], this does not count as a read in the metrics.
     pub(crate) async fn catches_up_within(&self, timeout: Duration) -> bool {
@@ -76,10 +87,7 @@ impl Replica {
         }
         let (caller, deadline) = (&Caller::MEMBER, Instant::now() + timeout);
         let round = async {
-            let permit = self.limits.reads.enter_from(caller.source(), 1).await.ok()?;
-            let (reply, answer) = caller.reply_channel(permit);
-            self.raft.send_unlimited(Input::Read(ReadRequest { reply, deadline })).ok()?;
-            let index = answer.await.unwrap_or(Err(request::Error::Stopped)).ok()?;
+            let index = self.read_index(caller, deadline, || ()).await.ok()?;
             Some(self.view.until(|view| view.applied_index >= index).await)
         };
         matches!(tokio::time::timeout_at(deadline.into(), round).await, Ok(Some(_)))

@@ -90,6 +90,7 @@ pub struct Replica {
     pub(super) monitor: Arc<monitor::Handle>,
     /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
     pub(super) is_stopping: Arc<AtomicBool>,
+    pub(super) removed: Arc<tokio::sync::SetOnce<()>>,
     pub(super) metrics: Metrics,
 }
 
@@ -203,6 +204,11 @@ impl Replica {
             None if self.connected_since(id).is_some() => Applier::IgnoresMarks,
             None => Applier::Unknown,
         })
+    }
+
+    /// Fails all pending and later writes and linearizable reads, because this member was removed.
+    pub(crate) fn fail_requests(&self) {
+        let _ = self.raft.send_unlimited(raft::Input::Removed);
     }
 
     /// Returns whether writes of this member's clients are in progress.

@@ -131,6 +131,7 @@ pub(super) enum HubRequest {
     Close {
         stream: super::StreamId,
     },
+    EndStreams(Box<tonic::Status>),
     /// [`HubInbox::hints`] has a hint for this prefix.
     Hint(PrefixId),
     SampleWatchers,

@@ -345,6 +345,9 @@ impl Shell {
                 }
             }
             HubRequest::Close { stream } => self.close_stream(stream),
+            HubRequest::EndStreams(status) => {
+                self.streams.values().for_each(|stream| _ = stream.responses.unbounded_send(Err(status.clone())));
+            }
             HubRequest::Hint(prefix) => {
                 let Some(hint) = self.inbox.hints.take(prefix) else { return };
                 self.hub.on_hint(hint, &mut self.out);
@@ -481,6 +484,11 @@ impl HubClient {
         let responses =
             Responses { queue, unreported_bytes: 0, stream, hub: self.clone(), _disconnect_tx: disconnect_tx };
         Some((requests, responses))
+    }
+
+    /// Ends all open streams with an error status.
+    pub fn end_streams(&self, status: Status) {
+        self.sender.control(HubRequest::EndStreams(Box::new(status)));
     }
 }
 

@@ -35,6 +35,27 @@ impl Cluster {
         (1..100).find(is_replaced).unwrap()
     }
 
+    /// Lets a random member run, or delivers the oldest message of a random link.
+    fn random_step(&mut self, rng: &mut StdRng) {
+        if self.network.is_empty() || rng.random_bool(0.4) {
+            self.run_member(rng.random_range(1..=5));
+            return;
+        }
+        let link = |message: &raftpb::Message| (message.from, message.to);
+        let chosen = link(&self.network[rng.random_range(0..self.network.len())]);
+        let oldest = self.network.iter().position(|message| link(message) == chosen).unwrap();
+        let message = self.network.remove(oldest);
+        self.deliver(message);
+    }
+
+    /// Whether all members follow a leader that can commit.
+    fn accepts_writes(&mut self) -> bool {
+        let members: Vec<u64> = self.nodes.keys().copied().collect();
+        let writes: Vec<u64> = members.into_iter().map(|member| self.propose(member, "a")).collect();
+        self.run_until_idle();
+        writes.into_iter().all(|write| self.outcome(write) == Some(Ok(DONE)))
+    }
+
     fn applied_requests(&self, id: u64) -> usize {
         self.nodes[&id].applied.values().filter(|data| !data.is_empty()).count()
     }
@@ -62,13 +83,114 @@ fn equal_candidates_do_not_split_the_votes() {
 }
 
 #[test]
+fn a_crash_is_handled_without_a_tick_in_any_order_of_messages() {
+    for seed in 0..300 {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let (mut cluster, leader, mut followers) = warm_cluster(if seed % 3 == 0 { 3 } else { 5 }, |_| ());
+        cluster.nodes.remove(&leader);
+        while !followers.is_empty() {
+            let follower = followers.swap_remove(rng.random_range(0..followers.len()));
+            cluster.node(follower).core.on_connection_refused(leader);
+            (0..rng.random_range(0..10)).for_each(|_| cluster.random_step(rng));
+        }
+        (0..300).for_each(|_| cluster.random_step(rng));
+        assert!(cluster.accepts_writes(), "seed {seed}");
+    }
+}
+
+#[test]
+fn no_sequence_of_suspicions_leaves_the_cluster_without_a_leader() {
+    for seed in 0..500 {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let size = if seed % 2 == 0 { 3 } else { 5 };
+        let (mut cluster, ..) = warm_cluster(size, |_| ());
+        for _ in 0..rng.random_range(20..300) {
+            let (now, member) = (cluster.now, cluster.node(rng.random_range(1..=size)));
+            let state = member.core.current_state();
+            match rng.random_range(0..20) {
+                0 | 1 => member.core.on_connection_refused(state.leader),
+                2 if state.is_leader => member.core.tick(now),
+                _ => cluster.random_step(rng),
+            }
+        }
+        // The first heartbeat may depose the leader.
+        cluster.run_ticks(2);
+        assert!(cluster.accepts_writes(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_leader_without_a_quorum_resigns_and_is_passed_over() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    cluster.blocked_links.extend(followers.iter().map(|follower| (*follower, leader)));
+    cluster.propose(leader, "a");
+    while cluster.leader().is_some() {
+        cluster.run_ticks(1);
+    }
+    assert_eq!(cluster.node(leader).core.current_state().leader, 0);
+    cluster.run_ticks(7);
+    assert_eq!(cluster.leader(), Some(followers[0]));
+}
+
+#[test]
+fn slow_disks_need_only_one_election() {
+    for (size, sync_ticks, seed) in (0..20).flat_map(|seed| [(3, 9, seed), (5, 4, seed)]) {
+        let (mut cluster, leader, followers) = warm_cluster(size, |options| options.seed += seed);
+        let term = cluster.node(leader).core.current_state().term;
+        cluster.nodes.values_mut().for_each(|node| node.is_disk_stuck = true);
+        cluster.crash(leader, &followers);
+        let mut waited: BTreeMap<u64, usize> = BTreeMap::new();
+        for _ in 0..2 * sync_ticks + 2 {
+            cluster.tick();
+            for id in &followers {
+                let (node, waited) = (cluster.node(*id), waited.entry(*id).or_default());
+                *waited = if node.pending_writes.is_empty() { 0 } else { *waited + 1 };
+                node.is_disk_stuck = !waited.is_multiple_of(sync_ticks);
+                cluster.run_member(*id);
+                cluster.node(*id).is_disk_stuck = true;
+            }
+            cluster.run_until_idle();
+        }
+        let new_term = cluster.leader().map(|id| cluster.node(id).core.current_state().term);
+        assert_eq!(new_term, Some(term + 1), "{size} members, seed {seed}");
+    }
+}
+
+#[test]
+fn a_connection_that_breaks_while_the_leader_is_suspected_loses_no_write() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    cluster.isolate(followers[0]);
+    let write = cluster.propose(followers[0], "a");
+    cluster.run_ticks(6);
+    cluster.node(followers[0]).core.on_unreachable(leader);
+    cluster.blocked_links.clear();
+    cluster.run_ticks(1);
+    assert_eq!(cluster.outcome(write), Some(Ok(DONE)));
+}
+
+#[test]
+fn nothing_is_repeated_to_a_leader_that_announces_no_version() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    let term = Some(cluster.node(leader).core.current_state().term + 1);
+    let (r#type, from, to) = (Some(raftpb::MessageType::MsgHeartbeat as i32), Some(leader), Some(followers[0]));
+    let heartbeat = raftpb::Message { r#type, from, to, term, reject_hint: Some(400), ..Default::default() };
+    cluster.propose(followers[0], "a");
+    for _ in 0..2 {
+        cluster.deliver(heartbeat.clone());
+        cluster.run_member(followers[0]);
+        cluster.node(followers[0]).core.on_unreachable(leader);
+    }
+    assert_eq!(cluster.network.iter().filter(|message| message.r#type() == raftpb::MessageType::MsgProp).count(), 1);
+}
+
+#[test]
 fn one_broken_link_causes_no_election() {
     let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
     let before = cluster.node(followers[0]).core.current_state();
     cluster.blocked_links.insert((leader, followers[0]));
     cluster.node(followers[0]).core.on_connection_refused(leader);
     cluster.run_ticks(8);
-    assert_eq!(cluster.node(followers[0]).core.current_state(), CurrentState { is_electing: true, ..before });
+    assert_eq!(cluster.node(followers[0]).core.current_state(), before);
     cluster.run_ticks(8);
     assert_eq!(cluster.node(followers[0]).core.current_state(), CurrentState { leader: 0, ..before });
     cluster.blocked_links.clear();
@@ -97,6 +219,30 @@ fn nothing_is_early_without_pre_votes() {
 }
 
 #[test]
+fn early_elections_can_be_switched_off() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |options| options.early_elections = false);
+    cluster.crash(leader, &followers);
+    assert!(cluster.ticks_to_replace(leader) >= 10);
+}
+
+#[test]
+fn a_leader_trusts_a_read_round_from_its_start_and_not_during_a_transfer() {
+    // Reference: semantics.md L-11
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    let began_at = cluster.now;
+    let _reads = [leader, followers[0]].map(|member| cluster.read(member));
+    cluster.run_member(leader);
+    cluster.now += Duration::from_millis(300);
+    assert_eq!(cluster.node(leader).core.leads_until(), None);
+    cluster.run_until_idle();
+    assert_eq!(cluster.node(leader).core.leads_until(), Some(began_at + Duration::from_secs(1)));
+    assert_eq!(cluster.node(followers[0]).core.leads_until(), None);
+    cluster.node(leader).core.transfer_leadership(followers[0]);
+    cluster.run_member(leader);
+    assert_eq!(cluster.node(leader).core.leads_until(), None);
+}
+
+#[test]
 fn etcd_gets_no_early_vote() {
     let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
     cluster.etcd_members.insert(followers[0]);
@@ -110,19 +256,19 @@ fn paused_followers_do_not_suspect_the_leader() {
     cluster.now += Duration::from_secs(5);
     cluster.run_until_idle();
     assert_eq!(cluster.leader(), Some(leader));
-    assert!(!cluster.node(followers[0]).core.current_state().is_electing);
+    assert!(!cluster.node(followers[0]).core.is_candidate());
 }
 
 #[test]
 fn only_a_needless_election_makes_the_next_one_later() {
-    for (ticks_away, is_early) in [(0, false), (10, true)] {
+    for (ticks_away, next_ticks) in [(0, 8), (10, 4)] {
         let (mut cluster, leader, _) = warm_cluster(3, |_| ());
         assert_eq!(cluster.ticks_to_replace(leader), 4);
         cluster.run_ticks(ticks_away);
         cluster.blocked_links.clear();
         cluster.run_ticks(700);
         let leader = cluster.leader().unwrap();
-        assert_eq!(cluster.ticks_to_replace(leader) < 10, is_early);
+        assert_eq!(cluster.ticks_to_replace(leader), next_ticks);
     }
 }
 
@@ -148,6 +294,85 @@ fn requests_in_flight_succeed_once() {
     assert_eq!([replicated, lost].map(|id| cluster.outcome(id)), [Some(Ok(DONE)), Some(Ok(DONE))]);
     assert!(matches!(read.try_recv(), Ok(Ok(_))));
     assert_eq!(cluster.applied_requests(followers[0]), 2);
+}
+
+#[test]
+fn a_write_that_may_be_lost_with_its_connection_is_repeated_and_takes_effect_once() {
+    for lost_copies in 0..3 {
+        let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+        let write = cluster.propose(followers[0], "a");
+        cluster.run_member(followers[0]);
+        let late = cluster.network[0].clone();
+        cluster.blocked_links.insert((followers[0], leader));
+        for _ in 0..lost_copies {
+            cluster.run_ticks(1);
+            cluster.node(followers[0]).core.on_unreachable(leader);
+        }
+        cluster.blocked_links.clear();
+        cluster.node(followers[0]).core.on_unreachable(leader);
+        cluster.run_ticks(2);
+        assert_eq!(cluster.outcome(write), Some(Ok(DONE)));
+        cluster.deliver(late);
+        cluster.run_until_idle();
+        assert_eq!(cluster.applied_requests(leader), 1);
+    }
+}
+
+#[test]
+fn a_lost_read_is_repeated_at_the_next_tick() {
+    let (mut cluster, _, followers) = warm_cluster(3, |_| ());
+    let mut read = cluster.read(followers[0]);
+    cluster.run_member(followers[0]);
+    cluster.network.clear();
+    cluster.run_ticks(1);
+    assert!(matches!(read.try_recv(), Ok(Ok(_))));
+}
+
+#[test]
+fn reads_succeed_even_if_a_round_trip_takes_six_ticks() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |options| options.adapts_timeout = false);
+    let mut reads = [leader, followers[0]].map(|member| cluster.read(member));
+    let mut on_their_way = VecDeque::from(vec![Vec::new(); 3]);
+    for _ in 0..20 {
+        cluster.tick();
+        on_their_way.pop_front().unwrap().into_iter().for_each(|message| cluster.deliver(message));
+        (1..=3).for_each(|member| _ = cluster.run_member(member));
+        on_their_way.push_back(std::mem::take(&mut cluster.network));
+    }
+    assert!(reads.iter_mut().all(|read| matches!(read.try_recv(), Ok(Ok(_)))));
+}
+
+#[test]
+fn a_lost_connection_repeats_no_membership_change_and_nothing_to_etcd() {
+    for is_etcd in [false, true] {
+        let etcd_members = if is_etcd { [1, 2, 3].into() } else { [].into() };
+        let mut cluster = Cluster { etcd_members, ..Cluster::new(3) };
+        let leader = cluster.wait_for_leader();
+        let follower = find_other_member(&cluster, leader);
+        _ = if is_etcd { cluster.propose(follower, "a") } else { cluster.propose_change(follower, &Change::Remove(9)) };
+        cluster.run_member(follower);
+        cluster.network.clear();
+        cluster.node(follower).core.on_unreachable(leader);
+        cluster.run_ticks(5);
+        assert_eq!(cluster.applied_requests(leader), 0);
+    }
+}
+
+#[test]
+fn a_write_of_a_restarted_member_is_no_duplicate_even_with_the_same_request_id() {
+    let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
+    for seed in [100, 200] {
+        let node = cluster.node(followers[0]);
+        let (state, entries) = (node.core.current_state(), node.disk.values().cloned().collect());
+        let hard_state = raftpb::HardState { term: Some(state.term), vote: None, commit: Some(state.commit) };
+        let (conf_state, applied) = (node.core.conf_state(), node.applied_index);
+        let recovered = Recovered { entries, hard_state, conf_state, applied, ..Default::default() };
+        node.core = Core::new(Options { seed, ..options(followers[0]) }, recovered).unwrap();
+        cluster.last_request_id = 0;
+        cluster.propose(followers[0], "a");
+        cluster.run_ticks(2);
+    }
+    assert_eq!(cluster.applied_requests(leader), 2);
 }
 
 #[test]

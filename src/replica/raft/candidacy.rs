@@ -1,0 +1,156 @@
+//! This member's part in an election that has begun. The rules bring it to an end within a few round trips, where raft would
+//! wait for a random timeout. They only delay and repeat messages, so raft's safety does not depend on them.
+//!
+//! 1. All members ask for pre-votes at once, and again at each tick. A member withdraws for a better candidate, and answers a
+//!    worse one with its own request. The longest log is best, then the highest term, then the lowest id.
+//! 2. A member that has voted ignores other requests for pre-votes, so that nobody disturbs a candidate that is about to win.
+//! 3. A candidate repeats its requests for votes at each tick. After a rejection, it starts again with pre-votes: at once if it
+//!    cannot win without the last leader, otherwise at the next tick. This ends split votes.
+//! 4. A member waits for another one for three quarters of the election timeout. That member may have a slow disk, or may be
+//!    unable to win.
+//! 5. After an election timeout, only raft's own rules apply. They also work if the best candidate reaches no quorum.
+
+use std::cmp::Reverse;
+
+use raft::{
+    INVALID_ID, Raft, StateRole,
+    eraftpb::{Message, MessageType},
+};
+
+use super::log::MemLog;
+
+/// The term and the index of a candidate's last entry, the term that it asks for, and its id.
+type Rank = (u64, u64, u64, Reverse<u64>);
+
+pub(super) struct Candidacy {
+    role: Role,
+    /// The ticks until this member asks again.
+    wait_ticks: usize,
+    /// The best candidate for which this member has withdrawn in this term.
+    best: Option<Rank>,
+    ticks_left: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Asking,
+    /// This member cannot be a candidate at the moment, so it also votes for worse candidates.
+    Unable,
+    Withdrawn,
+    /// This member has voted for another one in this term.
+    Voted,
+}
+
+impl Candidacy {
+    pub(super) fn new(raft: &Raft<MemLog>) -> Self {
+        // The two further ticks wait for etcd members, which vote only after their timeout.
+        Self { role: Role::Asking, wait_ticks: 0, best: None, ticks_left: raft.election_timeout() + 2 }
+    }
+
+    /// Returns false if the time is over.
+    pub(super) fn tick(&mut self) -> bool {
+        (self.wait_ticks, self.ticks_left) = (self.wait_ticks.saturating_sub(1), self.ticks_left - 1);
+        self.ticks_left > 0
+    }
+
+    /// Called when raft has a new term or vote.
+    pub(super) fn on_term_or_vote(&mut self, raft: &Raft<MemLog>) {
+        self.best = None;
+        (self.role, self.wait_ticks) = match raft.vote {
+            INVALID_ID => (Role::Asking, 0),
+            id if id == raft.id => (Role::Asking, 1),
+            _ => (Role::Voted, patience_ticks(raft)),
+        };
+    }
+
+    /// Called when another member has crashed, which this one may be waiting for.
+    pub(super) fn on_crash(&mut self, raft: &Raft<MemLog>) {
+        if raft.state == StateRole::Follower {
+            (self.wait_ticks, self.best) = (0, None);
+        }
+    }
+
+    /// Called if this member could not ask for pre-votes.
+    pub(super) fn on_unable(&mut self) {
+        self.role = Role::Unable;
+    }
+
+    /// Returns false if a request for a vote or a pre-vote must be ignored.
+    pub(super) fn on_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
+        let is_from_own_choice = self.role == Role::Voted && request.from == raft.vote;
+        if request.msg_type == MessageType::MsgRequestVote || request.term <= raft.term {
+            if is_from_own_choice {
+                self.wait_ticks = patience_ticks(raft);
+            }
+            return true;
+        }
+        if raft.state == StateRole::Candidate && !raft.prs().votes().contains_key(&request.from) {
+            // The sender has ignored the request for its vote, because it still had its leader then.
+            self.wait_ticks = 0;
+        }
+        if raft.state == StateRole::Candidate || self.role == Role::Voted && !is_from_own_choice {
+            return false;
+        }
+        let own = (raft.raft_log.last_term(), raft.raft_log.last_index(), raft.term + 1, Reverse(raft.id));
+        let rank = (request.log_term, request.index, request.term, Reverse(request.from));
+        if rank > own && Some(rank) > self.best {
+            forget_leader(raft);
+            (self.role, self.wait_ticks, self.best) = (Role::Withdrawn, patience_ticks(raft), Some(rank));
+        }
+        match self.role {
+            Role::Withdrawn => Some(rank) == self.best,
+            Role::Unable => true,
+            _ if rank > own => true,
+            _ => {
+                self.wait_ticks = 0;
+                false
+            }
+        }
+    }
+
+    /// Returns true if this member should ask for pre-votes now.
+    pub(super) fn must_ask(&mut self, last_leader: u64, raft: &mut Raft<MemLog>) -> bool {
+        if raft.state == StateRole::Candidate {
+            let (voters, votes) = (raft.prs().conf().voters().ids(), raft.prs().votes());
+            let may_agree = |id: &u64| votes.get(id).copied().unwrap_or(*id != last_leader);
+            let is_rejected = votes.values().any(|is_granted| !is_granted);
+            if is_rejected && voters.iter().filter(may_agree).count() <= voters.len() / 2 {
+                self.wait_ticks = 0;
+            } else if !is_rejected && self.wait_ticks == 0 {
+                repeat_vote_requests(raft);
+                self.wait_ticks = 1;
+            }
+        }
+        let is_due = self.wait_ticks == 0;
+        if is_due {
+            (self.role, self.wait_ticks) = (Role::Asking, 1);
+        }
+        is_due
+    }
+}
+
+fn patience_ticks(raft: &Raft<MemLog>) -> usize {
+    raft.election_timeout() * 3 / 4
+}
+
+fn repeat_vote_requests(raft: &mut Raft<MemLog>) {
+    let request = |to| Message {
+        msg_type: MessageType::MsgRequestVote,
+        from: raft.id,
+        to,
+        term: raft.term,
+        log_term: raft.raft_log.last_term(),
+        index: raft.raft_log.last_index(),
+        ..Default::default()
+    };
+    let (voters, votes) = (raft.prs().conf().voters().ids(), raft.prs().votes());
+    let requests: Vec<_> = voters.iter().filter(|id| !votes.contains_key(id)).map(request).collect();
+    raft.msgs.extend(requests);
+}
+
+/// Makes this member a follower without a leader. Its regular election timeout keeps running.
+pub(super) fn forget_leader(raft: &mut Raft<MemLog>) {
+    let elapsed = raft.election_elapsed;
+    raft.become_follower(raft.term, INVALID_ID);
+    raft.election_elapsed = elapsed;
+}
