@@ -327,7 +327,8 @@ const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 impl StoreWithTwoJournals {
     fn new(memtable_bytes: u64, second_journal_batches: u64) -> Self {
-        let options = Options { memtable_bytes, ..options() };
+        // With the default limit, the engine would soon flush all rows of the first journal, and delete it.
+        let options = Options { memtable_bytes, journal_bytes: 1 << 30, ..options() };
         let dir = tempfile::tempdir().unwrap();
         let (original_dir, trial_dir) = (dir.path().join("store"), dir.path().join("trial"));
         let store = FjallStorage::create(&original_dir, &options).unwrap();
