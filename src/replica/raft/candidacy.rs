@@ -43,11 +43,11 @@ enum Role {
 
 impl Candidacy {
     pub(super) fn new(raft: &Raft<MemLog>) -> Self {
-        // The two further ticks wait for etcd members, which vote only after their timeout.
+        // Two ticks longer than the election timeout, because etcd members vote only after that timeout.
         Self { role: Role::Asking, wait_ticks: 0, best: None, ticks_left: raft.election_timeout() + 2 }
     }
 
-    /// Returns false if the time is over.
+    /// Returns false when this candidacy has timed out.
     pub(super) fn tick(&mut self) -> bool {
         (self.wait_ticks, self.ticks_left) = (self.wait_ticks.saturating_sub(1), self.ticks_left - 1);
         self.ticks_left > 0
@@ -59,28 +59,28 @@ impl Candidacy {
         (self.role, self.wait_ticks) = match raft.vote {
             INVALID_ID => (Role::Asking, 0),
             id if id == raft.id => (Role::Asking, 1),
-            _ => (Role::Voted, patience_ticks(raft)),
+            _ => (Role::Voted, candidate_timeout_ticks(raft)),
         };
     }
 
-    /// Called when another member has crashed, which this one may be waiting for.
+    /// Called when another member has crashed. It may have been the best candidate, so this member stops waiting.
     pub(super) fn on_crash(&mut self, raft: &Raft<MemLog>) {
         if raft.state == StateRole::Follower {
             (self.wait_ticks, self.best) = (0, None);
         }
     }
 
-    /// Called if this member could not ask for pre-votes.
-    pub(super) fn on_unable(&mut self) {
+    /// Called if this member cannot be a candidate now, for example because its disk is stalled.
+    pub(super) fn on_unable_to_campaign(&mut self) {
         self.role = Role::Unable;
     }
 
     /// Returns false if a request for a vote or a pre-vote must be ignored.
     pub(super) fn on_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
-        let is_from_own_choice = self.role == Role::Voted && request.from == raft.vote;
+        let has_voted_for_sender = self.role == Role::Voted && request.from == raft.vote;
         if request.msg_type == MessageType::MsgRequestVote || request.term <= raft.term {
-            if is_from_own_choice {
-                self.wait_ticks = patience_ticks(raft);
+            if has_voted_for_sender {
+                self.wait_ticks = candidate_timeout_ticks(raft);
             }
             return true;
         }
@@ -88,14 +88,14 @@ impl Candidacy {
             // The sender has ignored the request for its vote, because it still had its leader then.
             self.wait_ticks = 0;
         }
-        if raft.state == StateRole::Candidate || self.role == Role::Voted && !is_from_own_choice {
+        if raft.state == StateRole::Candidate || self.role == Role::Voted && !has_voted_for_sender {
             return false;
         }
         let own = (raft.raft_log.last_term(), raft.raft_log.last_index(), raft.term + 1, Reverse(raft.id));
         let rank = (request.log_term, request.index, request.term, Reverse(request.from));
         if rank > own && Some(rank) > self.best {
             forget_leader(raft);
-            (self.role, self.wait_ticks, self.best) = (Role::Withdrawn, patience_ticks(raft), Some(rank));
+            (self.role, self.wait_ticks, self.best) = (Role::Withdrawn, candidate_timeout_ticks(raft), Some(rank));
         }
         match self.role {
             Role::Withdrawn => Some(rank) == self.best,
@@ -129,7 +129,7 @@ impl Candidacy {
     }
 }
 
-fn patience_ticks(raft: &Raft<MemLog>) -> usize {
+fn candidate_timeout_ticks(raft: &Raft<MemLog>) -> usize {
     raft.election_timeout() * 3 / 4
 }
 

@@ -336,7 +336,7 @@ impl Core {
     pub fn tick(&mut self, now: Instant) {
         self.ticks += 1;
         self.silence.tick(&self.node.raft);
-        // A vote needs a sync here and one on another member. With slow disks, a timeout that included both would never suffice.
+        // Pause the election timeout while the vote is synced. Otherwise elections with slow disks would always time out.
         let waits_for_own_vote = self.writes.is_vote_in_flight() && !self.is_leader();
         if !waits_for_own_vote {
             self.election.tick();
@@ -406,7 +406,7 @@ impl Core {
             let _ = self.node.campaign();
         }
         if self.node.raft.state == StateRole::Follower {
-            self.election.on_unable();
+            self.election.on_unable_to_campaign();
         }
     }
 
@@ -593,7 +593,7 @@ impl Core {
             sim::count_branch("raft waited for the log writer");
             self.node.raft.msgs.truncate(UNSENT_MESSAGES_MAX);
         }
-        // A successor needs no timeout, and clients do not wait for its predecessor.
+        // After a transfer, the successor answers revocations without a delay. So an earlier round must not allow renewals.
         if !self.is_leader() || self.node.raft.lead_transferee.is_some() {
             self.reads.confirmed_at = None;
         }

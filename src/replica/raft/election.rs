@@ -4,7 +4,7 @@
 //! `candidacy` describes. Members that still have their leader ignore this, so one broken link causes no election. A message of
 //! the leader ends the suspicion. Nothing here is needed for raft's safety, and nothing is early without pre-votes.
 //!
-//! **An election that has begun, ends at once.** A leader may return when one member is already a candidate. The others then
+//! **An election that has begun must end quickly.** A leader may return when one member is already a candidate. The others then
 //! follow it again, until the candidate's term deposes it. So a member that loses its leader or its leadership asks for pre-votes
 //! at once, except during a transfer. The followers of a leader take its request as its resignation.
 //!
@@ -37,22 +37,23 @@ use super::{
 
 /// Announced by a member that must not be suspected for its silence.
 const NEVER_MS: u64 = u32::MAX as u64;
-/// The upper half of an announcement is the version of its promises.
+/// The upper 32 bits of an announcement are its version. One without a version is ignored.
 const VERSION_1: u64 = 1 << 32;
 
 /// Why a member suspects its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Suspicion {
-    /// Its connections have closed, and its port refuses new ones.
+    /// The leader's connections have closed, and its port refuses new ones.
     Refused,
-    /// For longer than the [`SilenceTimeout`].
+    /// The leader has sent nothing for longer than the [`SilenceTimeout`].
     Silent,
     Removed,
+    /// The leader asks for pre-votes, so it no longer leads.
     Resigned,
 }
 
 pub(crate) struct Election {
-    /// If false, a leader that may still lead is never suspected.
+    /// The value of `--early-elections`. If false, only a removed or resigned leader is replaced early.
     is_early: bool,
     election_timeout: Duration,
     heartbeat: Duration,
@@ -76,7 +77,7 @@ struct LastLeader {
     is_heard: bool,
     /// A removed leader still sends its commit index. This must not end the election of its successor.
     is_removed: bool,
-    /// Set during the election of its successor.
+    /// Set while this member takes part in the election of a successor.
     candidacy: Option<Candidacy>,
 }
 
@@ -223,8 +224,8 @@ impl Election {
     }
 
     /// Called if this member could not ask for pre-votes. It tries again after the next tick.
-    pub(crate) fn on_unable(&mut self) {
-        self.leader.candidacy.iter_mut().for_each(Candidacy::on_unable);
+    pub(crate) fn on_unable_to_campaign(&mut self) {
+        self.leader.candidacy.iter_mut().for_each(Candidacy::on_unable_to_campaign);
     }
 
     /// Returns the time at which this member will suspect its leader if the leader stays silent.

@@ -91,7 +91,7 @@ impl AppendedNumbers {
             above.remove(&first);
             *floor = first;
         }
-        // A member that numbers no messages repeats none.
+        // The number 0 comes from an older actd, which repeats nothing to the same leader.
         is_new || message.index == 0 || sim::has(Bug::DuplicateAppended)
     }
 }

@@ -148,8 +148,8 @@ pub enum Input {
     /// The streams of the member with this id have closed, and its port refuses new ones. This uses the data lane, so that it
     /// comes after the last messages of those streams.
     ConnectionRefused(u64),
-    /// This member was removed, so its pending and later requests fail. This also comes after the last messages, which may
-    /// commit some of them.
+    /// This member was removed, so its pending and later requests fail. This uses the data lane, because messages that are
+    /// still queued there may commit some of these requests.
     Removed,
 }
 

@@ -166,7 +166,7 @@ impl Proposals {
         rs::Message { msg_type, from, log_term, commit, index, ..Default::default() }
     }
 
-    /// Called when a message to the leader may be lost.
+    /// Called when a message to the leader may have been lost. [`Self::take_repeats`] then returns the pending proposals.
     pub(crate) fn on_message_lost(&mut self) {
         self.lost_number = Some(self.last_number);
     }

@@ -25,7 +25,7 @@ pub struct ReadRequest {
 }
 
 struct ReadRound {
-    /// The context of its first copy. All later contexts of this member's requests belong to it, too.
+    /// The context with which the round was first sent. Its retries use higher numbers.
     first_context: u64,
     requests: Vec<ReadRequest>,
     sent_tick: u64,
@@ -45,8 +45,8 @@ pub(super) struct PendingReads {
     original_contexts: HashMap<Bytes, Bytes>,
     /// Read requests of other members. They wait until this leader has committed an entry of its term.
     forwarded: ForwardedRequests,
-    /// On a leader, the start of its last successful round. No other leader was elected before that. The end of the round says
-    /// nothing, because responses can be late.
+    /// On a leader, the time at which its last successful round began. No other leader was elected before that time. The end of
+    /// the round would be unsafe to use, because responses can be seconds old.
     pub confirmed_at: Option<Instant>,
 }
 
@@ -79,7 +79,8 @@ impl PendingReads {
     }
 
     /// Starts a read round if requests are queued and no round is in flight. Retries the round in flight, and restarts it if the
-    /// leader has changed. Returns the id (context) that the caller must send to the leader of `term`. `now` may be in the past.
+    /// leader has changed. Returns the id (context) that the caller must send to the leader of `term`.
+    /// `now` must not be later than the real time.
     pub(crate) fn start_round(&mut self, term: u64, tick: u64, now: Option<Instant>) -> Option<Bytes> {
         if let Some(round) = self.in_flight.as_mut().filter(|round| round.term == term && !round.requests.is_empty()) {
             if std::mem::replace(&mut round.sent_tick, tick) == tick {

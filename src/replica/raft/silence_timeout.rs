@@ -1,7 +1,7 @@
 //! How long a leader may be silent before an early election. This follows the longest recent gap between its messages, so a
 //! busy machine or a lossy network gets more time.
 //!
-//! Pauses that are rarer than that would cause one needless election each, and each election restarts the time of all leases. So
+//! Rare pauses are forgotten in between. They would cause one needless election each, and each election restarts the time of all leases. So
 //! a needless election doubles the timeout, and it halves again only after [`RECOVERY`] without such a pause.
 
 use std::time::{Duration, Instant};

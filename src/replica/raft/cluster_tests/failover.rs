@@ -113,14 +113,14 @@ fn no_sequence_of_suspicions_leaves_the_cluster_without_a_leader() {
                 _ => cluster.random_step(rng),
             }
         }
-        // The first heartbeat may depose the leader.
+        // Two ticks, because the response to the first heartbeat may have a higher term, which ends the leadership.
         cluster.run_ticks(2);
         assert!(cluster.accepts_writes(), "seed {seed}");
     }
 }
 
 #[test]
-fn a_leader_without_a_quorum_resigns_and_is_passed_over() {
+fn a_leader_that_receives_nothing_steps_down_and_another_member_wins() {
     let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
     cluster.blocked_links.extend(followers.iter().map(|follower| (*follower, leader)));
     cluster.propose(leader, "a");
@@ -226,7 +226,7 @@ fn early_elections_can_be_switched_off() {
 }
 
 #[test]
-fn a_leader_trusts_a_read_round_from_its_start_and_not_during_a_transfer() {
+fn a_read_round_confirms_the_leader_for_one_timeout_or_until_a_transfer() {
     // Reference: semantics.md L-11
     let (mut cluster, leader, followers) = warm_cluster(3, |_| ());
     let began_at = cluster.now;
