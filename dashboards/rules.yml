@@ -187,8 +187,8 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdstorageblockswrites
-          summary: "Commits on {{ $labels.instance }} wait for the storage engine {{ $value | humanizePercentage }} of the time"
-          description: The disk is too slow to merge the engine's files while so much is written. Use a faster disk, or write less.
+          summary: "Commits on {{ $labels.instance }} wait for the store {{ $value | humanizePercentage }} of the time"
+          description: The disk is too slow for the checkpoints of the store while so much is written. Use a faster disk, or write less.
       - alert: actdThreadStalls
         expr: histogram_quantile(0.99, sum by (le, job, instance, thread) (rate(actd_thread_stall_seconds_bucket{thread=~"rpc.*|raft"}[5m]))) > 0.1
         for: 10m
@@ -285,6 +285,14 @@ groups:
           runbook_url: config/manual/runbook.md#actddiskfull
           summary: "{{ $labels.instance }}: The disk is almost full"
           description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, deleting keys does not free it: while all other voters work, delete keys and run `actdctl compaction now` there. Then stop this member, empty its data directory, and start it with --initial-cluster-state=auto."
+      - alert: actdNoRoomForSnapshot
+        expr: actd_problem{problem="no_room_for_snapshot"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdnoroomforsnapshot
+          summary: "{{ $labels.instance }}: This member has no room for a snapshot from the leader"
+          description: "It cannot catch up, so its answers are old or time out. The other members work. Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdWritesPaused
         expr: actd_problem{problem="writes_paused"} == 1
         for: 1m
@@ -349,6 +357,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdmemberdiskfull
           summary: "{{ $labels.instance }}: The disk of another member is almost full"
           description: "That member refuses writes. The other members work. Free space on the disk of that member, or enlarge it."
+      - alert: actdSpaceNotFreed
+        expr: actd_problem{problem="space_not_freed"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdspacenotfreed
+          summary: "{{ $labels.instance }}: The disk space of deleted data cannot be freed"
+          description: "Clients notice nothing yet. But the store needs more disk space than its data. If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself."
       - alert: actdDiskFills
         expr: actd_problem{problem="disk_fills"} == 1
         for: 5m

@@ -88,7 +88,8 @@ const LOCKS: &[Exception] = &[
     ("kit/web/clients.rs", 4, "the open connections and their tasks, so that any thread can close one to make room"),
     ("kit/web/refusals.rs", 2, "counts refused requests by a text that is not known in advance"),
     // The store, and the handles through which requests use an actor's state.
-    ("store/storage/fjall.rs", 9, "the applier, checkpoints and merges share the engine: commits, syncs, memtables, merges, the index file"),
+    ("store/storage/pieces.rs", 2, "checkpoints and rewrites take turns at changing the files; commits and reads take no lock"),
+    ("store/storage/fjall.rs", 2, "a stop may save the key index while the snapshotter does"),
     ("store/auth/login.rs", 3, "counts the waiting passwords by source and user, so that a login can be refused at once"),
     ("control/accounts/owners.rs", 1, "a new connection or token must get its owner at once"),
     // The tasks of the peer actors and of the peer port.
@@ -141,7 +142,6 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("replica/snapshot/environment.rs", 1, "an effect of the snapshotter syncs the store on the thread for checkpoints"),
     ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
     ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's inbox"),
-    ("store/storage/fjall/files/journal/trim.rs", 1, "closes an old journal, which takes up to 50 ms"),
     // Connections to other members.
     ("replica/peer/actor.rs", 4, "the peer actor's tasks: four post, two read streams, one probes, and one sends each snapshot"),
     ("replica/peer/dial.rs", 2, "moves slow work away from raft's thread; hyper needs a task for each connection"),

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_store::storage::{self, Bucket, FjallStorage, Storage, WriteBatch};
+use actd_store::storage::{self, Backlog, Bucket, FjallStorage, Storage, Threshold, WriteBatch};
 use bytes::Bytes;
 
 use crate::harness::{MIB, Options, Results, process};
@@ -17,8 +17,8 @@ pub fn run(options: &Options) {
     let variable = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let rows = variable("BENCH_ROWS").unwrap_or(options.pick(5_000, 1_000_000));
     let mut settings = storage::Options::default();
-    if let Some(mib) = variable("BENCH_MEMTABLE_MIB") {
-        settings.memtable_bytes = mib << 20;
+    if let Some(mib) = variable("BENCH_PIECE_MIB") {
+        settings.piece_bytes = mib << 20;
     }
     if let Some(mib) = variable("BENCH_CACHE_MIB") {
         settings.value_cache_bytes = mib << 20;
@@ -41,6 +41,7 @@ pub fn run(options: &Options) {
     {
         let store = FjallStorage::create(&path, &settings).expect("create a store");
         measure_commits(&mut results, &store, rows, 50);
+        store.sync().expect("sync");
         measure_reads(&mut results, &store, rows);
     }
     measure_reopen(&mut results, &path, &settings, rows);
@@ -66,7 +67,7 @@ fn value(revision: u64) -> Bytes {
 
 fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch_rows: u64) {
     let batches: u64 = rows / batch_rows;
-    let mut slowest = Duration::ZERO;
+    let (mut slowest, mut slowest_checkpoint) = (Duration::ZERO, Duration::ZERO);
     let mut commit_time = Duration::ZERO;
     let batch = |n: u64| {
         let mut batch = WriteBatch::default();
@@ -74,6 +75,7 @@ fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch
             batch.put(Bucket::Key, row_key(revision), value(revision));
         }
         batch.put(Bucket::Meta, &b"consistent_index"[..], n.to_be_bytes().to_vec());
+        batch.applied_index = n;
         batch
     };
     // Measure how much CPU time the preparation of the batches takes. This time is subtracted from the result.
@@ -81,7 +83,6 @@ fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch
     (0..batches).for_each(|n| drop(std::hint::black_box(batch(n))));
     let preparation_cpu_time = cpu_time() - before;
     let (before, start) = (cpu_time(), Instant::now());
-    let mut last_sync = start;
     for n in 0..batches {
         let batch = batch(n);
         let commit_start = Instant::now();
@@ -89,10 +90,10 @@ fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch
         let took = commit_start.elapsed();
         slowest = slowest.max(took);
         commit_time += took;
-        if last_sync.elapsed() > Duration::from_millis(500) {
-            store.free_unused(false).expect("memory is freed");
+        if store.backlog() >= Backlog::Due {
+            let sync_start = Instant::now();
             store.sync().expect("sync");
-            last_sync = Instant::now();
+            slowest_checkpoint = slowest_checkpoint.max(sync_start.elapsed());
         }
     }
     let elapsed = start.elapsed();
@@ -100,7 +101,7 @@ fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch
     let micros = |time: Duration, count: u64| time.as_secs_f64() * 1e6 / count as f64;
     results.add("time per commit", micros(commit_time, batches), "µs");
     results.add("slowest commit", millis(slowest), "ms");
-    results.add("blocked", millis(store.blocked_time()), "ms");
+    results.add("slowest checkpoint", millis(slowest_checkpoint), "ms");
     results.add("CPU per row", micros(cpu_time, rows), "µs");
     results.add("write rate", rows as f64 / elapsed.as_secs_f64() / 1e3, "k rows/s");
     results.add("disk", store.disk_bytes() as f64 / MIB, "MiB");
@@ -141,9 +142,12 @@ fn measure_reopen(results: &mut Results, path: &Path, settings: &storage::Option
     let took = start.elapsed();
     assert!(store.get(Bucket::Key, &row_key(rows - 1)).expect("read").is_some());
     results.add("open", millis(took), "ms");
+    let deleted_rows = (0..rows).step_by(2).map(|row| (row_key(row).into(), VALUE_BYTES as u32 + 17)).collect();
+    store.commit(WriteBatch { deleted_rows, ..WriteBatch::default() }).expect("commit");
+    store.sync().expect("sync");
     let start = Instant::now();
-    store.defragment(u64::MAX).expect("defragment");
-    results.add("defragmentation", millis(start.elapsed()), "ms");
+    while store.free_space(Threshold::Normal).expect("rewrite") {}
+    results.add("freeing half of the rows", millis(start.elapsed()), "ms");
     results.add("disk afterwards", store.disk_bytes() as f64 / MIB, "MiB");
 }
 

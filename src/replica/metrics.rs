@@ -12,7 +12,7 @@ const SNAPSHOT_TIME_BUCKETS: &[f64] = &doubling::<10>(0.1);
 actd_kit::metrics_table! {
     Metrics {
         store_sync_times: Histogram, "actd_store_sync_duration_seconds",
-            "Time to sync the store to disk, which happens in the background.", DISK_TIME_BUCKETS;
+            "Time to write a checkpoint of the store, which happens in the background.", DISK_TIME_BUCKETS;
         store_disk_bytes: Gauge, "actd_store_disk_bytes", "Size of the store's files on disk.";
         downloads_running: Gauge, "etcd_mvcc_db_open_read_transactions",
             "Number of snapshot downloads in progress, each of which keeps old data on disk.";

@@ -38,6 +38,8 @@ actd_kit::metrics_table! {
         leases_granted: Counter, "etcd_debugging_lease_granted_total", "Number of leases granted.";
         leases_revoked: Counter, "etcd_debugging_lease_revoked_total",
             "Number of leases revoked, on request or because they expired.";
+        store_blocked: MetricFamily, "actd_store_blocked_seconds_total",
+            "Time that writes waited for a checkpoint, because the store's memory for changes was full.";
         store_commit_times: Histogram, "etcd_disk_backend_commit_duration_seconds",
             "Time to commit a batch of changes to the store.", DISK_TIME_BUCKETS;
     }

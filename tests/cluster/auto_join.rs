@@ -144,8 +144,8 @@ fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
     run(|| async {
         let mut servers = prepare(3, 2);
         servers.iter_mut().for_each(|server| server.add_flags(&["--election-timeout=3000"]));
-        let journal = servers[2].data_dir().join("member/store/0/rows/0.jnl");
-        servers[2].delay_writes(&strace, &journal, Duration::from_millis(300));
+        let applied = servers[2].data_dir().join("member/store/0/applied");
+        servers[2].delay_writes(&strace, &applied, Duration::from_millis(300));
         // The last member joins later, so that it does not lead.
         common::start_all(&mut servers[..2]);
         servers[2].restart();

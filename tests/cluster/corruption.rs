@@ -10,7 +10,7 @@ use actd_client::pb::{
     record::KeyValue,
 };
 use actd_replica::backup::current_second;
-use actd_store::storage::{Bucket, Options, Storage, StoreDir, WriteBatch};
+use actd_store::storage::{Bucket, Options, RowWriter, Storage, StoreDir};
 use common::{calls::text, eventually_async};
 use prost::Message;
 use tonic::Code;
@@ -28,19 +28,19 @@ const OWN_CHECK_TIMEOUT: Duration = Duration::from_secs(200);
 fn change_newest_row(member: &Member) {
     let dir = StoreDir::open(&member.data_dir()).expect("open the store");
     let store = dir.open_current(&Options::default()).expect("open the store");
-    let mut rows = Vec::new();
-    let mut visit = |key: &[u8], value| {
-        rows.push((key.to_vec(), value));
-        true
+    // Rows on disk cannot be overwritten, so all of them are written again.
+    let rows = store.snapshot();
+    let copy = |write: RowWriter<'_>| {
+        rows.scan(Bucket::Key, &[], &[], &mut |key, value| {
+            let mut row = KeyValue::decode(value).expect("a row");
+            if rows.last_key() == Some(key) {
+                row.value = format!("wrong on {}", member.name).into();
+            }
+            write(key, &row.encode_to_vec()).expect("write a row");
+            true
+        })
     };
-    store.scan(Bucket::Key, &[], &[], &mut visit).expect("read the rows");
-    let (key, value) = rows.pop().expect("a row");
-    let mut row = KeyValue::decode(value).expect("a row");
-    row.value = format!("wrong on {}", member.name).into();
-    let mut batch = WriteBatch::default();
-    batch.put(Bucket::Key, key, row.encode_to_vec());
-    store.commit(batch).expect("a commit");
-    store.sync().expect("sync");
+    store.load_key_rows(copy).expect("copy the rows");
 }
 
 async fn corrupt_member(cluster: &mut Cluster, member: usize) {

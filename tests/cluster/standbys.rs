@@ -237,8 +237,8 @@ fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow
         wait_until_applied(&servers[..2], "n0 n1 s").await;
 
         std::fs::remove_dir_all(servers[2].data_dir()).expect("delete the data");
-        let journal = servers[2].data_dir().join("member/store/0/rows/0.jnl");
-        servers[2].delay_writes(&strace, &journal, Duration::from_millis(300));
+        let applied = servers[2].data_dir().join("member/store/0/applied");
+        servers[2].delay_writes(&strace, &applied, Duration::from_millis(300));
         servers[2].spawn();
         wait_for_members(&client(&servers[..2]), "n0 n1 n2? s").await;
     });

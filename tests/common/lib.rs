@@ -208,9 +208,10 @@ impl Server {
 
     /// From the next start on, each write to `file` takes `delay` longer.
     pub fn delay_writes(&mut self, strace: &Path, file: &Path, delay: Duration) {
-        let (file, inject) = (file.to_string_lossy(), format!("inject=write:delay_enter={}", delay.as_micros()));
+        let (file, inject) =
+            (file.to_string_lossy(), format!("inject=write,pwrite64:delay_enter={}", delay.as_micros()));
         // With `-D`, the server is the child of this process, and strace ends with it.
-        let options = ["-D", "-f", "-qq", "-o", "/dev/null", "-P", &file, "-e", "trace=write", "-e", &inject];
+        let options = ["-D", "-f", "-qq", "-o", "/dev/null", "-P", &file, "-e", "trace=write,pwrite64", "-e", &inject];
         let server = std::mem::replace(&mut self.program, strace.to_owned());
         self.args.splice(..0, options.map(OsString::from).into_iter().chain([server.into()]));
     }

@@ -90,7 +90,7 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
             copy_dir(&entry.path(), &to)?;
             continue;
         }
-        // The journal of the store is large, but almost empty.
+        // The journal of the storage engine is large, but almost empty.
         let (file, copy, mut end) = (File::open(entry.path())?, File::create(to)?, 0);
         while let Ok(start) = seek(&file, SeekFrom::Data(end)) {
             end = seek(&file, SeekFrom::Hole(start))?;

@@ -7,11 +7,13 @@ use std::{
     io::Write,
     os::unix::{fs::FileExt, process::ExitStatusExt},
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
     time::Duration,
 };
 
-use actd_client::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{
+    HashKvRequest, HashKvResponse, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest,
+};
 use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, delete, get_all, put, unconditional_txn},
@@ -68,14 +70,12 @@ pub fn copy_dir(from: &Path, to: &Path) {
 fn filled_data_dir(flags: &[&str]) -> (tempfile::TempDir, PathBuf) {
     let mut server = Server::start(&common::server_under_test(), flags);
     runtime().block_on(put_keys(&server, 0, 300));
-    // Checkpoints follow the syncs of the store, which happen twice a second.
-    eventually("the store is synced twice", || {
-        let is_synced = server.metric("actd_store_sync_duration_seconds_count").is_some_and(|n| n >= 2.0);
-        if !is_synced {
+    if flags.iter().any(|flag| flag.starts_with("--snapshot-count")) {
+        eventually("a checkpoint has truncated the log", || {
             runtime().block_on(put_keys(&server, 0, 20));
-        }
-        is_synced
-    });
+            server.metric("actd_store_sync_duration_seconds_count").is_some_and(|n| n >= 3.0)
+        });
+    }
     assert_eq!(server.terminate().signal(), Some(Signal::TERM.as_raw()));
     let dir = tempfile::tempdir().expect("create a directory");
     let data = dir.path().join("data");
@@ -177,54 +177,6 @@ fn a_damaged_log_is_refused_but_a_torn_end_is_truncated() {
     });
 }
 
-/// The journal of a member's store.
-struct Journal {
-    path: PathBuf,
-    /// The file that contains the synced length of the journal. It has two slots; the one with the higher generation is
-    /// valid.
-    synced_length_file: PathBuf,
-}
-
-impl Journal {
-    const NAME: &str = "0.jnl";
-
-    fn of(data: &Path) -> Self {
-        let store = data.join("member/store/0");
-        let journals = fs::read_dir(store.join("rows")).expect("the store's rows").map(|e| e.expect("an entry").path());
-        let journals: Vec<PathBuf> = journals.filter(|p| p.extension().is_some_and(|e| e == "jnl")).collect();
-        assert_eq!(journals, [store.join("rows").join(Self::NAME)], "the test expects a single journal");
-        Self { path: store.join("rows").join(Self::NAME), synced_length_file: store.join("synced") }
-    }
-
-    fn read_synced_length(&self) -> u64 {
-        let content = fs::read(&self.synced_length_file).expect("read the length");
-        let word = |offset: usize| u64::from_le_bytes(content[offset..offset + 8].try_into().expect("eight bytes"));
-        let slots = [0, 4096].into_iter().filter(|offset| content.len() >= offset + 36);
-        let newest = slots.max_by_key(|offset| word(offset + 8)).expect("there is at least one slot");
-        assert_eq!(
-            (&content[newest..newest + 8], word(newest + 16)),
-            (&b"actdsync"[..], 0),
-            "the newest slot is damaged or describes another journal"
-        );
-        word(newest + 24)
-    }
-
-    /// Returns the end of the written data. The preallocated space after it contains only zeros.
-    fn data_end(&self) -> u64 {
-        let mut written = vec![0; 4 << 20];
-        let length = File::open(&self.path).and_then(|file| file.read_at(&mut written, 0)).expect("open the journal");
-        written.truncate(length);
-        assert_ne!(written.last(), None);
-        written.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
-    }
-
-    /// Overwrites `length` bytes from `offset` on with zeros, as if the disk had not written them.
-    fn overwrite_with_zeros(&self, offset: u64, length: usize) {
-        let file = File::options().write(true).open(&self.path).expect("open the journal");
-        file.write_all_at(&vec![0; length], offset).expect("write the file");
-    }
-}
-
 /// Everything that a client can read: the current keys and the history since the last compaction.
 #[derive(Debug, PartialEq)]
 struct Content {
@@ -278,14 +230,11 @@ impl Content {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_torn_journal_is_truncated_and_restored_from_the_log() {
+fn changes_without_a_checkpoint_are_restored_from_the_log() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 100));
-    let journal = Journal::of(&server.data_dir());
-    eventually("the store was not synced", || journal.read_synced_length() == journal.data_end());
-    let synced_length = journal.read_synced_length();
-    let saved_length_file = fs::read(&journal.synced_length_file).expect("read the length");
+    server.terminate();
+    server.restart();
     let content = runtime().block_on(async {
         let mut client = Client::connect(&server).await;
         put_keys(&server, 50, 200).await;
@@ -303,42 +252,52 @@ fn a_torn_journal_is_truncated_and_restored_from_the_log() {
     });
     assert_eq!((content.key_counts[0], content.records.len()), (225, 379), "unexpected number of keys");
     server.kill();
-    // The store may have been synced again since the test has read this file. The old content simulates a disk without
-    // these later syncs.
-    fs::write(&journal.synced_length_file, saved_length_file).expect("write the file");
-    fs::remove_file(server.data_dir().join("member/store/APPLIED")).expect("delete the record of the last sync");
-    let end = journal.data_end();
-    assert!(end - synced_length > 64 << 10, "only {} bytes are not synced", end - synced_length);
-
-    let member_with_damage = |at: u64, length: usize| {
-        let member = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+    // A power loss may also undo the record of the applied index.
+    for is_power_loss in [false, true] {
+        let mut member = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
         copy_dir(&server.data_dir(), &member.data_dir());
-        Journal::of(&member.data_dir()).overwrite_with_zeros(at, length);
-        member
-    };
-    for length in [4096, 512] {
-        let aligned = |at: u64| at / length * length;
-        // Does not damage the last sectors, because a journal that ends with zeros looks like a shorter, complete one.
-        for at in [aligned(synced_length) + length, aligned((synced_length + end) / 2), aligned(end - 1) - length] {
-            let mut member = member_with_damage(at, length as usize);
-            member.restart();
-            let log = member.log();
-            assert!(log.contains("truncated the torn end of the store's journal"), "{length} bytes at {at}:\n{log}");
-            let again = runtime().block_on(async {
-                let mut client = Client::connect(&member).await;
-                Content::read_from(&mut client, content.compact_revision).await
-            });
-            assert!(again == content, "{length} bytes at {at}: {again:?}\ndiffers from\n{content:?}");
+        if is_power_loss {
+            fs::write(member.data_dir().join("member/store/0/applied"), [0; 16]).expect("write the file");
         }
-        let member = member_with_damage(aligned(synced_length / 2), length as usize);
-        expect_start_failure(
-            &member.data_dir(),
-            &[
-                Journal::NAME,
-                &format!("although it was synced up to byte {synced_length}"),
-                "Move the data directory away and add this member to its cluster again, or restore a backup",
-            ],
-        );
+        member.restart();
+        let again = runtime().block_on(async {
+            let mut client = Client::connect(&member).await;
+            Content::read_from(&mut client, content.compact_revision).await
+        });
+        assert!(again == content, "{again:?}\ndiffers from\n{content:?}");
+    }
+}
+
+/// The last write is in no checkpoint, and the log does not say that it is committed.
+#[test]
+#[ignore = "slow"]
+fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
+    for uses_recover in [false, true] {
+        let mut servers = common::start_cluster(&common::server_under_test(), 3);
+        let revision = runtime().block_on(async {
+            put_keys(&servers[0], 0, 100).await;
+            Client::connect(&servers[0]).await.set("last", "").await
+        });
+        servers.iter_mut().for_each(Server::kill);
+        let server = &mut servers[0];
+        server.restart_without_health_check();
+        let status =
+            runtime().block_on(async { Client::connect(server).await.maintenance.status(StatusRequest {}).await });
+        assert_eq!(status.expect("a status").into_inner().header.expect("a header").revision, revision);
+        if uses_recover {
+            eventually("the cluster is recovered", || {
+                let mut command = Command::new(common::actdctl());
+                command.args(["recover", "--endpoints", &server.endpoint(), "--data-dir"]).arg(server.data_dir());
+                let mut child = command.stdin(Stdio::piped()).spawn().expect("actdctl starts");
+                let _ = child.stdin.take().expect("a pipe").write_all(b"n1 n2\n");
+                child.wait().expect("actdctl ends").success()
+            });
+        } else {
+            server.add_flags(&["--force-new-cluster"]);
+            server.restart();
+        }
+        let found = runtime().block_on(eventually_async(async || Client::connect(server).await.range(get_all()).await));
+        assert_eq!((found.count, found.header.expect("a header").revision), (101, revision));
     }
 }
 
@@ -416,7 +375,7 @@ const NO_RESERVE: &str = "--disk-reserve-bytes=-1";
 fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
     let disk = SmallFileSystem::new(1_000);
     let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
-    // Other files occupy most of the disk. The reserve is a tenth of it.
+    // Other files occupy most of the disk. The reserve is 128 MiB.
     let ballast = File::create(disk.0.path().join("ballast")).expect("create a file");
     (0..600).for_each(|_| (&ballast).write_all(&[1; 1 << 20]).expect("the disk has space"));
     runtime().block_on(async {
@@ -465,7 +424,6 @@ fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
         }
     }
     tear_end(&wal_files(&data).pop().expect("there is a segment"));
-    tear_end(&Journal::of(&data).path);
     // Leaves only one megabyte.
     let mut ballast = File::create(disk.0.path().join("ballast")).expect("create a file");
     while ballast.write_all(&[1; 1 << 20]).is_ok() {}
@@ -474,7 +432,6 @@ fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
     server.restart();
     let log = server.log();
     assert!(log.contains("truncated the torn end of the write-ahead log"), "{log}");
-    assert!(log.contains("truncated the torn end of the store's journal"), "{log}");
     runtime().block_on(async {
         let count = Client::connect(&server).await.range(get_all()).await.expect("the read succeeds").count;
         assert_eq!(count, 100);

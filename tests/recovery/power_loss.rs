@@ -30,7 +30,7 @@ use actd_store::{
     cluster::{Version, bootstrap::InitialCluster},
     mvcc::{range, replay},
     request::LoggedRequest,
-    storage::{Storage, mem::MemStorage},
+    storage::{MemStorage, Storage},
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -270,7 +270,7 @@ fn acknowledged_writes_survive_power_losses() {
         last_request_id: 0,
         acknowledged_puts: 0,
     };
-    let mut lost_batches = 0;
+    let mut lost_bytes = 0;
     for _ in 0..rounds {
         let mut member = start_member(&world, dir.path());
         member.finish_pending(&mut world);
@@ -292,14 +292,9 @@ fn acknowledged_writes_survive_power_losses() {
         }
         drop(member);
         world.disk.truncate_to_synced().expect("the files are truncated");
-        let unsynced = world.storage.unsynced_batches();
-        let keep = world.rng.random_range(0..=unsynced);
-        lost_batches += unsynced - keep;
-        world.storage.crash(keep);
+        lost_bytes += world.storage.unwritten_bytes();
+        world.storage.crash(true);
     }
-    println!(
-        "{rounds} power losses, {} acknowledged, {lost_batches} batches of the store lost",
-        world.acknowledged_puts
-    );
-    assert!(world.acknowledged_puts > rounds * 5 && lost_batches > 0, "the test did too little");
+    println!("{rounds} power losses, {} acknowledged, {lost_bytes} bytes of the store lost", world.acknowledged_puts);
+    assert!(world.acknowledged_puts > rounds * 5 && lost_bytes > 0, "the test did too little");
 }

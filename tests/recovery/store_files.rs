@@ -7,14 +7,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use common::{Client, Server, calls::get_all, eventually};
+use common::{
+    Client, Server,
+    calls::{get, get_all},
+    eventually,
+};
 
 use crate::recovery::damaged_data::{copy_dir, expect_start_failure, put_keys, runtime};
 
 const REMEDY: &str = "Move the data directory away and add this member to its cluster again, or restore a backup";
 
 /// The files without which a member starts with all its data. Paths are relative to `member/store`.
-const EXPENDABLE: [&str; 4] = ["APPLIED", "LOCK", "0/index", "0/rows/lock"];
+const EXPENDABLE: [&str; 6] = ["APPLIED", "LOCK", "0/applied", "0/index", "0/rows/0.jnl", "0/rows/lock"];
 
 /// Returns all files and directories below `dir`, with their modes and sizes. The paths are relative to `dir`.
 fn list(dir: &Path) -> BTreeMap<PathBuf, (u32, u64)> {
@@ -108,7 +112,7 @@ fn every_lost_file_of_a_store_is_noticed() {
 
 #[test]
 #[ignore = "slow"]
-fn a_store_that_is_older_than_its_last_sync_is_refused() {
+fn a_store_that_is_older_than_its_last_checkpoint_is_refused() {
     let mut server = member_with_tables();
     let applied_file = server.data_dir().join("member/store/APPLIED");
     let old_rows = server.dir().join("old rows");
@@ -116,6 +120,9 @@ fn a_store_that_is_older_than_its_last_sync_is_refused() {
     copy_dir(&server.data_dir().join("member/store/0"), &old_rows);
     server.restart();
     runtime().block_on(put_keys(&server, 350, 50));
+    server.kill();
+    // A start begins with a checkpoint.
+    server.restart();
     let progress = || fs::read_to_string(&applied_file).unwrap_or_default();
     eventually("the progress is recorded", || progress().contains(" 00000000000000000401 "));
     server.kill();
@@ -137,6 +144,57 @@ fn a_damaged_row_is_reported_with_its_file() {
     file.read_exact_at(&mut byte, 5_000).expect("read the table");
     file.write_all_at(&[byte[0] ^ 1], 5_000).expect("change the table");
     expect_start_failure(&server.data_dir(), &[path.to_str().expect("the path is UTF-8"), REMEDY]);
+}
+
+/// Returns a stopped member whose saved index is from another cluster, where the same two keys have each other's revisions.
+/// The index keeps the first `own_bytes` of the member's own one.
+fn member_with_foreign_index(own_bytes: usize) -> Server {
+    let [own, other] = [["/secret/password", "/public/motd"], ["/public/motd", "/secret/password"]].map(|keys| {
+        let mut server = Server::start(&common::server_under_test(), &[]);
+        for key in keys {
+            runtime().block_on(async { Client::connect(&server).await.set(key, key).await });
+        }
+        server.terminate();
+        server
+    });
+    let path = |server: &Server| server.data_dir().join("member/store/0/index");
+    let [own_index, other_index] = [&own, &other].map(|server| fs::read(path(server)).expect("the index is saved"));
+    fs::write(path(&own), [&own_index[..own_bytes], &other_index[own_bytes..]].concat()).expect("write the index");
+    own
+}
+
+fn check_public_key(server: &Server) {
+    let found = runtime().block_on(async { Client::connect(server).await.record("/public/motd").await });
+    assert_eq!(found.expect("the key exists").value, "/public/motd");
+}
+
+#[test]
+fn the_saved_index_of_another_cluster_is_ignored() {
+    let mut server = member_with_foreign_index(0);
+    server.restart();
+    check_public_key(&server);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_wrong_index_is_noticed_by_a_read_and_by_a_compaction() {
+    /// The id of the store, which a cloned disk has, too.
+    const ID_BYTES: usize = 33;
+    for compacts in [false, true] {
+        let mut server = member_with_foreign_index(ID_BYTES);
+        server.restart();
+        runtime().block_on(async {
+            let mut client = Client::connect(&server).await;
+            match compacts {
+                true => drop(client.compact(3, false).await),
+                false => drop(client.range(get("/public/motd")).await.expect_err("the read fails")),
+            }
+        });
+        eventually("the member ends", || common::http_get(server.client_port, "/version").is_none());
+        assert!(server.log().contains("the key index does not match the rows"), "{}", server.stderr_tail());
+        server.restart();
+        check_public_key(&server);
+    }
 }
 
 #[test]

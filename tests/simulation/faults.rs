@@ -138,11 +138,7 @@ impl World {
                 self.members[member].store_fails = true;
                 let stores = self.members[member].stores();
                 let store = stores.current().expect("a running member has a store");
-                if sync {
-                    store.fail_sync_after(0)
-                } else {
-                    store.fail_commit_after(0)
-                }
+                store.with_faults(|faults| if sync { faults.writes_left = Some(0) } else { faults.commits = true });
                 true
             }
             Fault::ReadError { member } => {

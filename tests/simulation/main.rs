@@ -181,7 +181,7 @@ const REQUIRED_EFFECTS: [&str; 35] = [
 ];
 
 /// Rare situations that must occur at least once if the test simulates [`SEEDS_IN_FULL_RUN`] seeds or more.
-const RARE_BRANCHES: [&str; 46] = [
+const RARE_BRANCHES: [&str; 47] = [
     "the leader was removed",
     "an election was needless",
     "a partition blocks a snapshot",
@@ -205,6 +205,7 @@ const RARE_BRANCHES: [&str; 46] = [
     "a watch hub saw the revision jump",
     "lease expired",
     "lease checkpoint",
+    "pieces are rewritten",
     "leadership is transferred",
     "a renewal waits for a read round",
     "a rejected append is repeated",

@@ -76,16 +76,13 @@ pub struct Stores {
 }
 
 impl Stores {
-    /// Simulates a crash. After a power loss, each store keeps all synced batches and some of the later ones. `keep` is
-    /// called with the number of these later batches, and returns how many of them are kept.
-    pub fn crash(&mut self, power_loss: bool, mut keep: impl FnMut(usize) -> usize) {
+    /// Simulates a crash. Each store keeps only its checkpoints.
+    pub fn crash(&mut self, power_loss: bool) {
         for store in self.complete.values().chain(&self.building) {
-            let unsynced = store.unsynced_batches();
-            let kept = if power_loss { keep(unsynced) } else { unsynced };
-            if kept < unsynced {
+            if power_loss && store.unwritten_bytes() > 0 {
                 sim::count_branch("a power loss removes unsynced data of a store");
             }
-            store.crash(kept);
+            store.crash(power_loss);
         }
     }
 
@@ -277,6 +274,7 @@ impl Member {
         let snapshot_index = found.snapshot.index();
         let store = self.stores().select_current(snapshot_index)?;
 
+        let last_applied = store.last_applied();
         let current_store = Arc::new(CurrentStore::new(Rows::new(store.clone(), store)));
         let settings = apply::Settings {
             member_id: self.id,
@@ -286,8 +284,8 @@ impl Member {
             quota_bytes: None,
             release: "3.7.0".parse().expect("read the version"),
         };
-        let core = apply::Core::open(current_store.clone(), settings.clone()).map_err(|e| e.to_string())?;
-        lifecycle::check_log_matches_store(&found, core.applied_index()).map_err(|e| e.to_string())?;
+        let mut core = apply::Core::open(current_store.clone(), settings.clone()).map_err(|e| e.to_string())?;
+        lifecycle::replay_log(&found, &mut core, last_applied).map_err(|e| e.to_string())?;
         // A starting member cannot detect that its disk has lost synced data. The simulation lets such a member start
         // only if the other members have the lost entries, and the member's term and vote are not lost. Then the leader
         // detects the loss. In all other cases, acknowledged writes could be lost, and no server can prevent this.
@@ -383,6 +381,7 @@ impl Member {
                 }
             }),
             request_space_alarm: Box::new(|| {}),
+            request_checkpoint: Box::new(|| {}),
             metrics: shared_metrics().store.clone(),
             install: Box::new({
                 let (stores, current_store, settings) = (self.stores.clone(), current_store.clone(), settings.clone());
@@ -974,8 +973,16 @@ impl Storage for Rows {
         self.write.sync()
     }
 
-    fn snapshot(&self) -> Box<dyn Snapshot> {
+    fn snapshot(&self) -> Snapshot {
         self.read.snapshot()
+    }
+
+    fn backlog(&self) -> storage::Backlog {
+        self.write.backlog()
+    }
+
+    fn sync_applied(&self) -> Result<(), storage::Error> {
+        self.write.sync_applied()
     }
 
     fn disk_bytes(&self) -> u64 {

@@ -1,5 +1,6 @@
 //! Runs the turns of a member's actors and the jobs of its disk. On a server, threads do this.
 
+use actd_store::storage::Threshold;
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::atomic::Ordering,
@@ -275,7 +276,13 @@ impl World {
         let instant = self.instant();
         let old_store = self.process(m).current_store.load();
         // Only reads of the applier fail, because the simulated clients expect that their own reads succeed.
-        let fail_next_read = |member: &Member, fails| member.stores().current().expect("a store").fail_next_read(fails);
+        let fail_next_read = |member: &Member, fails| {
+            member
+                .stores()
+                .current()
+                .expect("a store")
+                .with_faults(|faults| std::mem::replace(&mut faults.next_read, fails))
+        };
         fail_next_read(&self.members[m], self.members[m].read_fails);
         self.run_with_store(m, |process| _ = process.apply.turn(instant));
         self.members[m].read_fails = fail_next_read(&self.members[m], false);
@@ -314,7 +321,13 @@ impl World {
 
     pub fn checkpoint_turn(&mut self, m: usize) {
         self.process(m).is_checkpoint_scheduled = false;
-        self.run_with_store(m, |process| process.checkpoints.update());
+        // As the defragmenter does. A failed rewrite does not end the process.
+        let store = self.members[m].stores().current().cloned().expect("a store");
+        if store.free_space(Threshold::Normal).is_ok_and(|has_rewritten| has_rewritten) {
+            self.count_branch("pieces are rewritten");
+        }
+        let now = self.instant();
+        self.run_with_store(m, |process| process.checkpoints.update(now));
     }
 
     pub fn request_checkpoint(&mut self, m: usize, epoch: u64) {

@@ -584,8 +584,7 @@ impl World {
         } else {
             member.disk.kill_process()
         }
-        let rng = &mut self.rng;
-        member.stores().crash(power_loss, |unsynced| rng.random_range(0..=unsynced));
+        member.stores().crash(power_loss);
         (0..self.members.len()).filter(|_| !power_loss).for_each(|other| self.refuse_connection(m, other));
         self.close_connections(m);
     }

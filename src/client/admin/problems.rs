@@ -129,6 +129,10 @@ problems! {
         "A file of the store is damaged",
         "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
         "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup.";
+    NO_ROOM_FOR_SNAPSHOT, Critical, "no_room_for_snapshot", "actdNoRoomForSnapshot",
+        "This member has no room for a snapshot from the leader",
+        "It cannot catch up, so its answers are old or time out. The other members work.",
+        "Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout.",
@@ -173,6 +177,10 @@ problems! {
         "The disk has little space left",
         "Clients notice nothing yet. When it is almost full, this member refuses writes.",
         "Free space on this disk, or enlarge it.";
+    SPACE_NOT_FREED, Warning, "space_not_freed", "actdSpaceNotFreed",
+        "The disk space of deleted data cannot be freed",
+        "Clients notice nothing yet. But the store needs more disk space than its data.",
+        "If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself.";
     BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",

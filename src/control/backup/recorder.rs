@@ -98,10 +98,9 @@ fn encode(from: LogState, batch: &WriteBatch, to: Position) -> Vec<u8> {
     if from.epoch != 0 {
         Record::<&[u8]>::Continues { index: from.index, hash: from.hash }.encode(&mut records);
     }
+    // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
     for (bucket, key, value) in &batch.writes {
         match (*bucket, value) {
-            // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
-            (Bucket::Key, None) => {}
             (Bucket::Meta, _) if key != SCHEDULED_COMPACT_KEY && key != EPOCH_KEY => {}
             (bucket, Some(value)) => Record::Put(bucket, &key[..], &value[..]).encode(&mut records),
             (bucket, None) => Record::Delete(bucket, &key[..]).encode(&mut records),

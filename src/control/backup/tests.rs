@@ -525,7 +525,7 @@ fn batches_that_were_not_recorded_are_a_gap() {
     let (mut compressor, mut queue) = (Compressor::default(), Queue::default());
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, "new", "row");
-    batch.delete(Bucket::Key, "compacted");
+    batch.deleted_rows.push(("compacted".into(), 1));
     for (index, batch) in [(2, Some(&batch)), (3, None), (4, Some(&batch)), (5, None)] {
         recorder.record_at(10, at(index), batch);
     }

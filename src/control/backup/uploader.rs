@@ -30,7 +30,7 @@ use actd_store::{
         hash::{EPOCH_KEY, EPOCH_LINKS_KEY},
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
-    storage::{self, Bucket, CurrentStore, Storage, fjall::AllRows},
+    storage::{self, Bucket, CurrentStore, Snapshot, Storage},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -289,12 +289,9 @@ impl Wiring {
     /// settings.
     fn attempt<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         let panicked = |_| Err(Error::Failed("internal error; the log has the reason".to_owned()));
-        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked).inspect_err(|error| {
-            self.metrics.backup_failures.increment(1);
-            if let Error::Storage(error) = error {
-                self.storage.note_error(error);
-            }
-        })
+        catch_unwind(AssertUnwindSafe(work))
+            .unwrap_or_else(panicked)
+            .inspect_err(|_| self.metrics.backup_failures.increment(1))
     }
 
     fn check_base(&self, newest: &Object, since: u64) -> Result<BaseCheck, Error> {
@@ -515,7 +512,9 @@ struct Head {
 
 /// The rows of the store at one moment.
 pub struct StoreState {
-    rows: AllRows,
+    rows: Snapshot,
+    /// Only the rows of keys after this revision are written.
+    after: i64,
     position: Position,
     compact_revision: i64,
     /// The second in which the rows were taken.
@@ -526,33 +525,38 @@ pub struct StoreState {
 impl StoreState {
     /// Takes the rows of keys after the revision `after`, and all rows of the other buckets.
     fn read(member: &Wiring, after: i64) -> Result<Self, Error> {
-        let rows = member.storage.load().all_rows(&Revision::new(after + 1, 0).to_row_key(false))?;
+        let rows = member.storage.snapshot();
         let revision_of =
             |key: Option<&[u8]>| key.and_then(Revision::from_row_key).map_or(0, |(revision, _)| revision.main);
-        let meta = |key| rows.meta.get(key).map(|value| &value[..]);
-        let compact_revision = revision_of(meta(SCHEDULED_COMPACT_KEY)).max(revision_of(meta(FINISHED_COMPACT_KEY)));
-        let index = meta(APPLIED_INDEX_KEY).and_then(|value| value.try_into().ok()).map(u64::from_be_bytes);
+        let meta = |key| rows.get(Bucket::Meta, key);
+        let compact_revision = revision_of(meta(SCHEDULED_COMPACT_KEY)?.max(meta(FINISHED_COMPACT_KEY)?).as_deref());
+        let index = meta(APPLIED_INDEX_KEY)?.and_then(|value| value[..].try_into().ok()).map(u64::from_be_bytes);
         let index = index.ok_or_else(|| storage::Error::Fatal("the store has no applied index".to_owned()))?;
-        let revision = revision_of(rows.last_key.as_deref()).max(compact_revision).max(1);
-        let epoch = Epochs::decode(meta(EPOCH_KEY), None, index).current().epoch;
+        let revision = revision_of(rows.last_key()).max(compact_revision).max(1);
+        let epoch = Epochs::decode(meta(EPOCH_KEY)?.as_deref(), None, index).current().epoch;
         let (position, second) = (Position { index, revision, epoch }, current_second());
         // The others may not have noticed a step of the clock yet, but the timeline has.
         let has_jumped = member.timeline.last_second().abs_diff(second) > ROUND_GAP_MAX.as_secs();
         let is_second_confirmed =
             !has_jumped && (member.clock_state)() == ClockState::Agreed || sim::has(Bug::BaseTrustsOwnClock);
-        Ok(Self { rows, position, compact_revision, second, is_second_confirmed })
+        Ok(Self { rows, after, position, compact_revision, second, is_second_confirmed })
     }
 
     fn write(self, writer: &mut Writer, is_base: bool, on_row: &mut dyn FnMut()) -> Result<(), Error> {
         writer.add(&Record::Reset)?;
-        self.rows.visit(|bucket, key, value| {
-            on_row();
-            // Earlier objects still contain the rows that this member's compactions have deleted.
-            if !is_base && bucket == Bucket::Meta && key == FINISHED_COMPACT_KEY {
-                return Ok(());
-            }
-            writer.add(&Record::Put(bucket, key, value))
-        })?;
+        let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key).map(|bucket| (bucket, Vec::new()));
+        for (bucket, from) in others.chain([(Bucket::Key, Revision::new(self.after + 1, 0).to_row_key(false))]) {
+            let mut added = Ok(());
+            self.rows.scan(bucket, &from, &[], &mut |key, value| {
+                on_row();
+                // Earlier objects still contain the rows that this member's compactions have deleted.
+                if is_base || bucket != Bucket::Meta || key != FINISHED_COMPACT_KEY {
+                    added = writer.add(&Record::Put(bucket, key, &value));
+                }
+                added.is_ok()
+            })?;
+            added?;
+        }
         writer.add(&Record::Commit(self.position))
     }
 }

@@ -20,7 +20,7 @@ use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
 pub struct WatchedFiles {
     /// The directories of the data and of the log.
     pub dirs: Vec<String>,
-    /// The free disk space below which the member accepts no writes. `None`: 256 MiB, at most a tenth of the disk.
+    /// The free disk space below which the member accepts no writes. `None`: a tenth of the disk, but 128 to 256 MiB.
     pub reserve_bytes: Option<u64>,
     pub certificate_files: Vec<String>,
     /// Files with the certificates of trusted authorities.
@@ -43,9 +43,11 @@ impl WatchedFiles {
     }
 
     fn read_disk(&self, dir: &str) -> Option<DiskObservation> {
-        const DEFAULT_RESERVE_BYTES: u64 = 256 << 20;
+        /// Holds what must still be written when writes stop: a segment of the log, and the store's changes in memory.
+        const RESERVE_BYTES_MIN: u64 = 128 << 20;
+        const RESERVE_BYTES_MAX: u64 = 256 << 20;
         let disk = rustix::fs::statvfs(dir).ok()?;
-        let default = || DEFAULT_RESERVE_BYTES.min(disk.f_blocks * disk.f_frsize / 10);
+        let default = || (disk.f_blocks * disk.f_frsize / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
         Some(DiskObservation {
             path: dir.to_owned(),
             free_bytes: disk.f_bavail * disk.f_frsize,

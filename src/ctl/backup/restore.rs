@@ -26,7 +26,7 @@ use actd_store::{
         self, Revision,
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
-    storage::{Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
+    storage::{Backlog, Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
 use clap::Args;
@@ -276,7 +276,7 @@ fn add_other_rows(
     let has_compacted_rows = rows.get(&meta(SCHEDULED_COMPACT_KEY)) > rows.get(&meta(FINISHED_COMPACT_KEY));
     let writes: Vec<_> = rows.into_iter().map(|((bucket, key), value)| (bucket, key, Some(value))).collect();
     for chunk in writes.chunks(BATCH_ROWS) {
-        store.commit(WriteBatch { writes: chunk.to_vec() })?;
+        store.commit(WriteBatch { writes: chunk.to_vec(), ..WriteBatch::default() })?;
     }
     // The backup also has the rows that were compacted after its base. With them, the store could exceed its quota.
     if has_compacted_rows {
@@ -284,6 +284,9 @@ fn add_other_rows(
         while keys.is_cleaning() {
             keys.delete_obsolete_rows(BATCH_ROWS);
             store.commit(keys.take_batch().0)?;
+            if store.backlog() >= Backlog::Due {
+                store.sync()?;
+            }
         }
     }
     Ok(())

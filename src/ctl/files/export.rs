@@ -58,7 +58,7 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
 }
 
 /// Converts the data directory `source_dir` to the new directory `target_dir`. Returns the index of the last log entry
-/// whose effect is in the new database.
+/// that the member has applied.
 fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
     anyhow::ensure!(source_dir.join("member/store/CURRENT").exists(), "it has no store of actd");
     let stores = StoreDir::open(source_dir)?;
@@ -77,7 +77,13 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
             fs::copy(segment.path(), log_dir.join(segment.file_name()))?;
         }
     }
-    let (log, recovered) = Wal::open(wal::Options::new(&log_dir))?;
+    let (mut log, recovered) = Wal::open(wal::Options::new(&log_dir))?;
+    // After a crash, the member may have applied entries that neither its last checkpoint nor its commit index covers.
+    let last_applied = store.last_applied().max(export.index());
+    anyhow::ensure!(last_applied <= log.last_index(), "its log ends before entry {last_applied}, which it has applied");
+    if last_applied > recovered.hard_state.commit() {
+        log.append(&[], Some(&raftpb::HardState { commit: Some(last_applied), ..recovered.hard_state }), true)?;
+    }
     log.close()?;
     // Write a `.snap` file for the newest snapshot record in the log. etcd up to version 3.6 requires this file.
     let (index, term) = (recovered.snapshot.index(), recovered.snapshot.term());
@@ -87,7 +93,7 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
         let data = Some(v2_member_tree::encode(export.members()).into());
         write_snap(&snap_dir, &raftpb::Snapshot { data, metadata: Some(metadata) })?;
     }
-    Ok(export.index())
+    Ok(last_applied)
 }
 
 /// Writes and syncs a database file for etcd.

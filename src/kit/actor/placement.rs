@@ -189,12 +189,13 @@ pub const ACTORS: &[ActorInfo] = &[
     },
     ActorInfo {
         kind: "snapshotter",
-        task: "starts syncs of the store, and sends it to clients and to members that are too far behind",
+        task: "starts checkpoints of the store, and sends it to clients and to members that are too far behind",
         help: LimitHelp {
             protects: "The memory for requests for snapshots.",
             too_low: "Transfers of snapshots fail and are retried.",
             too_high: "No effect on clients: the actor takes its messages at once.",
         },
+        reason_against_pause: Some("writes would fill the store's memory, and then stop"),
         ..DEFAULT_INFO
     },
     ActorInfo {

@@ -46,6 +46,11 @@ pub trait Actor: Sized + Unpin + 'static {
     /// turn instead of once per message.
     fn on_turn_end(&mut self, _turn: &mut Turn<Self>) {}
 
+    /// Returns false to leave messages in the inbox. The core must then ask for a turn with [`Self::next_wake`].
+    fn takes_messages(&self) -> bool {
+        true
+    }
+
     /// Returns true to request another turn even if no message arrives.
     fn has_work(&self) -> bool {
         false
@@ -288,7 +293,7 @@ impl<A: Actor> Shell<A> {
         let batch_max = stats.controls.next_batch_max();
         let mut batch = BatchTimer::new(now);
         let mut has_more_messages = false;
-        if batch_max > 0 && flow == Flow::Continue {
+        if batch_max > 0 && flow == Flow::Continue && self.core.takes_messages() {
             let turn_max = Duration::from_micros(stats.controls.turn_micros_max.load(Ordering::Relaxed));
             loop {
                 // The clock is read only every 16 messages, so a turn may take slightly longer than its limit.

@@ -13,10 +13,7 @@
 //!
 //! Errors are ignored, because closing a file frees its space anyway.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::Path};
 
 use super::{File, RealDisk, RealFile, sync_parent};
 
@@ -30,50 +27,17 @@ pub fn shrink_if_deleted(file: &mut dyn File, bytes: u64) -> bool {
     file.is_deleted() && file.set_size(size).is_ok() && size > 0
 }
 
-/// Open files that somebody will delete soon. IMPORTANT: nobody may read them after their deletion.
-pub struct OldFiles {
-    files: Vec<(PathBuf, RealFile)>,
-    files_max: usize,
-}
-
-impl OldFiles {
-    /// If there are more than `files_max` files, the oldest ones are closed.
-    pub fn new(files_max: usize) -> Self {
-        Self { files: Vec::new(), files_max }
+/// Lets `delete` remove or replace the file at `path`, and then frees its space 1 MiB at a time. Syncs of the log can run
+/// between two steps. IMPORTANT: nobody may read the file after its deletion.
+pub fn delete_slowly(path: &Path, delete: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let file = fs::File::options().write(true).open(path);
+    delete()?;
+    if let Ok(mut file) = file.map(RealFile)
+        && sync_parent(&RealDisk, path).is_ok()
+    {
+        while shrink_if_deleted(&mut file, STEP_BYTES) {}
     }
-
-    /// Opens and adds a file, if it exists.
-    pub fn open(&mut self, path: &Path) {
-        if let Ok(file) = fs::File::options().write(true).open(path) {
-            self.add(path, file);
-        }
-    }
-
-    /// Adds a file that was opened for writing at `path`.
-    pub fn add(&mut self, path: &Path, file: fs::File) {
-        self.files.push((path.to_owned(), RealFile(file)));
-        self.files.drain(..self.files.len().saturating_sub(self.files_max));
-    }
-
-    /// Removes the files that are deleted by now from the list.
-    pub fn take_deleted(&mut self) -> DeletedFiles {
-        DeletedFiles(self.files.extract_if(.., |(_, file)| file.is_deleted()).collect())
-    }
-}
-
-#[must_use]
-pub struct DeletedFiles(Vec<(PathBuf, RealFile)>);
-
-impl DeletedFiles {
-    /// Truncates each file to nothing, 1 MiB at a time, and blocks until that is done. Syncs of the log can run between
-    /// two truncations.
-    pub fn free(self) {
-        for (path, mut file) in self.0 {
-            if sync_parent(&RealDisk, &path).is_ok() {
-                while shrink_if_deleted(&mut file, STEP_BYTES) {}
-            }
-        }
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -84,23 +48,18 @@ mod tests {
     fn only_files_without_a_name_are_truncated() {
         const BYTES: u64 = 3 * STEP_BYTES + 1;
         let dir = tempfile::tempdir().unwrap();
-        let mut old_files = OldFiles::new(3);
-        let files = ["above the limit", "deleted", "linked", "kept"].map(|name| {
-            let file = fs::File::create(dir.path().join(name)).unwrap();
+        let sizes = ["deleted", "linked", "kept"].map(|name| {
+            let path = dir.path().join(name);
+            let file = fs::File::create(&path).unwrap();
             file.set_len(BYTES).unwrap();
-            old_files.open(&dir.path().join(name));
-            file
+            let delete = || match name {
+                "deleted" => fs::remove_file(&path),
+                "linked" => fs::hard_link(&path, dir.path().join("copy")).and_then(|()| fs::remove_file(&path)),
+                _ => Ok(()),
+            };
+            delete_slowly(&path, delete).unwrap();
+            file.metadata().unwrap().len()
         });
-        let sizes = || files.each_ref().map(|file| file.metadata().unwrap().len());
-        old_files.open(&dir.path().join("missing"));
-        fs::hard_link(dir.path().join("linked"), dir.path().join("copy")).unwrap();
-        for name in ["above the limit", "deleted", "linked"] {
-            fs::remove_file(dir.path().join(name)).unwrap();
-        }
-        old_files.take_deleted().free();
-        assert_eq!(sizes(), [BYTES, 0, BYTES, BYTES]);
-        fs::remove_file(dir.path().join("kept")).unwrap();
-        old_files.take_deleted().free();
-        assert_eq!((sizes(), old_files.files.len()), ([BYTES, 0, BYTES, 0], 1));
+        assert_eq!(sizes, [0, BYTES, BYTES]);
     }
 }

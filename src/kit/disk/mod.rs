@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-pub use deleted::{DeletedFiles, OldFiles, shrink_if_deleted};
+pub use deleted::{delete_slowly, shrink_if_deleted};
 pub use replace::{Replacement, replace_file, sync_parent};
 
 /// Mode of [`Disk::open`]. The file is always readable and writable.

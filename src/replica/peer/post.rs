@@ -33,8 +33,10 @@ use super::{
     status::PeerUrls,
     wire::{STREAM_IO_TIMEOUT, TransportState},
 };
-use crate::snapshot::{Database, Format};
+use crate::snapshot::{Database, Format, transfer::NO_ROOM};
 
+/// Time between two snapshots for a member that has no room for them.
+const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Limit on messages in the pipeline's queue.
 const QUEUE_MAX: usize = 64;
 /// Limit on the total size of the messages in the pipeline's queue. An empty queue accepts a message of any size.
@@ -230,6 +232,10 @@ impl PostTarget {
             Err(reason) => {
                 self.record_failure(&reason, "snapshot");
                 tracing::warn!(peer, "cannot send a database snapshot: {reason}");
+                if reason.contains(NO_ROOM) {
+                    // Raft starts the next transfer as soon as it learns of the failure.
+                    sleep(NO_ROOM_RETRY_DELAY).await;
+                }
                 false
             }
         };

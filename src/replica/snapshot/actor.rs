@@ -11,7 +11,7 @@
 //!
 //! | message | from | job | at the same time |
 //! |---|---|---|---|
-//! | checkpoint | a timer: twice a second while much is written, otherwise when writes stop, or after 5 s | syncs the store, and tells raft which log entries are no longer needed | 1, always on the same thread |
+//! | checkpoint | the applier, or a timer: twice a second while much is written, otherwise when writes stop, or after 5 s | writes a checkpoint if one is due, and tells raft which log entries are no longer needed | 1, always on the same thread |
 //! | send | the connection to a follower | reads the store and sends it | 16 |
 //! | receive | the peer port | builds a store from the leader's file, and waits until the applier uses it | 1 |
 //! | download | the API | reads the store and sends it to a client | 32 |
@@ -20,12 +20,12 @@
 //!   further ones are refused.
 //! - **A job fails**, or its connection breaks: the sender learns it. Raft then sends the follower a new snapshot. An
 //!   incomplete store is deleted.
-//! - **A sync fails:** the process ends, because the disk may have lost data.
+//! - **A checkpoint fails:** the process ends, unless the disk only lacks room.
 
 use std::{
     sync::{
         Arc, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -45,9 +45,11 @@ use super::{
 
 /// The actor takes messages from its inbox at once, so usually at most one waits.
 const INBOX_MESSAGES_MAX: usize = 128;
+/// After this time, the leader would have tried again if this member still needed a snapshot.
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(30);
 
 pub enum Message {
-    /// The timer for syncs of the store, which may become checkpoints.
+    /// The timer for checkpoints.
     Tick,
     Start(Job),
     /// The timer for saving the key index.
@@ -90,8 +92,12 @@ struct JobCounts {
 pub struct Snapshotter {
     sender: Sender<Message, ()>,
     counts: Arc<[JobCounts; JobKind::ALL.len()]>,
-    /// Time at which the current checkpoint began. Its thread sets this, so it is also right while the actor is paused.
+    /// Time at which the current checkpoint began. Its thread sets this.
     pub(super) checkpoint_start: Arc<ArcSwapOption<Instant>>,
+    /// Set from a request until its checkpoint begins.
+    is_checkpoint_requested: Arc<AtomicBool>,
+    /// When and why this member had no room for the last snapshot from the leader.
+    pub(super) last_refusal: Arc<ArcSwapOption<(Instant, String)>>,
 }
 
 pub type SnapshotterInbox = Inbox<Message, ()>;
@@ -100,7 +106,21 @@ impl Snapshotter {
     /// Creates the inbox of the actor, which [`super::start`] needs.
     pub fn new() -> (Self, SnapshotterInbox) {
         let (sender, inbox) = Inbox::new("snapshotter", INBOX_MESSAGES_MAX, usize::MAX);
-        (Self { sender, counts: Arc::default(), checkpoint_start: Arc::default() }, inbox)
+        let (counts, checkpoint_start, is_checkpoint_requested, last_refusal) = Default::default();
+        (Self { sender, counts, checkpoint_start, is_checkpoint_requested, last_refusal }, inbox)
+    }
+
+    /// Starts a checkpoint without waiting for the next tick. Takes no lock if one is already requested.
+    pub fn request_checkpoint(&self) {
+        if !self.is_checkpoint_requested.swap(true, Relaxed) {
+            self.sender.control(());
+        }
+    }
+
+    /// Returns why this member has no room for the snapshots that the leader sends.
+    pub fn refusal(&self, now: Instant) -> Option<String> {
+        let refusal = self.last_refusal.load_full()?;
+        (now.saturating_duration_since(refusal.0) < REFUSAL_AGE_MAX).then(|| refusal.1.clone())
     }
 
     /// Runs `job` as soon as the limit of its kind allows this. If the job cannot run, it is dropped.
@@ -218,12 +238,14 @@ impl Actor for SnapshotterActor {
     }
 
     fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
+        self.is_checkpoint_due = true;
         Flow::Continue
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         if self.is_checkpoint_due && !self.is_checkpoint_running {
             (self.is_checkpoint_due, self.is_checkpoint_running) = (false, true);
+            self.snapshotter.is_checkpoint_requested.store(false, Relaxed);
             turn.run(Effect::Checkpoint, NO_TIMEOUT, Message::CheckpointEnded);
         }
         for kind in JobKind::ALL {

@@ -1,8 +1,10 @@
-//! Syncs the store in the background, so that old log entries can be deleted.
+//! Writes checkpoints of the store in the background, so that its memory is freed and old log entries can be deleted.
 //!
-//! After every `--snapshot-count` entries or 64 MiB of log, a sync is a checkpoint: raft is told up to which index the
-//! store is durable. Raft then writes a snapshot record to the write-ahead log and truncates the log. A failed sync
-//! ends the process.
+//! A checkpoint costs a dozen syncs and leaves a piece on the disk. So it waits until there are enough changes, until
+//! writes pause, or for [`CHECKPOINT_AGE_MAX`]. In between, only the applied index is synced.
+//!
+//! After every `--snapshot-count` entries or 64 MiB of log, raft is told up to which index the store is durable. Raft then
+//! writes a snapshot record to the write-ahead log and truncates the log.
 
 use std::{
     sync::{
@@ -13,26 +15,28 @@ use std::{
 };
 
 use actd_kit::actor::timers::QUIET_INTERVAL;
-use actd_store::storage::{Storage, layout::Progress};
+use actd_store::storage::{Backlog, Error, Storage, layout::Progress};
 
 use crate::{
     metrics::Metrics,
     raft::{self, RaftSender},
 };
 
-/// A checkpoint follows after this many bytes of log, even if there were fewer than `--snapshot-count` entries.
+/// The log is truncated after this many bytes, even if there were fewer than `--snapshot-count` entries.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
+/// A `--snapshot-count` below this, its default, forces checkpoints. A higher one waits for the next checkpoint.
+const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
+const CHECKPOINT_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Interval between syncs of the store while much is written. The storage engine also syncs before it writes a memtable to
-/// disk, and blocks commits meanwhile. Because of the short interval, little data is left for the engine's sync.
+/// Interval between updates while much is written.
 const BUSY_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// A sync is due when this many entries were applied since the last one, or this many bytes were written to the log.
 const SYNC_ENTRIES: u64 = 100;
 const SYNC_LOG_BYTES: u64 = 256 << 10;
 /// With fewer writes, a sync is due after this many checks.
 const QUIET_CHECKS_MAX: u32 = 5;
-/// Number of updates when writes have stopped: one syncs the store, and the others free memory.
-const IDLE_UPDATES: u32 = 4;
+/// Number of updates when writes have stopped: one sees the last writes, and the next one sees that there are no more.
+const IDLE_UPDATES: u32 = 2;
 
 /// Decides when [`Checkpoints::update`] runs. A sync costs as much CPU time as several writes, so it is delayed while
 /// there are few writes. Those writes are already durable in the log.
@@ -86,7 +90,7 @@ pub struct Wiring {
     pub raft: RaftSender,
     /// Returns how far the store has applied the log. The newest changes might not be synced yet.
     pub progress: Box<dyn Fn() -> Progress + Send>,
-    /// Called with the progress of the store after each sync.
+    /// Called with the progress of the store after each checkpoint.
     pub record_progress: Box<dyn Fn(Progress) + Send>,
     pub entries_per_checkpoint: u64,
     /// Bytes written to the log since the process started.
@@ -96,67 +100,72 @@ pub struct Wiring {
 
 pub struct Checkpoints {
     wiring: Wiring,
-    /// Index up to which the store is synced. 0 before the first sync.
-    synced_index: u64,
-    /// Index of the last checkpoint. Before the first one, the applied index at startup.
-    checkpointed_index: u64,
-    /// Value of [`Wiring::log_bytes`] at the last checkpoint.
-    checkpointed_log_bytes: u64,
-    /// Whether raft was told that no entries were applied since the last update.
+    /// The applied index at the last update. 0 before the first one.
+    updated_index: u64,
+    /// The applied index and the time of the last checkpoint.
+    stored: Option<(u64, Instant)>,
+    /// The index and the value of [`Wiring::log_bytes`] at which the log was last truncated, or at startup.
+    truncated: (u64, u64),
+    /// Whether raft was told that no entries were applied since the last update or checkpoint.
     has_reported_idle: bool,
+    lacks_room: bool,
 }
 
 impl Checkpoints {
     pub fn new(wiring: Wiring) -> Self {
-        let applied = (wiring.progress)().applied_index;
-        let checkpoints = Self {
-            wiring,
-            synced_index: 0,
-            checkpointed_index: applied,
-            checkpointed_log_bytes: 0,
-            has_reported_idle: false,
-        };
-        checkpoints.publish_disk_usage();
-        checkpoints
+        let truncated = ((wiring.progress)().applied_index, 0);
+        wiring.metrics.store_disk_bytes.set(wiring.storage.disk_bytes() as f64);
+        Self { wiring, updated_index: 0, stored: None, truncated, has_reported_idle: false, lacks_room: false }
     }
 
-    fn publish_disk_usage(&self) {
+    /// Writes a checkpoint if one is due, and updates the metric of the disk usage. Called regularly.
+    pub fn update(&mut self, now: Instant) {
+        // IMPORTANT: read the index before the checkpoint, so that the checkpoint covers all batches up to this index.
+        let progress = (self.wiring.progress)();
+        let (applied, log_bytes) = (progress.applied_index, self.wiring.log_bytes.load(Ordering::Relaxed));
+        let is_idle = std::mem::replace(&mut self.updated_index, applied) == applied;
+        let has_many_entries = applied - self.truncated.0 > self.wiring.entries_per_checkpoint;
+        let has_many_bytes = log_bytes - self.truncated.1 > CHECKPOINT_LOG_BYTES;
+        let is_due = match self.wiring.storage.backlog() {
+            // Somebody else has written a checkpoint, which only has to be recorded.
+            Backlog::None => self.stored.is_none_or(|(index, _)| index < applied),
+            Backlog::Due | Backlog::Full => true,
+            Backlog::Large if is_idle => true,
+            _ if has_many_entries && self.wiring.entries_per_checkpoint < SNAPSHOT_COUNT_DEFAULT => true,
+            _ => has_many_bytes || self.stored.is_none_or(|(_, time)| now - time >= CHECKPOINT_AGE_MAX),
+        };
+        let is_stored = is_due && self.write_checkpoint();
+        if is_stored {
+            self.stored = Some((applied, now));
+            (self.wiring.record_progress)(progress);
+            if has_many_entries || has_many_bytes {
+                self.truncated = (applied, log_bytes);
+                self.wiring.raft.control(raft::Control::StoreSynced(applied));
+            }
+        } else if !is_idle && let Err(e) = self.wiring.storage.sync_applied() {
+            panic!("cannot sync the store: {e}");
+        }
+        self.has_reported_idle &= is_idle && !is_stored;
+        if is_idle && !std::mem::replace(&mut self.has_reported_idle, true) {
+            self.wiring.raft.control(raft::Control::StoreIdle(self.stored.map_or(0, |(index, _)| index)));
+        }
         self.wiring.metrics.store_disk_bytes.set(self.wiring.storage.disk_bytes() as f64);
     }
 
-    /// Updates the metric of the disk usage, frees the store's unused memory and files, and syncs the store if entries
-    /// were applied. Called regularly.
-    pub fn update(&mut self) {
-        self.publish_disk_usage();
-        // IMPORTANT: read the index before the sync, so that the sync covers all batches up to this index.
-        let progress = (self.wiring.progress)();
-        let applied = progress.applied_index;
-        let is_idle = applied == self.synced_index;
-        if let Err(e) = self.wiring.storage.free_unused(is_idle) {
-            panic!("cannot write a table: {e}");
-        }
-        if is_idle {
-            if !std::mem::replace(&mut self.has_reported_idle, true) {
-                self.wiring.raft.control(raft::Control::StoreIdle(applied));
-            }
-            return;
-        }
-        self.has_reported_idle = false;
+    /// Returns false if the disk has no room.
+    fn write_checkpoint(&mut self) -> bool {
         let began = Instant::now();
-        if let Err(e) = self.wiring.storage.sync() {
-            panic!("cannot sync the store: {e}");
+        let result = self.wiring.storage.sync();
+        match &result {
+            Ok(()) => self.wiring.metrics.store_sync_times.record(began.elapsed()),
+            Err(Error::Refused(_)) if self.lacks_room => {}
+            Err(Error::Refused(e)) => {
+                tracing::warn!("cannot write a checkpoint: {e}; writes will stop; free some space")
+            }
+            Err(e) => panic!("cannot sync the store: {e}"),
         }
-        self.wiring.metrics.store_sync_times.record(began.elapsed());
-        self.synced_index = applied;
-        (self.wiring.record_progress)(progress);
-        let log_bytes = self.wiring.log_bytes.load(Ordering::Relaxed);
-        if applied - self.checkpointed_index > self.wiring.entries_per_checkpoint
-            || log_bytes - self.checkpointed_log_bytes > CHECKPOINT_LOG_BYTES
-        {
-            self.checkpointed_index = applied;
-            self.checkpointed_log_bytes = log_bytes;
-            self.wiring.raft.control(raft::Control::StoreSynced(applied));
-        }
+        self.lacks_room = result.is_err();
+        result.is_ok()
     }
 }
 
@@ -175,7 +184,7 @@ mod tests {
         };
         assert_eq!(due_checks(&[1, 2, 3, 4, 5, 6].map(|applied| (applied, 0))), "x----x");
         assert_eq!(due_checks(&[(106, 0), (206, 0), (207, SYNC_LOG_BYTES)]), "xxx");
-        assert_eq!(due_checks(&[(207, SYNC_LOG_BYTES); 14]), "xxxx----x----x");
+        assert_eq!(due_checks(&[(207, SYNC_LOG_BYTES); 12]), "xx----x----x");
     }
 
     #[test]
@@ -197,7 +206,7 @@ mod tests {
         let log_bytes = wiring.log_bytes.clone();
         let mut checkpoints = Checkpoints::new(wiring);
         let mut report_after_update = || {
-            checkpoints.update();
+            checkpoints.update(Instant::now());
             raft_inbox.try_recv_control().map(|control| match control {
                 raft::Control::StoreSynced(index) => ("synced", index),
                 raft::Control::StoreIdle(index) => ("idle", index),

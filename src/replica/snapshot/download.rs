@@ -37,7 +37,7 @@ pub trait Client: Receiver + Send {
 }
 
 /// Sends the current state as a snapshot. Blocks until the client has received everything, so it must run on a separate
-/// thread. Meanwhile the storage engine cannot free the disk space of deleted rows.
+/// thread. Meanwhile the rows of the snapshot stay on disk.
 pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Error> {
     let export = Export::take(storage)?;
     let version = export.storage_version();

@@ -95,8 +95,9 @@ impl Threads {
         let Some(mut checkpoints) = self.checkpoints.take() else { return };
         let (start, (ended_tx, ended)) = (self.checkpoint_start.clone(), oneshot::channel());
         self.checkpoint_thread.spawn(exit_on_panic("checkpoints", async move {
-            start.store(Some(Arc::new(Instant::now())));
-            checkpoints.update();
+            let now = Instant::now();
+            start.store(Some(Arc::new(now)));
+            checkpoints.update(now);
             start.store(None);
             let _ = ended_tx.send(checkpoints);
         }));

@@ -35,10 +35,9 @@ pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// Number of rows after which the export checks again whether the receiver is still connected.
 const ROWS_BETWEEN_CHECKS: u32 = 1 << 12;
 
-/// A consistent snapshot of the state. While it exists, the disk space of deleted rows cannot be freed, so drop it as
-/// soon as possible.
+/// A consistent snapshot of the state. While it exists, its rows stay on disk, even if they are deleted.
 pub struct Export {
-    rows: Box<dyn Snapshot>,
+    rows: Snapshot,
     meta: BTreeMap<Vec<u8>, Bytes>,
     members: Members,
 }
@@ -48,7 +47,7 @@ impl Export {
     /// later ones. Taking it is fast.
     pub fn take(storage: &dyn Storage) -> Result<Self, storage::Error> {
         let rows = storage.snapshot();
-        let members = Members::load_snapshot(&*rows)?;
+        let members = Members::load_snapshot(&rows)?;
         let mut meta = BTreeMap::new();
         rows.scan(Bucket::Meta, &[], &[], &mut |key, value| {
             meta.insert(key.to_vec(), value);

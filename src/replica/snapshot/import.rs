@@ -106,12 +106,7 @@ fn build(
 ) -> Result<PreparedStore, Error> {
     let options = Options { value_cache_bytes: 0, ..Options::default() };
     let store = stores.create_incomplete(name, &options)?;
-    // The rows of keys go straight into tables, so the disk writes them only once.
     let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), input, expected))?;
-    // `load_key_rows` requires a commit afterwards, so write the index row again.
-    let mut batch = WriteBatch::default();
-    batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&prepared.index.to_be_bytes()));
-    store.commit(batch)?;
     store.sync()?;
     drop(store);
     let final_name = store_name(prepared.index);
@@ -294,7 +289,7 @@ impl<'a> Importer<'a> {
             Bucket::Key => {
                 let (revision, _) = Revision::from_row_key(key)?;
                 // Rows are sorted by revision, so a comparison with the previous revision also detects duplicates.
-                if revision.main < 0 || revision.sub < 0 || self.last_revision >= Some(revision) {
+                if revision.main < 0 || !(0..1 << 31).contains(&revision.sub) || self.last_revision >= Some(revision) {
                     return None;
                 }
                 self.last_revision = Some(revision);

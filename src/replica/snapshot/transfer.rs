@@ -91,6 +91,9 @@ pub struct StoreTransfers {
     pub incoming_file: PathBuf,
 }
 
+/// Part of the error text of a member that has no room for a snapshot. The leader then waits before it tries again.
+pub(crate) const NO_ROOM: &str = "not enough disk space for the database";
+
 /// How long to wait until this member has applied all entries that the database must contain.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of chunks that are queued between the thread that reads rows and the connection that sends them.
@@ -144,7 +147,11 @@ impl ReceiveJob {
     pub(super) fn run(self) {
         // The other member may have disconnected while this job was waiting.
         if !self.result_sender.is_closed() {
-            let _ = self.result_sender.send(self.transfers.receive_database(self.message, self.database));
+            let result = self.transfers.receive_database(self.message, self.database);
+            let error = result.as_ref().err().map(|e| format!("{e:#}")).unwrap_or_default();
+            let refusal = error.find(NO_ROOM).map(|at| (Instant::now(), error[at..].trim_end_matches(')').to_owned()));
+            self.transfers.snapshotter.last_refusal.store(refusal.map(Arc::new));
+            let _ = self.result_sender.send(result);
         }
     }
 }
@@ -222,7 +229,7 @@ impl StoreTransfers {
             checksum: message.context.as_deref().and_then(Checksum::from_context),
         };
         // The new store needs space beside the current one.
-        ensure!(!(self.is_disk_full)(), "the disk is almost full");
+        ensure!(!(self.is_disk_full)(), "{NO_ROOM}: the disk is almost full");
         let index = expected.index;
         let is_newer = index > self.view.load().applied_index;
         let began = Instant::now();
@@ -362,7 +369,7 @@ fn check_free_space(file: &File, bytes: u64) -> anyhow::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let free = disk.f_bavail * disk.f_frsize;
     let needed = bytes.saturating_add(FREE_SPACE_MIN);
-    ensure!(free >= needed, "not enough disk space for the database: {needed} bytes needed, {free} free");
+    ensure!(free >= needed, "{NO_ROOM}: {needed} bytes needed, {free} free");
     Ok(())
 }
 
@@ -416,6 +423,10 @@ fn install(
 
 /// Deletes a replaced store. If reads or downloads still use it, returns it instead.
 fn delete_if_unused(store: Arc<FjallStorage>, path: &Path) -> Result<(), Arc<FjallStorage>> {
+    // Only a holder of the store can take a new snapshot.
+    if Arc::strong_count(&store) > 1 || store.has_readers() {
+        return Err(store);
+    }
     drop(Arc::try_unwrap(store)?);
     if let Err(e) = std::fs::remove_dir_all(path) {
         tracing::warn!("cannot delete the replaced store {}: {e}; the next start deletes it", path.display());
@@ -441,7 +452,7 @@ mod tests {
             let mut batch = WriteBatch::default();
             batch.put(Bucket::Key, vec![n], vec![n; 1000]);
             old.commit(batch).unwrap();
-            old.flush_key_memtable();
+            old.sync().unwrap();
         }
         let current_store = CurrentStore::new(old);
 

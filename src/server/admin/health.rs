@@ -15,7 +15,9 @@ use http_body_util::Full;
 
 use crate::{admin::query_values, api::Handler};
 
-/// Handles `/health`: checks the alarms, then the leader, then a linearizable read (M-14).
+const STORE_DAMAGED: &str = "a file of the store is damaged";
+
+/// Handles `/health`: checks the alarms and the store, then the leader, then a linearizable read (M-14).
 pub(crate) async fn health(handler: &Handler, query: &str) -> Response {
     let excluded = query_values(query, "exclude");
     let serializable = query_values(query, "serializable").iter().any(|v| v == "true");
@@ -41,6 +43,9 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
         if !excluded_alarms.iter().any(|e| e == name) {
             return Some(format!("ALARM {name}"));
         }
+    }
+    if node.replica.storage().load().damage().is_some() {
+        return Some(STORE_DAMAGED.to_owned());
     }
     if serializable {
         return None;
@@ -151,6 +156,7 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
         "data_corruption" if node.replica.view().load().alarms.is_active(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
         }
+        "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
         "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
             Ok(_) => Ok(()),
             Err(e) => Err(format!("etcdserver: {e}")),

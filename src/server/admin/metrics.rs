@@ -156,7 +156,6 @@ fn update_store_metrics(readings: &Readings, handler: &Handler) {
     readings.compact_revision.set(kv.compact_revision as f64);
     readings.store_bytes.set(view.store_bytes() as f64);
     readings.store_bytes_in_use.set((kv.sizes.in_use + view.v2.bytes()) as f64);
-    readings.store_blocked.with(&[]).add(0, node.replica.storage().load().blocked_time());
 }
 
 /// Adds the difference between two reports of a watch hub to the metrics of watches.
@@ -317,7 +316,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     for (part, bytes) in [
         ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),
-        ("store", storage.engine_memory_bytes() as f64),
+        ("store", storage.memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
         ("inboxes", inboxes as f64),
         ("responses", responses as f64),

@@ -1,5 +1,5 @@
 //! Streams snapshots to clients. For each download, a job of the snapshotter reads the store and sends it in parts. A
-//! client that stops reading is disconnected if other downloads wait.
+//! client that stops reading is disconnected, because its snapshot keeps deleted rows on disk.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use actd_client::pb::etcdserverpb::SnapshotResponse;
 use actd_replica::snapshot::{
     self,
     download::{self, Part},
-    jobs::{Job, JobKind},
+    jobs::Job,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,7 +16,7 @@ use tonic::{Response, Status};
 use super::incoming::ResponseStream;
 use crate::node::Node;
 
-/// A download without progress for this time is canceled if other downloads wait.
+/// A download without progress for this time is canceled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of parts, of 32 KiB each, that are buffered for the client.
 const PARTS_BUFFERED: usize = 4;
@@ -25,9 +25,7 @@ type Item = Result<SnapshotResponse, Status>;
 
 /// Starts a download of the current state.
 pub(crate) fn start(node: &Arc<Node>) -> Response<ResponseStream<SnapshotResponse>> {
-    let snapshotter = node.snapshotter.clone();
-    let others_wait = move || snapshotter.counts(JobKind::Download).1 > 0;
-    let (client, parts) = Client::new(STALL_TIMEOUT, Box::new(others_wait));
+    let (client, parts) = Client::new(STALL_TIMEOUT);
     // A client that disconnects closes the channel. The job then ends at the next part and releases the old rows.
     node.snapshotter.run(Job::Download(Box::new(client)));
     Response::new(Box::pin(ReceiverStream::new(parts)))
@@ -40,17 +38,15 @@ struct Client {
     /// the end of the download.
     error_slot: Option<mpsc::OwnedPermit<Item>>,
     stall_timeout: Duration,
-    /// Returns whether other downloads wait until this one ends.
-    others_wait: Box<dyn Fn() -> bool + Send>,
     runtime: tokio::runtime::Handle,
 }
 
 impl Client {
-    fn new(stall_timeout: Duration, others_wait: Box<dyn Fn() -> bool + Send>) -> (Self, mpsc::Receiver<Item>) {
+    fn new(stall_timeout: Duration) -> (Self, mpsc::Receiver<Item>) {
         let (sender, parts) = mpsc::channel(PARTS_BUFFERED + 1);
         let error_slot = sender.clone().try_reserve_owned().ok();
         let runtime = tokio::runtime::Handle::current();
-        (Self { parts: sender, error_slot, stall_timeout, others_wait, runtime }, parts)
+        (Self { parts: sender, error_slot, stall_timeout, runtime }, parts)
     }
 
     fn send_error(&mut self, status: Status) {
@@ -65,17 +61,13 @@ impl Client {
     }
 
     /// Sends a part, waiting for room in the channel. Returns false if the client has disconnected, or has stopped
-    /// reading while other downloads wait.
+    /// reading.
     async fn send(&mut self, response: SnapshotResponse) -> bool {
-        loop {
-            match tokio::time::timeout(self.stall_timeout, self.parts.reserve()).await {
-                Ok(room) => return room.map(|room| room.send(Ok(response))).is_ok(),
-                Err(_) if (self.others_wait)() => break,
-                Err(_) => {}
-            }
+        if let Ok(room) = tokio::time::timeout(self.stall_timeout, self.parts.reserve()).await {
+            return room.map(|room| room.send(Ok(response))).is_ok();
         }
-        tracing::warn!(stalled = ?self.stall_timeout, "canceled a stalled download, because other downloads wait");
-        self.send_error(Status::aborted("the download made no progress while others waited"));
+        tracing::warn!(stalled = ?self.stall_timeout, "canceled a download, because its client has stopped reading");
+        self.send_error(Status::aborted(format!("the download made no progress for {:?}", self.stall_timeout)));
         false
     }
 }
@@ -119,8 +111,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_download_is_canceled_with_an_error_while_others_wait() {
-        let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
+    async fn a_stalled_download_is_canceled_with_an_error() {
+        let (mut client, mut parts) = Client::new(TIMEOUT);
         let sending = std::thread::spawn(move || (0..100).take_while(|&n| client.send_part(part(n))).count());
         while !sending.is_finished() {
             tokio::task::yield_now().await;
@@ -136,25 +128,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_download_that_does_not_run_to_its_end_is_no_success() {
-        let (client, mut parts) = Client::new(TIMEOUT, Box::new(|| true));
+        let (client, mut parts) = Client::new(TIMEOUT);
         drop(client);
         assert!(parts.recv().await.expect("an error").is_err());
-    }
-
-    #[tokio::test]
-    async fn a_slow_download_continues_if_no_other_download_waits() {
-        let (mut client, mut parts) = Client::new(TIMEOUT, Box::new(|| false));
-        let sending = std::thread::spawn(move || {
-            let sent = (0..10).take_while(|&n| client.send_part(part(n))).count();
-            client.finish();
-            sent
-        });
-        tokio::time::sleep(4 * TIMEOUT).await;
-        assert!(!sending.is_finished(), "the download waits for its client");
-        for _ in 0..10 {
-            parts.recv().await.expect("a part").expect("no error");
-        }
-        assert!(parts.recv().await.is_none());
-        assert_eq!(sending.join().expect("no panic"), 10);
     }
 }

@@ -249,7 +249,7 @@ impl Host for ReplicaHost {
     }
 
     fn is_store_damaged(&self) -> bool {
-        self.0.storage().damage().is_some()
+        self.0.storage().load().damage().is_some()
     }
 
     fn lacks_key(&self) -> bool {

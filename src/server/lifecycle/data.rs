@@ -20,13 +20,13 @@ use actd_store::{
     cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex, version::ETCD_VERSION},
     lease,
     mvcc::saved_index::{self, SavedIndex},
+    request::CommittedEntry,
     storage::{
-        CurrentStore, FjallStorage, WriteBatch,
-        fjall::Options,
+        CurrentStore, FjallStorage, Options, WriteBatch,
         layout::{Progress, StoreDir},
     },
 };
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use prost::Message;
 
 use super::{auto_join::FirstStartFile, etcd_files, join, standby};
@@ -186,12 +186,12 @@ fn read(
         persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
         quota_bytes: config.quota(),
     };
-    let apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
+    let mut apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
         .context("cannot read the store")?;
-    let applied = apply_core.applied_index();
+    let applied = apply_core.applied_index().max(storage.load().last_applied());
     stores.check_progress(progress(&apply_core.view()))?;
     log.check_contains(applied)?;
-    check_log_matches_store(recovered_log, applied).with_context(|| {
+    replay_log(recovered_log, &mut apply_core, applied).with_context(|| {
         let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
             true => {
                 "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
@@ -296,8 +296,7 @@ fn write(
 }
 
 /// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
-/// Reads only the log if there is no store yet, or if the log decides which of two stores is used. Opening a store may repair
-/// or trim its journals, even if the log is refused afterwards. This removes no data.
+/// Reads only the log if there is no store yet, or if the log decides which of two stores is used.
 fn read_in_parallel(
     options: wal::Options,
     stores: &StoreDir,
@@ -323,8 +322,8 @@ pub fn progress(view: &apply::View) -> Progress {
 }
 
 /// Why a log and a store do not match.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StoreMismatch {
+#[derive(Debug, thiserror::Error)]
+enum StoreMismatch {
     #[error(
         "the store has applied entry {applied}, but the log ends at {last}: the log was lost or replaced; put it back, or \
          start with an empty data directory as a new member"
@@ -337,14 +336,21 @@ pub enum StoreMismatch {
     StoreOlder { applied: u64, begin: u64 },
 }
 
-/// Checks that raft can continue with this log and a store whose last applied entry is `applied`.
-pub fn check_log_matches_store(log: &wal::Recovered, applied: u64) -> Result<(), StoreMismatch> {
-    let (begin, (last, _)) = (log.snapshot.index(), last_entry(log));
-    if applied > last {
-        return Err(StoreMismatch::LogLost { applied, last });
-    }
-    if applied < begin {
-        return Err(StoreMismatch::StoreOlder { applied, begin });
+/// Checks that the log matches the store, and applies the entries after the store's last checkpoint up to `last_applied`.
+/// The member is then where it was before a crash, although the log may not say that all these entries are committed.
+pub fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -> anyhow::Result<()> {
+    let (begin, (last, _), stored) = (log.snapshot.index(), last_entry(log), core.applied_index());
+    let applied = last_applied.max(stored);
+    ensure!(applied <= last, StoreMismatch::LogLost { applied, last });
+    ensure!(stored >= begin, StoreMismatch::StoreOlder { applied: stored, begin });
+    for entry in log.entries.iter().filter(|entry| (stored + 1..=applied).contains(&entry.index())) {
+        let (index, is_conf_change) = (entry.index(), entry.r#type() != EntryType::EntryNormal);
+        let data = entry.data.clone().unwrap_or_default();
+        core.apply(CommittedEntry { index, term: entry.term(), is_conf_change, data, ticket: None });
+        // Nobody waits for the effects, and the actors read their first state from the view.
+        if is_conf_change || index == applied || index.is_multiple_of(256) {
+            core.commit()?;
+        }
     }
     Ok(())
 }

@@ -71,12 +71,12 @@ use actd_store::{
     apply::{self, AnswerQueues},
     auth::Logins,
     lease, request,
-    storage::{Storage, fjall},
+    storage::{self, Storage},
 };
 use anyhow::bail;
 pub use auto_join::set_data_aside;
 use backup::PreparedBackup;
-pub use data::{StoreMismatch, check_log_matches_store, progress};
+pub use data::{progress, replay_log};
 pub use default_host::default_host;
 use descriptors::Descriptors;
 use futures_util::{FutureExt, future::LocalBoxFuture};
@@ -155,7 +155,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // From here on, the server creates files only in the data directory, where other users have no access. The storage
     // engine cannot set the mode of its files. Sockets are not affected, because they exist already.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let store_options = fjall::Options { open_tables: prepared.descriptors.tables, ..fjall::Options::default() };
+    let store_options = storage::Options { open_tables: prepared.descriptors.tables, ..storage::Options::default() };
     let peer_port = peer_port.with_tls(security.peer_acceptor.clone());
     let opened = open_data(config, &store_options, &peer_client, &peer_port).await?;
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
@@ -254,7 +254,7 @@ fn start_actors(
     prepared: &Prepared,
     security: &Security,
     peer_client: Client,
-    store_options: fjall::Options,
+    store_options: storage::Options,
     peer_port: peer::BoundSockets,
     opened: data::OpenedData,
 ) -> anyhow::Result<Actors> {
@@ -346,7 +346,7 @@ fn serve_clients(
 /// Opens the data directory. If it belongs to a removed member that may join again, moves the data aside first.
 async fn open_data(
     config: &Config,
-    store_options: &fjall::Options,
+    store_options: &storage::Options,
     client: &Client,
     peer_port: &peer::BoundSockets,
 ) -> anyhow::Result<data::OpenedData> {
@@ -439,7 +439,7 @@ impl RunningMember {
                     tracing.stop();
                 }
                 match synced {
-                    Ok(()) => prepare_next_start(&node),
+                    Ok(()) => saved_index::save(&**node.replica.storage(), &node.replica.view().load_full()),
                     Err(e) => {
                         tracing::warn!(
                             "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"
@@ -456,12 +456,4 @@ impl RunningMember {
         }
         tracing::info!("stopped");
     }
-}
-
-/// Saves what the next start would otherwise have to read from the journal and the tables, which is slow.
-fn prepare_next_start(node: &Node) {
-    if let Err(e) = node.replica.storage().load().flush_at_stop() {
-        tracing::info!("cannot write the newest rows to tables: {e}; the next start takes longer");
-    }
-    saved_index::save(&**node.replica.storage(), &node.replica.view().load_full());
 }

@@ -21,8 +21,7 @@ use actd_replica::{
 };
 use actd_store::{
     apply::{self, AnswerQueues, ApplySender},
-    storage::fjall,
-    watch,
+    storage, watch,
 };
 
 use super::{data::OpenedData, wiring};
@@ -38,7 +37,7 @@ pub(crate) struct Pipeline {
     /// Index of the newest entry whose effects are visible.
     pub applied: Arc<AtomicU64>,
     /// Options for opening the store that the leader sends if this member is far behind.
-    pub store_options: fjall::Options,
+    pub store_options: storage::Options,
     /// TLS for connections to other members.
     pub tls: Option<Connector>,
     /// Receives the contacts with other clusters.

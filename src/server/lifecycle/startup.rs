@@ -18,8 +18,7 @@ pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
         return;
     }
     let threshold_bytes = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
-    let freeable_bytes =
-        node.replica.storage().load().table_bytes().saturating_sub(node.replica.view().load().kv.sizes.in_use);
+    let freeable_bytes = node.replica.storage().load().dead_bytes();
     if freeable_bytes >= threshold_bytes {
         tracing::info!(freeable_bytes, threshold_bytes, "defragmenting the store in the background");
         node.maintenance.defragmenter.request();

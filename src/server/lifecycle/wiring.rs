@@ -273,6 +273,7 @@ pub(crate) fn applier_wiring(
     let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
     let (logins, identity) = (handles.logins.clone(), pipeline.identity.clone());
     let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
+    let snapshotter = handles.snapshotter.clone();
     apply::Wiring {
         notify_raft: raft::notifier(&handles.raft),
         answer_queues: pipeline.answer_queues.clone(),
@@ -286,6 +287,7 @@ pub(crate) fn applier_wiring(
         )),
         send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
         request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
+        request_checkpoint: Box::new(move || snapshotter.request_checkpoint()),
         change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
         metrics: handles.metrics.store.clone(),
         install,
@@ -352,9 +354,7 @@ pub(crate) fn node(
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
-    let view = handles.view.clone();
-    let live_bytes = Box::new(move || view.load().kv.sizes.in_use);
-    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone(), live_bytes);
+    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone(), handles.view.clone());
     let wiring = node::Wiring {
         apply,
         hubs,

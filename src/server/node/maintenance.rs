@@ -239,7 +239,7 @@ mod tests {
     use std::time::Duration;
 
     use actd_kit::actor::Inbox;
-    use actd_store::storage::{Bucket, Storage};
+    use actd_store::storage::{Bucket, Storage, WriteBatch};
     use futures_util::future::join_all;
 
     use super::*;
@@ -257,6 +257,10 @@ mod tests {
             node.maintenance.apply = apply;
             let node = Arc::new(node);
             let storage = node.replica.storage.load();
+            // Hashes read this row from the engine.
+            let mut batch = WriteBatch::default();
+            batch.put(Bucket::Key, actd_store::mvcc::Revision::new(1, 0).to_row_key(false), "");
+            storage.commit(batch).and_then(|()| storage.sync()).unwrap();
             let locked = storage.lock_engine();
 
             let applier = async {

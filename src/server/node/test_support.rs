@@ -18,7 +18,7 @@ use actd_store::{
     apply::{self, Core, ViewCell},
     auth::{Logins, TokenProvider},
     cluster::{Version, ids::RequestIds},
-    storage::{CurrentStore, Defragmenter, FjallStorage, fjall::Options},
+    storage::{CurrentStore, Defragmenter, FjallStorage, Options},
     watch,
 };
 

@@ -142,8 +142,6 @@ actd_kit::metrics_table! {
             "Size of the data in the store, which the quota limits.";
         store_bytes_in_use: Gauge, "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Size of the data in the store without what compaction is about to remove.";
-        store_blocked: MetricFamily, "actd_store_blocked_seconds_total",
-            "Estimated time that commits waited because the storage engine was behind with flushing and compacting its files.";
 
         problems: Labeled<Gauge>, "actd_problem",
             "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it.";

@@ -30,7 +30,7 @@ use crate::{
         hash::{CompactionHashJob, HashKv},
     },
     request::durations::RequestDurations,
-    storage::WriteBatch,
+    storage::{Backlog, WriteBatch},
 };
 
 /// The functions and queues that connect the applier to other parts of the server.
@@ -47,6 +47,8 @@ pub struct Wiring {
     pub send_lease_notices: Box<dyn Fn(Vec<LeaseNotice>) + Send>,
     /// Proposes a NOSPACE alarm. Called when the store is nearly full.
     pub request_space_alarm: Box<dyn Fn() + Send>,
+    /// Called after each turn while the store has enough changes for a checkpoint.
+    pub request_checkpoint: Box<dyn Fn() + Send>,
     /// Adds or removes login tokens that this member accepts.
     pub change_tokens: Box<dyn Fn(Vec<TokenChange>) + Send>,
     pub metrics: Metrics,
@@ -68,10 +70,13 @@ pub struct Wiring {
 /// then handles about 40,000 obsolete rows per second.
 const BUSY_CLEAN_UP_PAUSE: Duration = Duration::from_millis(3);
 
+/// Interval at which the applier checks whether the store has room for changes again.
+const FULL_STORE_POLL: Duration = Duration::from_millis(2);
+
 /// While clients write, the computation of a hash pauses for this time after each millisecond of work.
 const HASH_PAUSE: Duration = Duration::from_millis(9);
 /// Maximum sum of these pauses. The hash must be complete before the next compaction, which Kubernetes requests every
-/// five minutes. And until it is complete, the storage engine cannot free the disk space of old rows.
+/// five minutes. And until it is complete, the store cannot free the disk space of old rows.
 const HASH_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(180);
 
 /// Limits how fast obsolete rows are deleted after a compaction, so that requests are not delayed.
@@ -180,6 +185,10 @@ pub struct ApplyActor {
     clean_up_paused_until: Option<Instant>,
     /// Whether entries were applied since the last clean-up step.
     is_busy: bool,
+    /// The time of the last turn, if the store's memory was full then. Entries wait meanwhile.
+    store_full_at: Option<Instant>,
+    /// Whether the store has room again since the last turn.
+    has_resumed: bool,
     entry_timer: EntryTimer,
     apply_times: RequestDurations,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
@@ -226,6 +235,7 @@ fn current_unix_secs() -> u64 {
 impl ApplyActor {
     pub fn new(core: Core, wiring: Wiring) -> Self {
         let answers = wiring.answer_queues.new_batch();
+        wiring.metrics.store_blocked.with(&[]);
         Self {
             apply_times: RequestDurations::new(&wiring.metrics.apply_times, "op", Some(("version", "v3"))),
             core,
@@ -235,6 +245,8 @@ impl ApplyActor {
             compacting_since: None,
             clean_up_paused_until: None,
             is_busy: false,
+            store_full_at: None,
+            has_resumed: false,
             entry_timer: EntryTimer(Instant::now()),
             end_signal: None,
         }
@@ -370,6 +382,22 @@ impl ApplyActor {
         }
     }
 
+    fn can_clean_up(&self) -> bool {
+        self.core.is_cleaning() && self.clean_up_paused_until.is_none() && self.store_full_at.is_none()
+    }
+
+    fn check_backlog(&mut self, now: Instant) {
+        let backlog = self.core.backlog();
+        if backlog >= Backlog::Due {
+            (self.wiring.request_checkpoint)();
+        }
+        let was_full_at = std::mem::replace(&mut self.store_full_at, (backlog == Backlog::Full).then_some(now));
+        self.has_resumed = was_full_at.is_some() && self.store_full_at.is_none();
+        if let Some(at) = was_full_at {
+            self.wiring.metrics.store_blocked.with(&[]).add(0, now - at);
+        }
+    }
+
     fn report_finished_compaction(&self, took: Duration) {
         let (view, metrics) = (self.wiring.view.load(), &self.wiring.metrics);
         metrics.compaction_times_ms.record(took.as_secs_f64() * 1e3);
@@ -451,7 +479,7 @@ impl Actor for ApplyActor {
         }
         // At most one clean-up step is executed per turn, and only after all received entries were applied. So a write
         // waits for at most one step.
-        if self.core.is_cleaning() && self.clean_up_paused_until.is_none() {
+        if self.can_clean_up() {
             self.clean_up(turn.now);
         }
         if !self.core.is_compacting()
@@ -464,14 +492,19 @@ impl Actor for ApplyActor {
                 let _ = waiter.send(());
             }
         }
+        self.check_backlog(turn.now);
+    }
+
+    fn takes_messages(&self) -> bool {
+        self.store_full_at.is_none()
     }
 
     fn has_work(&self) -> bool {
-        self.core.is_cleaning() && self.clean_up_paused_until.is_none()
+        self.has_resumed || self.can_clean_up()
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        self.clean_up_paused_until
+        self.store_full_at.map(|at| at + FULL_STORE_POLL).or(self.clean_up_paused_until)
     }
 }
 

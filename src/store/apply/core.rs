@@ -24,7 +24,7 @@ use crate::{
         store::{OperationCounts, Store},
     },
     request::{LoggedRequest, NewToken, Replicated, Request, Response, durations::RequestKind, log_format::Mark},
-    storage::{Bucket, Storage, WriteBatch},
+    storage::{Backlog, Bucket, Storage, WriteBatch},
     v2,
 };
 
@@ -164,6 +164,10 @@ impl Core {
     /// The revision after the entries that were applied so far, even if they are not committed to the store yet.
     pub(super) fn revision(&self) -> i64 {
         self.store.revision()
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        self.storage.backlog()
     }
 
     pub fn members(&self) -> &Members {
@@ -516,9 +520,11 @@ impl Core {
             let mut meta = WriteBatch::default();
             meta.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             self.storage.commit(meta)?;
+            self.storage.sync()?;
         }
         if has_applied && !(sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning()) {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
+            batch.applied_index = self.applied_index;
             self.epochs.write_state(&mut batch);
             if std::mem::replace(&mut self.stored_term, self.applied_term) != self.applied_term {
                 batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));

@@ -23,7 +23,7 @@ use crate::{
     cluster::Version,
     mvcc::test_support,
     request::{LoggedRequest, Request, log_format::Mark},
-    storage::{Bucket, Storage, mem::MemStorage},
+    storage::{Bucket, MemStorage, Storage},
     text, v2,
 };
 
@@ -154,7 +154,7 @@ fn replay_after_a_crash_restores_all_rows() {
                 crashing_storage.sync().unwrap();
             }
             if rng.random_bool(0.1) {
-                crashing_storage.crash(rng.random_range(0..=crashing_storage.unsynced_batches()));
+                crashing_storage.crash(true);
                 crashing = open_core(&crashing_storage);
                 let applied = crashing.applied_index();
                 assert_eq!(read_meta_number(&*crashing_storage, APPLIED_INDEX_KEY).unwrap(), applied);
@@ -416,7 +416,7 @@ fn failed_read_ends_the_process_and_a_restart_applies_the_entry() {
         let mut core = open_core(&storage);
         core.apply(entry(1, &put_request("a", 0)));
         core.commit().unwrap();
-        storage.fail_next_read(true);
+        storage.with_faults(|faults| faults.next_read = true);
         let apply = std::panic::AssertUnwindSafe(|| core.apply(entry_with_caller(2, request)));
         let text = std::panic::catch_unwind(apply).expect_err("the request was answered").downcast::<String>().unwrap();
         assert!(text.contains("cannot apply log entry 2: storage: read: injected failure"), "{text}");
@@ -447,10 +447,10 @@ fn entries_without_a_caller_read_only_what_decides_about_their_effect() {
         core.apply(entry(2, &put_request("a", 0)));
         core.apply(entry(3, &put_request("b", 7)));
         core.commit().unwrap();
-        storage.fail_next_read(true);
+        storage.with_faults(|faults| faults.next_read = true);
         core.apply(entry(4, &request));
         finish_compaction(&mut core);
-        assert!(storage.fail_next_read(false), "the store was read");
+        assert!(storage.with_faults(|faults| std::mem::take(&mut faults.next_read)), "the store was read");
         assert_eq!(core.view().kv.revision, revision);
     }
 }

@@ -116,7 +116,7 @@ impl Members {
     }
 
     /// Loads the members from a snapshot of the store.
-    pub fn load_snapshot(snapshot: &dyn Snapshot) -> Result<Self, storage::Error> {
+    pub fn load_snapshot(snapshot: &Snapshot) -> Result<Self, storage::Error> {
         Self::load_from(&|bucket, visit| snapshot.scan(bucket, &[], &[], visit))
     }
 

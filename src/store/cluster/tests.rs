@@ -18,7 +18,7 @@ use super::{
     ids::{self, RequestIds},
     *,
 };
-use crate::storage::{Bucket, Storage, WriteBatch, mem::MemStorage};
+use crate::storage::{Bucket, MemStorage, Storage, WriteBatch};
 
 /// Reads and writes rows of a store as texts.
 trait TestRows {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::storage::{Bucket, Storage, WriteBatch, mem::MemStorage};
+use crate::storage::{Bucket, MemStorage, Storage, WriteBatch};
 
 fn leases_with(leases: &[(i64, i64)]) -> Leases {
     let mut state = Leases::new(2);

@@ -5,8 +5,12 @@
 
 use std::sync::Arc;
 
-use super::{KeyRange, Revision, error::Error, index::Index, store::newest_compaction, view::View};
-use crate::storage::{self, Bucket, RowReader, SlowScan, Storage};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    KeyRange, Revision, error::Error, index::Index, range::key_of_record, store::newest_compaction, view::View,
+};
+use crate::storage::{self, Bucket, Snapshot, Storage};
 
 /// A hash of the key space, as the API call `HashKV` reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +53,8 @@ impl CompactionHashes {
 /// keeps. The job reads the rows as they were at its creation, because some of them will be deleted soon.
 pub struct CompactionHashJob {
     pub(super) index: Index,
-    pub(super) rows: SlowScan,
+    pub(super) rows: Snapshot,
+    pub(super) storage: Arc<dyn Storage>,
     /// Revisions of the rows that earlier compactions have removed from the index, but that are still in `rows`.
     pub(super) removed_earlier: Vec<Revision>,
     /// The revision of the compaction.
@@ -60,25 +65,40 @@ pub struct CompactionHashJob {
 
 impl CompactionHashJob {
     /// Computes the hash. This function reads all rows, so do not call it from a thread that serves requests. It calls
-    /// `after_row` for each row.
+    /// `after_row` for each row. It also checks that the index has the same keys and revisions as the rows.
     ///
     /// As in etcd, the result differs from that of [`compute_hash_kv`] if no key exists at the revision of the
     /// compaction.
     pub fn run(self, mut after_row: impl FnMut()) -> Result<HashKv, Error> {
         let mut obsolete_revisions =
             self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
+        // The sum of these values does not depend on their order.
+        let digest = |key: &[u8], rev: Revision| xxh3_64_with_seed(key, (rev.main ^ rev.sub.rotate_left(40)) as u64);
+        let mut difference = 0_u64;
+        self.index.for_each(&mut |key, history| {
+            for row in history.rows_up_to(self.compaction_revision) {
+                difference = difference.wrapping_add(digest(key, row.revision));
+            }
+        });
         // This copy of the index keeps all nodes in memory that the clean-up replaces.
         drop(self.index);
         if !self.removed_earlier.is_empty() {
-            obsolete_revisions.extend(self.removed_earlier);
+            obsolete_revisions.extend(&self.removed_earlier);
             obsolete_revisions.sort_unstable();
         }
         let mut obsolete_revisions = obsolete_revisions.into_iter().peekable();
-        let hash = hash_rows(self.rows, self.compaction_revision, |rev, _| {
+        let hash = hash_rows(&self.rows, self.compaction_revision, |rev, _, record| {
             after_row();
+            if self.removed_earlier.binary_search(&rev).is_err() {
+                difference = difference.wrapping_sub(digest(key_of_record(record), rev));
+            }
             while obsolete_revisions.next_if(|revision| *revision < rev).is_some() {}
             obsolete_revisions.peek() != Some(&rev)
         })?;
+        if difference != 0 {
+            let difference = format!("they differ up to revision {}", self.compaction_revision);
+            return Err(self.storage.reject_index(&difference).into());
+        }
         Ok(HashKv {
             hash,
             compact_revision: self.previous_compaction_revision,
@@ -105,8 +125,7 @@ pub fn compute_hash_kv(view: &View, storage: &dyn Storage, revision: i64) -> Res
     compute_hash_kv_in_pieces(view, storage, revision, &mut || ())
 }
 
-/// Like [`compute_hash_kv`], but calls `after_piece` after each piece of about `piece_bytes()`. Between two pieces, the
-/// storage engine can free memory and disk space.
+/// Like [`compute_hash_kv`], but calls `after_piece` after each piece of about `piece_bytes()`.
 pub fn compute_hash_kv_in_pieces(
     view: &View,
     storage: &dyn Storage,
@@ -132,60 +151,39 @@ pub fn compute_hash_kv_in_pieces(
         revisions_in_hash.sort_unstable();
     }
     let mut revisions_in_hash = revisions_in_hash.into_iter().peekable();
-    let hash = hash_rows(
-        |visit| scan_in_pieces(storage, after_piece, visit),
-        hash_revision,
-        |rev, tombstone| {
-            while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
-            rev.main > compact_revision
-                || revisions_in_hash.peek() == Some(&rev) && !(tombstone && rev.main == compact_revision)
-        },
-    )?;
-    // A compaction newer than the view may have deleted rows during the scan. Every compaction stores its revision
-    // before it deletes rows, so this check detects it.
+    let rows = storage.snapshot();
+    // A compaction newer than the view may have deleted rows. It stores its revision first, so this check detects it.
     if newest_compaction(storage)? > compact_revision {
         return Err(Error::ViewOutdated);
     }
+    let mut bytes = 0;
+    let hash = hash_rows(&rows, hash_revision, |rev, tombstone, record| {
+        if bytes >= piece_bytes() {
+            bytes = 0;
+            after_piece();
+        }
+        bytes += record.len() + 1024;
+        while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
+        rev.main > compact_revision
+            || revisions_in_hash.peek() == Some(&rev) && !(tombstone && rev.main == compact_revision)
+    })?;
     Ok(HashKv { hash, compact_revision, hash_revision })
 }
 
-/// Size at which a piece of `scan_in_pieces` ends: the total size of its values, plus 1 KiB for each row.
+/// Size at which a piece of [`compute_hash_kv_in_pieces`] ends: the total size of its values, plus 1 KiB for each row.
 fn piece_bytes() -> usize {
     actd_kit::limit!(1 << 20, in_tests: 3 << 10)
 }
 
-/// Visits all rows of the key space, and calls `after_piece` after each piece. Each piece is a scan of its own. So the
-/// visitor also sees rows that were written after the start, and misses rows that were deleted meanwhile.
-fn scan_in_pieces(
-    storage: &dyn Storage,
-    after_piece: &mut dyn FnMut(),
-    visit: RowReader<'_>,
-) -> Result<(), storage::Error> {
-    let mut next_piece = Some(Vec::new());
-    while let Some(from) = next_piece.take() {
-        let mut bytes = 0;
-        storage.scan(Bucket::Key, &from, &[], &mut |key, value| {
-            if bytes >= piece_bytes() {
-                next_piece = Some(key.to_vec());
-                return false;
-            }
-            bytes += value.len() + 1024;
-            visit(key, &value)
-        })?;
-        after_piece();
-    }
-    Ok(())
-}
-
-/// Hashes all rows up to `hash_revision`. Skips a row if `is_included(revision, is_tombstone)` returns false.
+/// Hashes all rows up to `hash_revision`. Skips a row if `is_included(revision, is_tombstone, record)` returns false.
 fn hash_rows(
-    scan: impl FnOnce(RowReader<'_>) -> Result<(), storage::Error>,
+    rows: &Snapshot,
     hash_revision: i64,
-    mut is_included: impl FnMut(Revision, bool) -> bool,
+    mut is_included: impl FnMut(Revision, bool, &[u8]) -> bool,
 ) -> Result<u32, Error> {
     let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
     let mut damaged = false;
-    scan(&mut |key, value| {
+    rows.scan(Bucket::Key, &[], &[], &mut |key, value| {
         let Some((rev, tombstone)) = Revision::from_row_key(key) else {
             damaged = true;
             return false;
@@ -193,11 +191,11 @@ fn hash_rows(
         if rev.main > hash_revision {
             return false;
         }
-        if !is_included(rev, tombstone) {
+        if !is_included(rev, tombstone, &value) {
             return true;
         }
         hash = crc32c::crc32c_append(hash, key);
-        hash = crc32c::crc32c_append(hash, value);
+        hash = crc32c::crc32c_append(hash, &value);
         true
     })?;
     if damaged {

@@ -10,6 +10,7 @@ use actd_client::pb::{
     record::{KeyValue, RawKeyValue},
 };
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     KeyRange, Revision,
@@ -87,10 +88,39 @@ pub struct ReadLimits {
     pub bytes: usize,
 }
 
-/// Returns the record of the put at revision `rev`. Returns `None` if the row does not exist, for example because it
-/// was deleted after a compaction.
-pub fn record_at(storage: &dyn Storage, rev: Revision) -> Result<Option<RawKeyValue>, Error> {
-    Ok(storage.get(Bucket::Key, &rev.to_row_key(false))?.map(RawKeyValue))
+/// A row as the index describes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WantedRow {
+    pub revision: Revision,
+    /// A hash, because a copy of each key would make lists slower.
+    key_hash: u64,
+}
+
+impl WantedRow {
+    pub fn new(key: &[u8], revision: Revision) -> Self {
+        Self { revision, key_hash: xxh3_64(key) }
+    }
+
+    /// Returns the record if it has the right key. Otherwise a client would get data that it may not be allowed to read.
+    fn check(self, storage: &dyn Storage, record: Bytes) -> Result<RawKeyValue, Error> {
+        if xxh3_64(key_of_record(&record)) == self.key_hash {
+            return Ok(RawKeyValue(record));
+        }
+        let Revision { main, sub } = self.revision;
+        Err(storage.reject_index(&format!("row {main}_{sub} belongs to another key")).into())
+    }
+}
+
+/// Returns the key in an encoded record. It is the first field, unless it is empty.
+pub(super) fn key_of_record(record: &[u8]) -> &[u8] {
+    let Some(mut rest) = record.strip_prefix(b"\x0a") else { return &[] };
+    prost::decode_length_delimiter(&mut rest).ok().and_then(|len| rest.get(..len)).unwrap_or_default()
+}
+
+/// Returns the record of a put. Returns `None` if the row does not exist, for example because it was deleted after a
+/// compaction.
+pub fn record_at(storage: &dyn Storage, wanted: WantedRow) -> Result<Option<RawKeyValue>, Error> {
+    storage.get(Bucket::Key, &wanted.revision.to_row_key(false))?.map(|row| wanted.check(storage, row)).transpose()
 }
 
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
@@ -99,12 +129,12 @@ pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
 
 /// Reads the records of puts by their revisions.
 pub(super) trait RowReader {
-    fn row(&self, rev: Revision) -> Result<RawKeyValue, Error>;
+    fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error>;
 
-    /// Reads the records at the revisions `revs`, which must be in ascending order, and passes each record to `take`.
-    fn rows(&self, revs: &[Revision], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
-        for rev in revs {
-            take(self.row(*rev)?);
+    /// Reads the records of `wanted`, which must be in ascending order, and passes each record to `take`.
+    fn rows(&self, wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
+        for row in wanted {
+            take(self.row(*row)?);
         }
         Ok(())
     }
@@ -155,27 +185,29 @@ const SCAN_ROWS_MIN: usize = 8;
 /// faster.
 const SKIPPED_ROWS_MAX: usize = 8;
 
-/// Returns whether the first rows of `revs` are so close together that a scan is faster than separate reads.
-fn is_scan_faster(revs: &[Revision]) -> bool {
-    let (Some(first), Some(last)) = (revs.first(), revs.get(SCAN_ROWS_MIN - 1)) else { return false };
+/// Returns whether the first rows of `wanted` are so close together that a scan is faster than separate reads.
+fn is_scan_faster(wanted: &[WantedRow]) -> bool {
+    let (Some(first), Some(last)) = (wanted.first(), wanted.get(SCAN_ROWS_MIN - 1)) else { return false };
+    let (first, last) = (first.revision, last.revision);
     let skipped_max = (SCAN_ROWS_MIN * SKIPPED_ROWS_MAX) as i64;
     last.main - first.main <= skipped_max && (last.main > first.main || last.sub - first.sub <= skipped_max)
 }
 
 impl RowReader for StorageRows<'_> {
-    fn row(&self, rev: Revision) -> Result<RawKeyValue, Error> {
+    fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
         self.begin_seek()?;
-        record_at(self.storage, rev)?.ok_or_else(|| missing_row_error(self.storage, self.compact_revision, rev))
+        let missing = || missing_row_error(self.storage, self.compact_revision, wanted.revision);
+        record_at(self.storage, wanted)?.ok_or_else(missing)
     }
 
-    fn rows(&self, revs: &[Revision], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
-        debug_assert!(revs.is_sorted(), "revisions must be in ascending order");
-        let mut left = revs;
-        while let Some((rev, rest)) = left.split_first() {
+    fn rows(&self, wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
+        debug_assert!(wanted.is_sorted(), "revisions must be in ascending order");
+        let mut left = wanted;
+        while let Some((row, rest)) = left.split_first() {
             if is_scan_faster(left) {
                 left = self.scan(left, take)?;
             } else {
-                take(self.row(*rev)?);
+                take(self.row(*row)?);
                 left = rest;
             }
         }
@@ -185,27 +217,29 @@ impl RowReader for StorageRows<'_> {
 
 impl StorageRows<'_> {
     /// Reads rows with one scan, until the next requested row is too far away. Returns the revisions that are left.
-    fn scan<'r>(&self, revs: &'r [Revision], take: &mut dyn FnMut(RawKeyValue)) -> Result<&'r [Revision], Error> {
-        let (Some(first), Some(last)) = (revs.first(), revs.last()) else { return Ok(revs) };
+    fn scan<'r>(&self, wanted: &'r [WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<&'r [WantedRow], Error> {
+        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(wanted) };
         self.begin_seek()?;
-        let (mut left, mut skipped, mut is_missing) = (revs, 0, false);
-        self.storage.scan(Bucket::Key, &first.to_row_key(false), &last.to_row_key(true), &mut |row_key, value| {
-            let (Some(wanted), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else { return false };
-            match rev.cmp(wanted) {
+        let (mut left, mut skipped, mut is_missing, mut checked) = (wanted, 0, false, Ok(()));
+        let (from, to) = (first.revision.to_row_key(false), last.revision.to_row_key(true));
+        self.storage.scan(Bucket::Key, &from, &to, &mut |row_key, value| {
+            let (Some(next), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else { return false };
+            match rev.cmp(&next.revision) {
                 Ordering::Less => skipped += 1,
                 Ordering::Greater => is_missing = true,
                 Ordering::Equal => {
-                    take(RawKeyValue(value));
+                    checked = next.check(self.storage, value).map(&mut *take);
                     left = &left[1..];
                     skipped = 0;
                 }
             }
-            !left.is_empty() && skipped <= SKIPPED_ROWS_MAX && !is_missing
+            !left.is_empty() && skipped <= SKIPPED_ROWS_MAX && !is_missing && checked.is_ok()
         })?;
+        checked?;
         match left.first() {
             // If the scan has found none of the requested rows, the first of them is missing.
-            Some(rev) if is_missing || left.len() == revs.len() => {
-                Err(missing_row_error(self.storage, self.compact_revision, *rev))
+            Some(next) if is_missing || left.len() == wanted.len() => {
+                Err(missing_row_error(self.storage, self.compact_revision, next.revision))
             }
             _ => Ok(left),
         }
@@ -276,7 +310,8 @@ impl<'a> KeySpaceState<'a> {
                     if !self.admit_key(record_bytes_max(req, &req.key, &meta)) {
                         return Err(Error::TooLong);
                     }
-                    answer.kvs = self.records(req, vec![SelectedKey { key: req.key.clone(), meta }])?;
+                    let selected = SelectedKey { key: req.key.clone(), key_hash: xxh3_64(&req.key), meta };
+                    answer.kvs = self.records(req, vec![selected])?;
                 }
             }
             return Ok(answer);
@@ -304,8 +339,9 @@ impl<'a> KeySpaceState<'a> {
                 return false;
             }
             if is_selected {
+                let key_hash = xxh3_64(key);
                 let key = if req.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-                selected.push(SelectedKey { key, meta });
+                selected.push(SelectedKey { key, key_hash, meta });
             }
             visited < visits_max
         });
@@ -346,15 +382,14 @@ impl<'a> KeySpaceState<'a> {
     /// of their revisions, because this is their order on disk.
     fn fetch(&self, selected: &[SelectedKey]) -> Result<Vec<RawKeyValue>, Error> {
         if let [selected_key] = selected {
-            return Ok(vec![self.rows.row(selected_key.meta.modified)?]);
+            return Ok(vec![self.rows.row(selected_key.row())?]);
         }
-        let mut order: Vec<(Revision, usize)> =
-            selected.iter().enumerate().map(|(place, selected_key)| (selected_key.meta.modified, place)).collect();
-        order.sort_unstable();
-        let revs: Vec<Revision> = order.iter().map(|(rev, _)| *rev).collect();
+        let mut order: Vec<_> = selected.iter().map(SelectedKey::row).zip(0..).collect();
+        order.sort_unstable_by_key(|(row, _)| row.revision);
+        let wanted: Vec<WantedRow> = order.iter().map(|(row, _)| *row).collect();
         let mut places = order.iter().map(|(_, place)| *place);
         let mut out = vec![RawKeyValue::default(); selected.len()];
-        self.rows.rows(&revs, &mut |row| {
+        self.rows.rows(&wanted, &mut |row| {
             let place = places.next().expect("storage returned more rows than requested");
             out[place] = row;
         })?;
@@ -384,10 +419,15 @@ impl<'a> KeySpaceState<'a> {
 /// contains the key.
 struct SelectedKey {
     key: Bytes,
+    key_hash: u64,
     meta: KeyMeta,
 }
 
 impl SelectedKey {
+    fn row(&self) -> WantedRow {
+        WantedRow { revision: self.meta.modified, key_hash: self.key_hash }
+    }
+
     fn into_record_without_value(self) -> RawKeyValue {
         KeyValue {
             key: self.key,
@@ -550,7 +590,10 @@ impl RangeCursor {
         if keys_left > 0 {
             view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |key, meta| {
                 let record = if self.keys_only {
-                    SelectedKey { key: Bytes::copy_from_slice(key), meta }.into_record_without_value().0.len()
+                    SelectedKey { key: Bytes::copy_from_slice(key), key_hash: 0, meta }
+                        .into_record_without_value()
+                        .0
+                        .len()
                 } else {
                     meta.row_bytes as usize - ROW_KEY_LEN
                 };
@@ -590,7 +633,7 @@ impl RangeCursor {
                     return false;
                 }
                 let copy = if self.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-                selected.push(SelectedKey { key: copy, meta });
+                selected.push(SelectedKey { key: copy, key_hash: xxh3_64(key), meta });
                 last_key.clear();
                 last_key.extend_from_slice(key);
                 selected.len() < chunk_keys_max

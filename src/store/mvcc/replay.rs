@@ -10,7 +10,7 @@ use super::{
     KeyRange, Revision,
     change::Change,
     error::Error,
-    range::{RowReader, StorageRows, decode_key_value, missing_row_error},
+    range::{RowReader, StorageRows, WantedRow, decode_key_value, missing_row_error},
     store::tombstone_record,
     view::View,
 };
@@ -146,7 +146,8 @@ pub(crate) fn changes_of_keys(
                 replay.next = rev.main;
                 return Ok(replay);
             }
-            let kv = if tombstone { tombstone_record(key.clone(), rev.main) } else { rows.row(rev)? };
+            let kv =
+                if tombstone { tombstone_record(key.clone(), rev.main) } else { rows.row(WantedRow::new(&key, rev))? };
             let creates_key = !tombstone && decode_key_value(&kv)?.create_revision == rev.main;
             bytes += kv.0.len();
             replay.changes.push(build_change(view, rev, tombstone, key, kv, creates_key));

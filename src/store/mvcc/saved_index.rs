@@ -218,7 +218,7 @@ mod tests {
         let row = Revision::new(2, 0).to_row_key(false);
         let value = db.storage.get(Bucket::Key, &row).unwrap().unwrap();
         let (mut delete, mut restore) = (WriteBatch::default(), WriteBatch::default());
-        delete.delete(Bucket::Key, row.clone());
+        delete.deleted_rows.push((row.clone().into(), 1));
         restore.put(Bucket::Key, row, value);
         db.storage.commit(delete).unwrap();
         let store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
@@ -356,7 +356,7 @@ mod tests {
         db.storage.sync().unwrap();
         db.finish_clean_up();
         db.save_index();
-        db.storage.crash(0);
+        db.storage.crash(true);
         let mut store = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap();
         std::mem::swap(&mut db.store, &mut store);
         db.finish_clean_up();
@@ -370,7 +370,7 @@ mod tests {
         let revision = db.put("b", "1");
         db.save_index();
         let mut delete_newest = WriteBatch::default();
-        delete_newest.delete(Bucket::Key, Revision::new(revision, 0).to_row_key(false));
+        delete_newest.deleted_rows.push((Revision::new(revision, 0).to_row_key(false).into(), 1));
         db.storage.commit(delete_newest).unwrap();
         let view = Store::open(db.storage.clone(), &mut TestLeases::default()).unwrap().view();
         assert_eq!((view.index.len(), view.revision), (1, revision - 1));

@@ -22,7 +22,7 @@ use super::{
     hash::{CompactionHashJob, CompactionHashes, HashKv},
     index::{Index, KeyMeta},
     load::{IndexLoader, LoadedState},
-    range::{KeySpaceState, RowReader, decode_key_value, header},
+    range::{KeySpaceState, RowReader, WantedRow, decode_key_value, header},
     saved_index::{self, SavedIndex},
     view::{Sizes, View},
 };
@@ -175,13 +175,14 @@ pub(super) struct WriterRows<'a> {
 }
 
 impl RowReader for WriterRows<'_> {
-    fn row(&self, rev: Revision) -> Result<RawKeyValue, Error> {
+    fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
+        let rev = wanted.revision;
         if let Some(row) = self.pending.get(rev) {
             return Ok(row.clone());
         }
         // The store removes a row from the key index before it deletes the row from storage. So if a row of the index
         // is missing, the storage is damaged.
-        super::range::record_at(self.storage, rev)?.ok_or_else(|| Error::missing_row(rev))
+        super::range::record_at(self.storage, wanted)?.ok_or_else(|| Error::missing_row(rev))
     }
 }
 
@@ -390,7 +391,8 @@ impl Store {
         let removed_earlier = self.obsolete_rows.iter().map(|(revision, ..)| *revision).collect();
         Some(CompactionHashJob {
             index: self.index.clone(),
-            rows: self.storage.slow_key_scan(),
+            rows: self.storage.snapshot(),
+            storage: self.storage.clone(),
             removed_earlier,
             compaction_revision,
             previous_compaction_revision,
@@ -442,7 +444,7 @@ impl Store {
         for _ in 0..2 * keys_max.max(1) {
             let Some((rev, tombstone, row_bytes)) = self.obsolete_rows.pop_first() else { break };
             self.counts.cleaned_rows += 1;
-            self.batch.delete(Bucket::Key, rev.to_row_key(tombstone));
+            self.batch.deleted_rows.push((rev.to_row_key(tombstone).into(), row_bytes));
             let bytes = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
             assert!(self.sizes.total >= Sizes::EMPTY.total + bytes, "the size must include every row that is deleted");
             self.sizes.total -= bytes;
@@ -503,7 +505,7 @@ impl Store {
         write.operation_count += lookups + 1;
         let returns_prev = req.prev_kv && write.has_caller;
         if let Some(old) = old.filter(|_| returns_prev || req.ignore_value || req.ignore_lease) {
-            let raw = self.rows().row(old.modified)?;
+            let raw = self.rows().row(WantedRow::new(&req.key, old.modified))?;
             if req.ignore_value || req.ignore_lease {
                 let record = decode_key_value(&raw)?;
                 if req.ignore_value {
@@ -566,8 +568,8 @@ impl Store {
         let mut response = DeleteRangeResponse { deleted: deleted.len() as i64, ..Default::default() };
         if req.prev_kv && write.has_caller {
             let rows = self.rows();
-            response.prev_kvs =
-                deleted.iter().map(|(_, meta)| rows.row(meta.modified)).collect::<Result<_, Error>>()?;
+            let records = deleted.iter().map(|(key, meta)| rows.row(WantedRow::new(key, meta.modified)));
+            response.prev_kvs = records.collect::<Result<_, Error>>()?;
         }
         for (key, meta) in &deleted {
             self.delete_key(write, key, *meta, leases);

@@ -786,7 +786,7 @@ fn scan_detects_missing_rows() {
         let row = Revision::new(main, sub).to_row_key(false);
         let value = db.storage.get(Bucket::Key, &row).unwrap().unwrap();
         let mut batch = WriteBatch::default();
-        batch.delete(Bucket::Key, row.clone());
+        batch.deleted_rows.push((row.clone().into(), 1));
         db.storage.commit(batch).unwrap();
         let error = replay::scan(&view, &*db.storage, 1, NO_LIMIT).unwrap_err().to_string();
         assert!(error.contains(&format!("row {missing} is missing")), "{error}");

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     mvcc::key_revisions::Row,
-    storage::{Storage, mem::MemStorage},
+    storage::{MemStorage, Storage},
 };
 
 pub type TestStorage = MemStorage;

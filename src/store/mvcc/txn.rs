@@ -17,7 +17,7 @@ use super::{
     KeyRange, KeySet,
     error::Error,
     index::KeyMeta,
-    range::{self, KeySpaceState, ReadLimits, StorageRows, decode_key_value, header},
+    range::{self, KeySpaceState, ReadLimits, StorageRows, WantedRow, decode_key_value, header},
     store::{Leases, Store, UnfinishedWrite},
     view::View,
 };
@@ -325,9 +325,9 @@ impl Branch {
 fn compare_is_true(state: &KeySpaceState<'_>, compare: &Compare) -> Result<bool, Error> {
     let number = compared_number(compare);
     let mut is_true = None;
-    state.index.visit(KeyRange::new(&compare.key, &compare.range_end), i64::MAX, &mut |_, meta| {
+    state.index.visit(KeyRange::new(&compare.key, &compare.range_end), i64::MAX, &mut |key, meta| {
         let result = match state.admit_key(0) {
-            true => compare_key(state, compare, number, &meta).map(|ordering| matches_result(compare, ordering)),
+            true => compare_key(state, compare, number, (key, &meta)).map(|ordering| matches_result(compare, ordering)),
             false => Err(Error::TooLong),
         };
         matches!(is_true.insert(result), Ok(true))
@@ -337,8 +337,13 @@ fn compare_is_true(state: &KeySpaceState<'_>, compare: &Compare) -> Result<bool,
 }
 
 /// Compares a property of one key with the operand of `compare`. `number` is this operand, unless it is a value.
-fn compare_key(state: &KeySpaceState<'_>, compare: &Compare, number: i64, meta: &KeyMeta) -> Result<Ordering, Error> {
-    let record = || decode_key_value(&state.rows.row(meta.modified)?);
+fn compare_key(
+    state: &KeySpaceState<'_>,
+    compare: &Compare,
+    number: i64,
+    (key, meta): (&[u8], &KeyMeta),
+) -> Result<Ordering, Error> {
+    let record = || decode_key_value(&state.rows.row(WantedRow::new(key, meta.modified))?);
     Ok(match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => meta.version.cmp(&number),
         Ok(CompareTarget::Create) => meta.created.cmp(&number),

@@ -1,26 +1,47 @@
-//! The actor `defragmenter` frees the disk space of deleted rows. It regularly checks whether many rows were deleted. If so,
-//! it frees their space. A defragmentation on request frees the space of all deleted rows, even if there are only a few.
+//! The actor `defragmenter` frees the disk space of deleted rows, with one [rewrite](super::rewrite) after the other.
+//!
+//! - While a compaction deletes rows, it rewrites only pieces that are mostly dead, because the others would soon have to
+//!   be rewritten again. This ends after [`CLEAN_UP_WAIT_MAX`], so frequent compactions do not stop it.
+//! - While clients write, it pauses after each rewrite, unless there are many dead rows.
+//! - After a failure, it waits longer and longer, and reports a problem until all its work is done.
+//! - A defragmentation on request frees the space of all deleted rows, even if there are only a few.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use actd_kit::actor::{
     self, Actor, Environment, Inbox, Sender, Turn, Worker, placement::ActorThreads, shell::Flow, turn::NO_TIMEOUT,
 };
+use arc_swap::ArcSwapOption;
 
-use super::{CurrentStore, Error};
+use super::{CurrentStore, Storage, Threshold};
+use crate::apply::ViewCell;
 
-/// Interval at which the actor checks whether many rows were deleted.
+/// Interval at which the actor looks for work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-type LiveBytes = Box<dyn Fn() -> u64 + Send + Sync>;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
+const CLEAN_UP_WAIT_MAX: Duration = Duration::from_secs(90);
+/// A pause is this many times as long as the rewrite before it.
+const PAUSE_FACTOR: u32 = 4;
+/// There are no pauses while the dead rows are larger than this and a quarter of the live rows.
+const DEAD_BYTES_MAX: u64 = 32 << 20;
 
 /// Sends requests to the actor.
-pub struct Defragmenter(Sender<Message, ()>);
+#[derive(Clone)]
+pub struct Defragmenter {
+    sender: Sender<Message, ()>,
+    failure: Arc<ArcSwapOption<String>>,
+}
 
 pub enum Message {
     Defragment,
     Check,
-    Ended,
+    Rewritten { dead_bytes: u64 },
+    Finished,
+    Failed(String),
 }
 
 impl actor::Message for Message {
@@ -34,43 +55,71 @@ impl actor::Message for Message {
 impl Defragmenter {
     pub fn new() -> (Self, Inbox<Message, ()>) {
         let (sender, inbox) = Inbox::new("defragmenter", 1, usize::MAX);
-        (Self(sender), inbox)
+        (Self { sender, failure: Arc::default() }, inbox)
     }
 
-    /// `live_bytes` returns the size of all rows that are not deleted.
-    pub fn start(
-        actor_threads: &mut ActorThreads,
-        storage: Arc<CurrentStore>,
-        live_bytes: LiveBytes,
-    ) -> io::Result<Self> {
+    pub fn start(actor_threads: &mut ActorThreads, storage: Arc<CurrentStore>, view: ViewCell) -> io::Result<Self> {
         let (defragmenter, inbox) = Self::new();
-        actor_threads.start(inbox, (storage, live_bytes, Worker::with_thread("defragmenter")?), Core::default);
+        let core = Core::new(view, defragmenter.failure.clone());
+        actor_threads.start(inbox, (storage, Worker::with_thread("defragmenter")?), || core);
         Ok(defragmenter)
     }
 
     /// Requests a defragmentation that starts after this call. Does not wait for the result.
     pub fn request(&self) {
         // If the inbox is full, a request is already queued, and one defragmentation serves both.
-        let _ = self.0.try_send(Message::Defragment);
+        let _ = self.sender.try_send(Message::Defragment);
+    }
+
+    /// Returns why some space cannot be freed.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.load().as_deref().cloned()
     }
 }
 
-#[derive(Default)]
 struct Core {
-    is_working: bool,
+    view: ViewCell,
+    failure: Arc<ArcSwapOption<String>>,
+    /// The time and the applied index at which the current rewrite began.
+    running: Option<(Instant, u64)>,
     is_requested: bool,
+    is_defragmenting: bool,
+    cleaning_since: Option<Instant>,
+    retry_delay: Duration,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Effect {
-    Defragment,
-    ReclaimSpace,
+struct Rewrite {
+    threshold: Threshold,
+    /// Only a checkpoint turns deleted rows into dead ones.
+    needs_checkpoint: bool,
+}
+
+impl Core {
+    fn new(view: ViewCell, failure: Arc<ArcSwapOption<String>>) -> Self {
+        let (running, is_requested, is_defragmenting, cleaning_since) = Default::default();
+        Self { view, failure, running, is_requested, is_defragmenting, cleaning_since, retry_delay: CHECK_INTERVAL }
+    }
+
+    fn begin_rewrite(&mut self, turn: &mut Turn<Self>) {
+        let view = self.view.load();
+        let needs_checkpoint = std::mem::take(&mut self.is_requested);
+        self.is_defragmenting |= needs_checkpoint;
+        self.cleaning_since = view.kv.is_cleaning.then(|| self.cleaning_since.unwrap_or(turn.now));
+        let threshold = match self.cleaning_since {
+            _ if self.is_defragmenting => Threshold::Any,
+            Some(since) if turn.now - since < CLEAN_UP_WAIT_MAX => Threshold::MostlyDead,
+            _ => Threshold::Normal,
+        };
+        self.running = Some((turn.now, view.applied_index));
+        turn.run(Rewrite { threshold, needs_checkpoint }, NO_TIMEOUT, Message::Finished);
+    }
 }
 
 impl Actor for Core {
     type Message = Message;
     type Control = ();
-    type Effect = Effect;
+    type Effect = Rewrite;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {
         turn.at_next_tick(CHECK_INTERVAL, Message::Check);
@@ -78,15 +127,35 @@ impl Actor for Core {
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         self.is_requested |= matches!(message, Message::Defragment);
-        self.is_working &= !matches!(message, Message::Ended);
-        let effect = match message {
-            _ if self.is_working => return,
-            _ if std::mem::take(&mut self.is_requested) => Effect::Defragment,
-            Message::Check => Effect::ReclaimSpace,
-            _ => return turn.at_next_tick(CHECK_INTERVAL, Message::Check),
-        };
-        self.is_working = true;
-        turn.run(effect, NO_TIMEOUT, Message::Ended);
+        if let Message::Defragment | Message::Check = message {
+            return if self.running.is_none() {
+                self.begin_rewrite(turn)
+            };
+        }
+        let (Some((began, applied_index)), view) = (self.running.take(), self.view.load_full()) else { return };
+        match message {
+            Message::Failed(reason) => {
+                if self.failure.swap(Some(Arc::new(reason.clone()))).is_none() {
+                    tracing::warn!("cannot free the disk space of deleted rows: {reason}");
+                }
+                self.is_defragmenting = false;
+                turn.after(self.retry_delay, Message::Check);
+                self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
+            }
+            Message::Rewritten { dead_bytes } => {
+                self.retry_delay = CHECK_INTERVAL;
+                match view.applied_index == applied_index || dead_bytes > DEAD_BYTES_MAX + view.kv.sizes.in_use / 4 {
+                    true => self.begin_rewrite(turn),
+                    false => turn.after(CHECK_INTERVAL.min(PAUSE_FACTOR * (turn.now - began)), Message::Check),
+                }
+            }
+            _ if self.is_requested => self.begin_rewrite(turn),
+            _ => {
+                (self.is_defragmenting, self.retry_delay) = (false, CHECK_INTERVAL);
+                self.failure.store(None);
+                turn.at_next_tick(CHECK_INTERVAL, Message::Check);
+            }
+        }
     }
 
     fn on_control(&mut self, (): (), _: &mut Turn<Self>) -> Flow {
@@ -94,45 +163,82 @@ impl Actor for Core {
     }
 }
 
-impl Environment<Core> for (Arc<CurrentStore>, LiveBytes, Worker) {
-    async fn run(&self, effect: Effect) -> Message {
-        let (store, live_bytes, worker) = (self.0.load(), self.1(), &self.2);
-        let job = move || match effect {
-            Effect::Defragment => store.defragment(live_bytes).unwrap_or_else(|e| {
-                tracing::warn!("defragmentation failed: {e}; no disk space was freed, start it again later");
-            }),
-            Effect::ReclaimSpace => store.reclaim_space(live_bytes).unwrap_or_else(|e| match e {
-                Error::Refused(_) => tracing::debug!("cannot free the disk space of deleted rows: {e}"),
-                _ => tracing::warn!(
-                    "cannot free the disk space of deleted rows: {e}; check the disk. \
-                     The files of a failed merge stay until the member restarts"
-                ),
-            }),
+impl Environment<Core> for (Arc<CurrentStore>, Worker) {
+    async fn run(&self, Rewrite { threshold, needs_checkpoint }: Rewrite) -> Message {
+        let store = self.0.load();
+        let job = move || {
+            // A checkpoint that fails here is tried again by the snapshotter, which handles the error.
+            let _ = needs_checkpoint.then(|| store.sync());
+            match store.free_space(threshold) {
+                Ok(true) => Message::Rewritten { dead_bytes: store.dead_bytes() },
+                Ok(false) => Message::Finished,
+                Err(e) => Message::Failed(e.to_string()),
+            }
         };
-        worker.run(job).await;
-        Message::Ended
+        self.1.run(job).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
-    use actd_kit::actor::turn::Request;
+    use actd_kit::actor::turn::{Event, Request};
 
     use super::{Message::*, *};
+    use crate::apply::View;
+
+    /// Returns what the core does after a message: a rewrite, or a wait of some milliseconds.
+    fn step(core: &mut Core, now: Instant, message: Message) -> String {
+        let mut turn = Turn::new(now);
+        core.on_message(message, &mut turn);
+        match turn.requests.pop() {
+            Some(Request::Effect { effect, .. }) => {
+                format!("{:?}{}", effect.threshold, if effect.needs_checkpoint { "!" } else { "" })
+            }
+            Some(Request::Wait(Event::Delay(delay) | Event::Tick(delay), _)) => delay.as_millis().to_string(),
+            _ => "-".to_owned(),
+        }
+    }
+
+    fn new_core() -> (Core, Instant) {
+        (Core::new(ViewCell::new(View::empty()), Arc::default()), Instant::now())
+    }
 
     #[test]
     fn requests_during_a_defragmentation_share_the_next_one() {
-        let (mut core, mut turn) = (Core::default(), Turn::new(Instant::now()));
-        for message in [Defragment, Defragment, Check, Defragment, Ended, Ended, Check] {
-            core.on_message(message, &mut turn);
+        let (mut core, now) = new_core();
+        let messages = [Defragment, Rewritten { dead_bytes: 1 }, Defragment, Defragment, Finished, Finished, Check];
+        let steps = messages.map(|message| step(&mut core, now, message));
+        assert_eq!(steps, ["Any!", "Any", "-", "-", "Any!", "2000", "Normal"]);
+    }
+
+    #[test]
+    fn failures_back_off_and_are_reported_until_all_work_is_done() {
+        let (mut core, now) = new_core();
+        let delays = [(); 5].map(|()| [Check, Failed("no space".into())].map(|m| step(&mut core, now, m))[1].clone());
+        assert_eq!(delays, ["2000", "4000", "8000", "16000", "16000"]);
+        _ = [Check, Rewritten { dead_bytes: 0 }].map(|message| step(&mut core, now, message));
+        assert!(core.failure.load().is_some());
+        step(&mut core, now, Finished);
+        assert!(core.failure.load().is_none());
+    }
+
+    #[test]
+    fn endless_compactions_delay_rewrites_only_until_a_deadline() {
+        let (mut core, now) = new_core();
+        let mut view = View::empty();
+        Arc::make_mut(&mut view.kv).is_cleaning = true;
+        core.view.publish(Arc::new(view));
+        assert_eq!([Check, Finished].map(|message| step(&mut core, now, message)), ["MostlyDead", "2000"]);
+        assert_eq!(step(&mut core, now + CLEAN_UP_WAIT_MAX, Check), "Normal");
+    }
+
+    #[test]
+    fn rewrites_pause_for_writes_unless_they_are_behind() {
+        for (dead_bytes, expected) in [(1, "40"), (2 * DEAD_BYTES_MAX, "Normal")] {
+            let (mut core, now) = new_core();
+            step(&mut core, now, Check);
+            core.view.publish(Arc::new(View { applied_index: 1, ..View::empty() }));
+            assert_eq!(step(&mut core, now + Duration::from_millis(10), Rewritten { dead_bytes }), expected);
         }
-        let effects = turn.requests.into_iter().map(|request| match request {
-            Request::Effect { effect, .. } => Some(effect),
-            Request::Wait(..) => None,
-        });
-        let expected = [Some(Effect::Defragment), Some(Effect::Defragment), None, Some(Effect::ReclaimSpace)];
-        assert_eq!(effects.collect::<Vec<_>>(), expected);
     }
 }

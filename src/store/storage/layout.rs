@@ -4,7 +4,7 @@
 //! ```text
 //! LOCK       locked while a process uses the directory
 //! CURRENT    name of the current store; replaced atomically
-//! APPLIED    applied index and revision of the current store at its last sync
+//! APPLIED    applied index and revision of the current store at its last checkpoint
 //! <name>/    a complete store
 //! <name>.new an incomplete store
 //! ```
@@ -13,7 +13,7 @@
 //! the member deletes all other stores. If there is a complete store but no file CURRENT, the start fails and deletes
 //! nothing.
 //!
-//! The file APPLIED shows the next start whether the store has lost data. It is written after the store was synced, but
+//! The file APPLIED shows the next start whether the store has lost data. It is written after a checkpoint, but
 //! is not synced itself. So after a power loss it may be old or incomplete, but is never ahead of the store.
 
 use std::{
@@ -30,8 +30,9 @@ use rustix::{
 };
 
 use super::{
-    Error, FjallStorage, Options, REMEDY,
-    fjall::{INDEX_FILE, check_format},
+    Error, FjallStorage, Options, REMEDY, access_error,
+    fjall::{check_format, open_saved_index},
+    sync_dir,
 };
 
 /// Temporary directory of a restore, inside the data directory. The files of the member are moved out of it when they are
@@ -141,7 +142,7 @@ impl StoreDir {
 
     /// Opens the saved key index of the current store. The store itself need not be open.
     pub fn open_saved_index(&self) -> Option<File> {
-        File::open(self.path(&self.current_name().ok()??).join(INDEX_FILE)).ok()
+        open_saved_index(&self.path(&self.current_name().ok()??))
     }
 
     /// Returns the name of the current store, or `None` before the first start of the member.
@@ -326,14 +327,6 @@ fn clear_dir(dir: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-fn sync_dir(path: &Path) -> Result<(), Error> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| access_error(path, e))
-}
-
-fn access_error(path: &Path, error: io::Error) -> Error {
-    Error::Fatal(format!("cannot access {}: {error}", path.display()))
 }
 
 #[cfg(test)]

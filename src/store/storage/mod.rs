@@ -1,67 +1,84 @@
-//! Stores the state of a member as rows in buckets. Only this module uses the storage engine fjall.
+//! Stores the state of a member as rows in buckets. Only this module uses the storage engine fjall. It does not interpret
+//! the content of rows: modules such as `mvcc`, `lease` and `auth` write and read them.
 //!
-//! The trait [`Storage`] has two implementations: `fjall.rs` for the server, and `mem.rs` for tests and the simulation.
-//! `layout.rs` manages the directories of stores, `fjall/files` checks and repairs the engine's own files,
-//! and `cache.rs` caches values.
+//! # Design
 //!
-//! This module does not interpret the content of rows. Modules such as `mvcc`, `lease` and `auth` write and read them.
+//! **The raft log is the only journal.** The store has immutable sorted files, and changes in memory.
 //!
-//! - **Store**: `member/store/`, an embedded engine (fjall). Rows have etcd's keys and values. Each batch also stores
-//!   the applied index, so a restart replays the log from exactly there. Before the engine opens, its journals are
-//!   rewritten without the rows that are in tables already, because the engine is slow to skip such rows
-//!   (`storage::fjall::files::journal::trim`). Each journal is replaced by a rename. If the disk is full, the journals
-//!   stay as they are.
-//! - **Disk space.** A compaction does not write a tombstone for each deleted row, but adds the row to a compact set
-//!   (`storage::fjall::deleted_rows`). Reads skip the rows in this set, and a merge of their tables removes them
-//!   from the disk (`storage::fjall::reclaim`). A background thread merges the tables in which many rows are deleted,
-//!   which are usually only the newest ones. A merge needs as much free space as these tables occupy. While there are
-//!   writes, it pauses, and takes up to ten times as long. A defragmentation merges all tables.
-//! - **Damaged or lost data.** The member does not start, and the error names the file and the remedy. The start checks
-//!   that all files of the store exist (`storage::fjall::files`), because the engine would replace some of them by
-//!   empty ones. It also compares the applied index and the revision with those at the last sync, which are in
-//!   `member/store/APPLIED`.
+//! - **A commit** adds a batch to the changes in memory, without a lock, and publishes them as a new immutable
+//!   [state](state). It also passes the applied index to the kernel, in a small file. After a crash, the start applies
+//!   the log up to that index again, so the revision does not go back. When the memory is [full](Backlog), the applier
+//!   takes no more entries.
+//! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a **manifest**,
+//!   which is the commit point: the list of pieces, their **dead** (deleted) rows, and the changes of all other buckets.
+//!   These buckets are small, and stay in memory. Only entries that a checkpoint has stored may leave the log.
+//! - **A [rewrite]** copies the live rows of a few neighbouring pieces into a new one, so it needs room for one piece. It
+//!   drops only rows that a manifest lists as dead. The old pieces are deleted after a manifest has listed the new one, and
+//!   after their last reader. The actor [`defragmenter`] starts rewrites.
+//! - **A reader** keeps the state of its start, and nothing that is written later ([`Snapshot`]).
+//!
+//! [`Files`] hides where the files are: `fjall.rs` has them on disk, and `mem.rs` in memory. `layout.rs` manages the
+//! directories of stores.
+//!
+//! | failure | result |
+//! |---|---|
+//! | crash or power loss | The newest manifest counts. The first rewrite deletes the files that it does not list. |
+//! | no room for a checkpoint | The changes stay in memory, and it is tried again. |
+//! | another error in a checkpoint | The process ends. |
+//! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
+//! | a file is missing, or older than `APPLIED` | The member does not start. The error names the file and the remedy. |
+//! | a piece is damaged | Reads of it fail, and so do the member's health checks. |
 
-use std::io::{self, Read, Write};
+use std::{
+    fs::File,
+    io::{self, Read, Write},
+    path::Path,
+};
 
 use bytes::Bytes;
 
-mod cache;
-#[cfg(test)]
-mod contract;
+mod checkpoint;
 mod current_store;
 mod defragmenter;
-pub mod fjall;
+mod fjall;
 pub mod layout;
-pub mod mem;
+mod mem;
+mod pieces;
+mod rewrite;
+mod state;
+#[cfg(test)]
+mod tests;
 
 pub use self::{
     current_store::CurrentStore,
     defragmenter::Defragmenter,
-    fjall::{FjallStorage, Options},
+    fjall::FjallStorage,
     layout::StoreDir,
     mem::MemStorage,
+    pieces::{Files, PieceStorage, Space},
+    rewrite::Threshold,
+    state::Snapshot,
 };
-pub use crate::storage::fjall::files::journal::JournalRepair;
 
 /// The advice for the operator if a store is damaged.
 const REMEDY: &str = "Move the data directory away and add this member to its cluster again, or restore a backup";
 
 /// The buckets of etcd's database. In the bucket `Key`, the key of a row is a revision, and its value is an encoded
-/// `KeyValue`.
+/// `KeyValue`. The numbers are part of the format on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bucket {
-    Alarm,
-    Auth,
-    AuthRoles,
-    AuthUsers,
-    Cluster,
-    Key,
-    Lease,
-    Members,
-    MembersRemoved,
-    Meta,
+    Alarm = 0,
+    Auth = 1,
+    AuthRoles = 2,
+    AuthUsers = 3,
+    Cluster = 4,
+    Key = 5,
+    Lease = 6,
+    Members = 7,
+    MembersRemoved = 8,
+    Meta = 9,
     /// Keys of the v2 API. This bucket does not exist in the database of etcd.
-    V2,
+    V2 = 10,
 }
 
 impl Bucket {
@@ -107,18 +124,82 @@ pub enum Error {
     /// Like `Fatal`, but the disk has returned wrong data, so the same read will fail again.
     #[error("storage: {0}")]
     Damaged(String),
-    /// The store cannot be opened, or its tables cannot be merged because the disk is too full. The text contains the
-    /// reason. If the store cannot be opened, the text also tells the operator what to do.
+    /// The store cannot be opened, or the disk has no room for a write. Nothing was changed. If the store cannot be opened,
+    /// the text also tells the operator what to do.
     #[error("storage: {0}")]
     Refused(String),
+}
+
+fn access_error(path: &Path, error: io::Error) -> Error {
+    Error::Fatal(format!("cannot access {}: {error}", path.display()))
+}
+
+fn damaged_error(path: &Path, problem: &str) -> Error {
+    let path = path.display();
+    Error::Refused(format!("{path}: {problem}; the disk has lost or changed data that was synced. {REMEDY}"))
+}
+
+fn sync_dir(path: &Path) -> Result<(), Error> {
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| access_error(path, e))
+}
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Size of the cache for values of `Bucket::Key`. 0 disables the cache.
+    pub value_cache_bytes: u64,
+    /// Size of the cache for blocks of tables. A small cache is enough, because the value cache serves most reads.
+    pub block_cache_bytes: u64,
+    /// Maximum number of table files that stay open. Other files are opened for each read.
+    pub open_tables: usize,
+    /// Size of a piece in a small store.
+    pub piece_bytes: u64,
+    /// Memory for changes that are not on disk yet. It holds at least four pieces.
+    pub memory_bytes: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            value_cache_bytes: 32 << 20,
+            block_cache_bytes: 32 << 20,
+            open_tables: 32,
+            piece_bytes: 8 << 20,
+            memory_bytes: 64 << 20,
+        }
+    }
+}
+
+impl Options {
+    /// Large stores have larger pieces. The engine blocks reads while it changes its list of tables, for a time that grows
+    /// with the square of their number.
+    fn piece_bytes_for(&self, stored: &state::Stored) -> u64 {
+        (stored.bytes / 512).clamp(self.piece_bytes, 4 * self.piece_bytes)
+    }
+}
+
+/// How much a checkpoint would have to write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Backlog {
+    None,
+    Small,
+    /// Worth a checkpoint when writes pause.
+    Large,
+    /// Enough for a piece.
+    Due,
+    /// The memory for changes is used up.
+    Full,
 }
 
 /// A list of writes that are committed together. After a crash, either all or none of them exist.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     /// Bucket, key and value of each write. A value of `None` deletes the row. If there are several writes to a row,
-    /// only the last one takes effect.
+    /// only the last one takes effect. Keys of `Bucket::Key` must be higher than those of earlier checkpoints.
     pub writes: Vec<(Bucket, Bytes, Option<Bytes>)>,
+    /// The keys and sizes of rows of `Bucket::Key` that are deleted. They must not be written again.
+    pub deleted_rows: Vec<(Bytes, u32)>,
+    /// The index of the last log entry whose writes are in this batch, or 0.
+    pub applied_index: u64,
 }
 
 impl WriteBatch {
@@ -126,61 +207,47 @@ impl WriteBatch {
         self.writes.push((bucket, key.into(), Some(value.into())));
     }
 
-    /// Deletes a row. A row of `Bucket::Key` must not be written again afterwards.
     pub fn delete(&mut self, bucket: Bucket, key: impl Into<Bytes>) {
+        assert!(bucket != Bucket::Key, "rows of this bucket belong into `deleted_rows`");
         self.writes.push((bucket, key.into(), None));
     }
 
     pub fn is_empty(&self) -> bool {
-        self.writes.is_empty()
+        self.writes.is_empty() && self.deleted_rows.is_empty()
     }
 }
 
 /// A function that is called with the key and value of each row in a scan. It returns false to stop the scan.
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], Bytes) -> bool;
-/// Like [`RowVisitor`], but cannot keep the value, so the value need not be copied.
-pub type RowReader<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> bool;
-/// The result of [`Storage::slow_key_scan`].
-pub type SlowScan = Box<dyn FnOnce(RowReader<'_>) -> Result<(), Error> + Send>;
-
 /// Writes a row with this key and value.
 pub type RowWriter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), Error>;
+/// Writes the key index to its argument.
+pub type IndexWriter<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
 
 /// A store of rows in buckets. Only one thread may commit at a time, but all threads may read.
 pub trait Storage: Send + Sync + 'static {
+    /// May still find a deleted row of `Bucket::Key` in a cache.
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
     /// Calls `visit` for each row whose key is at least `from` and less than `to`, in ascending order. An empty `to`
-    /// means no upper bound. Later commits do not affect the scan.
+    /// means no upper bound. Later commits do not affect the scan. If `visit` may wait, use a snapshot.
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
 
-    /// Writes a batch. A snapshot contains either all or none of its changes. During the commit, `get` and `scan` may
-    /// see only some of them. The batch is durable after the next [`Storage::sync`].
+    /// Adds a batch to the changes in memory. Readers see all of it or nothing.
     fn commit(&self, batch: WriteBatch) -> Result<(), Error>;
 
-    /// Makes all batches durable that were committed before this call.
+    fn backlog(&self) -> Backlog;
+
+    /// Writes a checkpoint, which makes all batches durable that were committed before this call.
     fn sync(&self) -> Result<(), Error>;
 
-    /// Frees memory and deleted files that the storage engine does not need anymore. Must be called regularly. If `is_idle`
-    /// is true, this function may also write buffered rows to tables to free their memory.
-    fn free_unused(&self, _is_idle: bool) -> Result<(), Error> {
-        Ok(())
-    }
+    /// Makes only the applied index of the last batch durable, which is much cheaper than a checkpoint.
+    fn sync_applied(&self) -> Result<(), Error>;
 
-    /// Returns a snapshot of all current rows. These rows stay on disk while the snapshot exists, even if they are
-    /// deleted. So drop the snapshot soon.
-    fn snapshot(&self) -> Box<dyn Snapshot>;
+    fn snapshot(&self) -> Snapshot;
 
-    /// Returns a scan of the current rows of `Bucket::Key`. Like a snapshot, it does not see later commits. Unlike a
-    /// snapshot, it does not keep them in memory, so it may be read slowly.
-    fn slow_key_scan(&self) -> SlowScan {
-        let snapshot = self.snapshot();
-        Box::new(move |visit| snapshot.scan(Bucket::Key, &[], &[], &mut |key, value| visit(key, &value)))
-    }
-
-    /// Saves the key index, to make the next start faster. `write` writes the index to its argument. By default, this
-    /// function does nothing.
-    fn save_index(&self, _write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    /// Saves the key index, to make the next start faster. By default, this function does nothing.
+    fn save_index(&self, _write: IndexWriter<'_>) -> io::Result<()> {
         Ok(())
     }
 
@@ -189,13 +256,14 @@ pub trait Storage: Send + Sync + 'static {
         None
     }
 
+    /// Called if the key index does not match the rows. Deletes the saved index. The store of a member also ends the
+    /// process, because all its answers and writes depend on the index.
+    fn reject_index(&self, difference: &str) -> Error {
+        drop(self.take_saved_index());
+        Error::Damaged(format!("the key index does not match the rows: {difference}"))
+    }
+
     /// Returns the disk usage in bytes. This function may wait for a sync, so do not call it from a thread that serves
     /// requests.
     fn disk_bytes(&self) -> u64;
-}
-
-/// The rows of a store at one point in time. Later commits do not change a snapshot.
-pub trait Snapshot: Send + Sync {
-    /// Visits rows of the snapshot, like [`Storage::scan`].
-    fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
 }

@@ -31,8 +31,8 @@ pub trait History {
         limit: HistoryLimit,
     ) -> Result<HistoryPage, HistoryError>;
 
-    /// Returns the record that a put has stored at `revision`, or `None` if the record was deleted after a compaction.
-    fn record_at(&mut self, revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
+    /// Returns the record that a put of `key` has stored at `revision`, or `None` if the record was deleted after a compaction.
+    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -182,8 +182,8 @@ impl History for StoreHistory {
         }
     }
 
-    fn record_at(&mut self, revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
-        mvcc::range::record_at(&*self.storage, revision)
+    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        mvcc::range::record_at(&*self.storage, mvcc::range::WantedRow::new(key, revision))
     }
 }
 
@@ -237,8 +237,16 @@ mod tests {
             self.inner.sync()
         }
 
-        fn snapshot(&self) -> Box<dyn Snapshot> {
+        fn snapshot(&self) -> Snapshot {
             self.inner.snapshot()
+        }
+
+        fn backlog(&self) -> storage::Backlog {
+            self.inner.backlog()
+        }
+
+        fn sync_applied(&self) -> Result<(), storage::Error> {
+            self.inner.sync_applied()
         }
 
         fn disk_bytes(&self) -> u64 {
@@ -365,7 +373,7 @@ mod tests {
         let test_store = test_store(10, 1);
         let cell = open_view_cell(&test_store);
         let mut batch = WriteBatch::default();
-        batch.delete(Bucket::Key, Revision::new(5, 0).to_row_key(false));
+        batch.deleted_rows.push((Revision::new(5, 0).to_row_key(false).into(), 1));
         test_store.storage.commit(batch).unwrap();
         for end in ["", "l"] {
             let result = catch_up(&test_store, &cell, 1, "k0003", end, 2);

@@ -170,8 +170,8 @@ impl History for Model {
         Ok(page)
     }
 
-    fn record_at(&mut self, revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
-        Ok(self.rows.get(&revision).filter(|row| !row.delete).map(|row| row.kv.to_raw()))
+    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        Ok(self.rows.get(&revision).filter(|row| !row.delete && row.kv.key == key).map(|row| row.kv.to_raw()))
     }
 }
 

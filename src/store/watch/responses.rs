@@ -17,7 +17,9 @@ pub(super) fn event(change: &Change, prev_kv: bool, history: &mut dyn History) -
         return Ok(change.event().clone());
     }
     let is_prev_readable = change.revision.main > history.view().compact_revision;
-    change.event_with_prev(|prev| if is_prev_readable { history.record_at(prev) } else { Ok(None) }).cloned()
+    change
+        .event_with_prev(|prev| if is_prev_readable { history.record_at(&change.key, prev) } else { Ok(None) })
+        .cloned()
 }
 
 /// Splits a response for a client that accepts fragments. Each fragment is smaller than `fragment_bytes` or has only

@@ -76,6 +76,10 @@ pub struct Observation {
     pub has_space_alarm: bool,
     /// The error of a read that has found damaged data.
     pub store_damage: Option<String>,
+    /// Why the space of deleted rows cannot be freed.
+    pub rewrite_failure: Option<String>,
+    /// Why this member has no room for a snapshot from the leader.
+    pub snapshot_refusal: Option<String>,
     pub store_bytes: u64,
     pub quota_bytes: Option<u64>,
     /// The prefix below which most of the data is.
@@ -168,9 +172,9 @@ impl DiskObservation {
 
     /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
     pub(crate) fn room_for_entries(&self) -> usize {
-        /// Stays free for the next segment of the log and the next table of the store.
+        /// Stays free for the next segment of the log and the next piece of the store.
         const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
-        /// An entry is written to the log, to the store's journal, and to tables, which are merged.
+        /// An entry is written to the log and to a piece, which may be rewritten. The rest is a margin.
         const COPIES: u64 = 4;
         /// Enough for deletions and membership changes, but not for the batches with which a member catches up.
         const SMALL_ENTRIES_BYTES: u64 = 4 << 10;
@@ -351,6 +355,8 @@ impl Detector {
 
     fn find_store_problems(&mut self, now: &Observation, found: &mut Findings) {
         found.extend(now.store_damage.clone().map(|details| (&kinds::STORE_DAMAGED, details)));
+        found.extend(now.rewrite_failure.clone().map(|details| (&kinds::SPACE_NOT_FREED, details)));
+        found.extend(now.snapshot_refusal.clone().map(|details| (&kinds::NO_ROOM_FOR_SNAPSHOT, details)));
         if now.has_corrupt_alarm {
             found.push((&kinds::CORRUPT, String::new()));
         }

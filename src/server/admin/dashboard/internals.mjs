@@ -101,7 +101,7 @@ function pauseEffect(name) {
     apply: "All writes and linearizable reads of this member stop. Other reads return old data, and watchers get no "
       + "events.",
     watch_hub: "Some watchers of this member get no events. They get them later.",
-    snapshotter: "Downloads of snapshots do not start, and members that are too far behind do not catch up. Other requests go on.",
+    snapshotter: null,
     compactor: "Automatic compactions stop, so the data grows. Clients notice nothing.",
     v2: "If the cluster has v2 keys, they may not expire, and new members may not be able to join.",
     verifier: "This member does not compare its data with that of the others. Clients notice nothing.",

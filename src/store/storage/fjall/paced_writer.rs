@@ -17,6 +17,7 @@ const SYNC_BYTES: usize = 1 << 20;
 /// write the whole file at once, and each sync of the log would wait for that.
 pub(super) struct PacedWriter<'a, 'b> {
     file: &'a mut Replacement<'b>,
+    /// Changes with each commit.
     commits: &'a AtomicU64,
     /// The value of `commits` at the last sync.
     commits_at_sync: u64,

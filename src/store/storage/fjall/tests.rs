@@ -1,233 +1,156 @@
-//! Tests of [`FjallStorage`]: how it opens its files, and what it keeps in a crash.
-
-use std::{fs::OpenOptions, os::unix::fs::FileExt};
-
 use super::*;
+use crate::storage::{
+    Bucket, Storage, Threshold, WriteBatch,
+    tests::{delete_rows, free_all, put_rows, read_all, row_key, small_options},
+};
 
-#[test]
-fn commit_error_contains_the_first_engine_error() {
-    use log::Log;
-    let logger = engine::ErrorLogger;
-    let full = "Worker #0 crashed: Io(Os { code: 28, kind: StorageFull })";
-    let record = |target, text: std::fmt::Arguments<'_>| {
-        logger.log(&log::Record::builder().level(log::Level::Error).target(target).args(text).build());
-    };
-    record("another", format_args!("an error of another library"));
-    record("fjall::worker_pool", format_args!("{full}"));
-    record("fjall::worker_pool", format_args!("a later error"));
-    let text = commit_error(&::fjall::Error::Poisoned, engine::first_error()).to_string();
-    assert!(text.contains("Poisoned") && text.contains(full) && text.contains("the disk is full"), "{text}");
-    let text = commit_error(&::fjall::Error::Poisoned, None).to_string();
-    assert!(!text.contains("full"), "{text}");
+fn open_error(dir: &Path) -> String {
+    FjallStorage::open(dir, &small_options()).map(drop).unwrap_err().to_string()
 }
 
-pub(super) fn test_options() -> Options {
-    Options { value_cache_bytes: 1 << 20, ..Options::default() }
+/// Returns the names and sizes of the files in a directory.
+fn list(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
+    fs::read_dir(dir).unwrap().flatten().filter_map(|file| Some((file.path(), file.metadata().ok()?.len()))).collect()
 }
 
-pub(super) fn commit(store: &FjallStorage, batches: std::ops::RangeInclusive<u8>) {
-    for n in batches {
-        let mut batch = WriteBatch::default();
-        batch.put(Bucket::Key, vec![n], vec![n; 700]);
-        batch.put(Bucket::Meta, &b"n"[..], vec![n]);
-        store.commit(batch).unwrap();
-    }
-}
-
-/// Returns the number of the last batch in the store. Checks that the store contains the rows of this batch and of
-/// all earlier ones.
-pub(super) fn last_batch(store: &FjallStorage) -> u8 {
-    let last = store.get(Bucket::Meta, b"n").unwrap().unwrap()[0];
-    let mut keys = Vec::new();
-    let mut visit = |key: &[u8], _| {
-        keys.extend_from_slice(key);
-        true
-    };
-    store.scan(Bucket::Key, b"", b"", &mut visit).unwrap();
-    assert_eq!(keys, (1..=last).collect::<Vec<_>>());
-    last
-}
-
-#[test]
-fn large_memtable_is_freed_while_the_store_is_idle() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = FjallStorage::create(&dir.path().join("s"), &test_options()).unwrap();
-    let mut batch = WriteBatch::default();
-    batch.put(Bucket::Key, &b"k"[..], vec![1; IDLE_FLUSH_BYTES as usize]);
-    store.commit(batch).unwrap();
-    store.free_unused(false).unwrap();
-    assert!(store.key.tree.active_memtable().size() >= IDLE_FLUSH_BYTES, "the store is not idle");
-    let memtable = Arc::downgrade(&store.key.tree.active_memtable());
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while memtable.strong_count() > 0 {
-        assert!(Instant::now() < deadline, "the flushed memtable stays in memory");
-        store.free_unused(true).unwrap();
-        std::thread::yield_now();
-    }
-}
-
-#[test]
-fn deleted_journal_is_truncated() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
-    let first_path = path.join("rows/0.jnl");
-    let first = File::open(&first_path).unwrap();
-    let size = || first.metadata().unwrap().len();
-    // fjall starts a new journal at the first flush after 64 MB.
-    for n in 1..=70 {
-        let mut batch = WriteBatch::default();
-        (0..=u8::MAX).for_each(|row| batch.put(Bucket::Key, vec![n, row], vec![n; 4000]));
-        store.commit(batch).unwrap();
-    }
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while first_path.exists() {
-        assert!(Instant::now() < deadline, "the first journal is not deleted");
-        store.commit_dummy_row().unwrap();
-        [&store.key, &store.rest].iter().for_each(|keyspace| store.flush(keyspace, FLUSH_TIMEOUT).unwrap());
-    }
+/// A store with 100 rows in four pieces, and the directory of their tables.
+fn filled_store(dir: &Path) -> (FjallStorage, PathBuf) {
+    let store = FjallStorage::create(dir, &Options { value_cache_bytes: 0, ..small_options() }).unwrap();
+    put_rows(&store, 0..100, 83);
     store.sync().unwrap();
-    assert!(size() > 0);
-    store.free_unused(false).unwrap();
-    assert_eq!(size(), 0);
-    drop(store);
-    let store = FjallStorage::open(&path, &test_options()).unwrap();
-    assert!([[1, 0], [70, u8::MAX]].iter().all(|key| store.get(Bucket::Key, key).unwrap().is_some()));
+    (store, dir.join("rows/keyspaces/1/tables"))
 }
 
-fn journal_end(journal: &Path) -> u64 {
-    journal::scan(&File::open(journal).unwrap(), 0, None).unwrap().end
-}
-
-fn overwrite_with_zeros(path: &Path, offset: u64, len: usize) {
-    OpenOptions::new().write(true).open(path).unwrap().write_all_at(&vec![0; len], offset).unwrap();
-}
-
-/// Batches that were committed after the last sync become durable when one keyspace is flushed. Their rows of this
-/// keyspace are then in a table, but their rows of the other keyspace are only in the journal. If the next start
-/// truncated the journal to its length at the last sync, only the other keyspace would lose rows.
+/// Fails after an upgrade of fjall if this folder has to be adapted.
 #[test]
-fn crash_after_a_flush_keeps_both_keyspaces_consistent() {
-    for flushed in ["key", "rest"] {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("s");
-        let journal = path.join("rows/0.jnl");
-        let store = FjallStorage::create(&path, &test_options()).unwrap();
-        commit(&store, 1..=10);
+fn the_format_of_the_files_is_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, tables) = filled_store(dir.path());
+    let in_memory: BTreeSet<_> = store.files.tables(Space::Pieces).into_iter().map(|(_, path)| path).collect();
+    drop(store);
+    let listed = check::list_tables(tables.parent().unwrap()).unwrap();
+    assert_eq!(BTreeSet::from_iter(listed.into_iter().map(|(path, _)| path)), in_memory);
+    assert_eq!(BTreeSet::from_iter(list(&tables).into_iter().map(|(path, _)| path)), in_memory);
+    assert_eq!((in_memory.len(), check::find_damaged_table(&dir.path().join("rows"))), (4, None));
+    assert_eq!(fs::read(dir.path().join("rows/version")).unwrap(), b"FJL\x03");
+}
+
+#[test]
+fn the_engine_never_rewrites_a_piece_and_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, tables) = filled_store(dir.path());
+    let first = list(&tables);
+    for round in 1..80 {
+        put_rows(&store, round * 100..round * 100 + 30, 83);
         store.sync().unwrap();
-        let synced_end = journal_end(&journal);
-        commit(&store, 11..=20);
-        let keyspace = if flushed == "key" { &store.key } else { &store.rest };
-        assert!(keyspace.rotate_memtable().unwrap());
-        while keyspace.tree.get_highest_persisted_seqno().is_none() {
-            std::thread::yield_now();
-        }
-        let flushed_end = journal_end(&journal);
-        commit(&store, 21..=30);
-        drop(store);
-
-        // Damages batch 23, which was committed after the last sync.
-        overwrite_with_zeros(&journal, flushed_end + 2000, 512);
-        let store = FjallStorage::open(&path, &test_options()).unwrap();
-        assert_eq!(last_batch(&store), 22, "{flushed} flushed");
-        assert!(store.journal_repair().is_some());
-        drop(store);
-
-        // The flush has synced this part of the journal, so a crash cannot cause this damage. Opening the store
-        // must fail.
-        overwrite_with_zeros(&journal, synced_end + 2000, 512);
-        let text = FjallStorage::open(&path, &test_options()).map(|_| ()).unwrap_err().to_string();
-        assert!(text.contains(&format!("tables of {flushed} contain newer rows")), "{text}");
+        delete_rows(&store, round * 100..round * 100 + 30, 83);
+        free_all(&store, Threshold::Normal);
+        assert_eq!(list(&tables), first, "round {round}");
     }
+    for keyspace in ["rows/keyspaces/1", "rows/keyspaces/2"] {
+        assert!(list(&dir.path().join(keyspace)).len() < 20, "{:?}", list(&dir.path().join(keyspace)));
+    }
+    assert!(list(&dir.path().join("rows/keyspaces/2/tables")).len() <= 33);
+}
+
+#[test]
+fn a_damaged_piece_is_reported_and_does_not_stop_other_rewrites() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, tables) = filled_store(dir.path());
+    let (_, damaged) = store.files.tables(Space::Pieces).into_iter().min().unwrap();
+    File::options().write(true).open(&damaged).unwrap().write_all_at(b"damage", 500).unwrap();
+    delete_rows(&store, 0..99, 83);
+    store.sync().unwrap();
+    let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal).err()).collect();
+    assert!(
+        errors.len() >= 7 && matches!(&errors[0], Error::Damaged(text) if text.contains(damaged.to_str().unwrap()))
+    );
+    assert_eq!((list(&tables).len(), store.damage().is_some()), (2, true));
+    assert!(store.get(Bucket::Key, &row_key(99)).unwrap().is_some());
+}
+
+#[test]
+fn unlisted_files_stay_until_the_first_rewrite() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, tables) = filled_store(dir.path());
+    let listed = list(&tables);
+    store.files.write(Space::Pieces, 1_000, &[(row_key(100)[..].into(), "no manifest".into())]).unwrap();
+    drop(store);
+    let store = FjallStorage::open(dir.path(), &small_options()).unwrap();
+    fs::write(tables.join("999"), "the rest of a failed write").unwrap();
+    assert_eq!((read_all(&store.snapshot()).len(), list(&tables).len()), (100, listed.len() + 2));
+    free_all(&store, Threshold::Normal);
+    assert_eq!(list(&tables), listed);
+}
+
+#[test]
+fn a_lost_piece_is_noticed_although_the_engine_does_not_miss_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
+    store.files.retain(Space::Pieces, &[1, 2, 4].into()).unwrap();
+    drop(store);
+    assert!(open_error(dir.path()).contains("piece 3 of the store is missing"));
+}
+
+#[test]
+fn the_applied_index_survives_without_a_checkpoint_and_never_goes_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
+    for applied_index in [7, 5] {
+        store.commit(WriteBatch { applied_index, ..WriteBatch::default() }).unwrap();
+    }
+    drop(store);
+    assert_eq!(FjallStorage::open(dir.path(), &small_options()).unwrap().last_applied(), 7);
+    File::options().write(true).open(dir.path().join(APPLIED_FILE)).unwrap().write_all(&[9]).unwrap();
+    assert_eq!(FjallStorage::open(dir.path(), &small_options()).unwrap().last_applied(), 0);
+}
+
+#[test]
+fn store_cannot_be_opened_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let _store = filled_store(dir.path());
+    assert!(open_error(dir.path()).contains("is locked"));
+}
+
+#[test]
+fn only_the_own_index_is_read_and_only_once() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [(store, _), (other, _)] = dirs.each_ref().map(|dir| filled_store(dir.path()));
+    store.save_index(&mut |output| output.write_all(b"index")).unwrap();
+    fs::copy(dirs[0].path().join(INDEX_FILE), dirs[1].path().join(INDEX_FILE)).unwrap();
+    assert!(other.take_saved_index().is_none());
+    assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "index");
+    assert!(store.take_saved_index().is_none());
 }
 
 #[test]
 fn unknown_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
-    drop(FjallStorage::create(&path, &test_options()).unwrap());
+    drop(FjallStorage::create(&path, &small_options()).unwrap());
     for (format, expected_text) in [
         ("actd store 1\n", "format 1 is too old"),
-        ("actd store 3\n", "format 3 is not supported"),
+        ("actd store 4\n", "format 4 is not supported"),
         ("bolt\n", "not the format file"),
     ] {
         fs::write(path.join("format"), format).unwrap();
-        let text = FjallStorage::open(&path, &test_options()).map(|_| ()).unwrap_err().to_string();
+        let text = open_error(&path);
         assert!(text.contains(expected_text) && text.contains("/format:"), "{text}");
     }
     fs::remove_file(path.join("format")).unwrap();
-    let text = FjallStorage::open(&path, &test_options()).map(|_| ()).unwrap_err().to_string();
+    let text = open_error(&path);
     assert!(text.contains("/format: the file is missing"), "{text}");
-}
-
-#[test]
-fn store_cannot_be_opened_twice() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
-    commit(&store, 1..=5);
-    let text = FjallStorage::open(&path, &test_options()).map(|_| ()).unwrap_err().to_string();
-    assert!(text.contains("is locked"), "{text}");
-    drop(store);
-    assert_eq!(last_batch(&FjallStorage::open(&path, &test_options()).unwrap()), 5);
-}
-
-/// This test also checks that `journal.rs` can read the format that fjall writes.
-#[test]
-fn sync_point_covers_every_committed_batch() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
-    for n in 1..=20 {
-        commit(&store, n..=n);
-        store.sync().unwrap();
-        let synced = SyncPointFile::open(&path.join("synced")).unwrap().1.synced;
-        assert_eq!(synced.length, journal_end(&path.join("rows/0.jnl")));
-    }
-    let found = journal::scan(&File::open(path.join("rows/0.jnl")).unwrap(), 0, None).unwrap();
-    assert_eq!(found.batches, 20);
-}
-
-/// Tables must not contain rows that the journal can lose. See [`FjallStorage::begin_flush`].
-#[test]
-fn flush_syncs_the_journal() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
-    commit(&store, 1..=20);
-    store.flush(&store.key, FLUSH_TIMEOUT).unwrap();
-    assert!(store.key.tree.get_highest_persisted_seqno().is_some());
-    let synced = SyncPointFile::open(&path.join("synced")).unwrap().1.synced;
-    assert_eq!(synced.length, journal_end(&path.join("rows/0.jnl")));
-}
-
-#[test]
-fn index_is_saved_and_can_be_read_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
-    commit(&store, 1..=20);
-    store.flush_at_stop().unwrap();
-    store.save_index(&mut |output| output.write_all(b"index")).unwrap();
-    for keyspace in [&store.key, &store.rest] {
-        let sizes = (keyspace.tree.active_memtable().size(), keyspace.tree.sealed_memtable_count());
-        assert_eq!(sizes, (0, 0), "{} is not flushed", keyspace.name());
-    }
-    drop(store);
-    let store = FjallStorage::open(&path, &test_options()).unwrap();
-    assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "index");
-    assert!(store.take_saved_index().is_none());
 }
 
 #[test]
 fn replaced_index_is_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
+    let store = FjallStorage::create(&path, &small_options()).unwrap();
     store.save_index(&mut |output| output.write_all(b"old")).unwrap();
     let old = File::open(path.join(INDEX_FILE)).unwrap();
     store.save_index(&mut |_| Err(io::ErrorKind::StorageFull.into())).unwrap_err();
-    assert_eq!(old.metadata().unwrap().len(), 3, "it was not replaced");
+    assert_ne!(old.metadata().unwrap().len(), 0, "it was not replaced");
     store.save_index(&mut |output| output.write_all(b"new")).unwrap();
     assert_eq!(old.metadata().unwrap().len(), 0);
     assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "new");
@@ -237,7 +160,7 @@ fn replaced_index_is_truncated() {
 fn partly_written_index_is_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
-    let store = FjallStorage::create(&path, &test_options()).unwrap();
+    let store = FjallStorage::create(&path, &small_options()).unwrap();
     let result = store.save_index(&mut |output| {
         output.write_all(b"a part")?;
         Err(io::ErrorKind::StorageFull.into())

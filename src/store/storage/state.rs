@@ -1,0 +1,242 @@
+//! The rows of a store at one moment, as an immutable value: what is on disk, and the changes since then.
+
+use std::{
+    ops::Bound::{Included, Unbounded},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use roaring::RoaringTreemap;
+
+use super::{Bucket, Error, Files, RowVisitor, Space, WriteBatch, fjall::Key};
+
+/// Estimated memory of a change, in addition to its value.
+const CHANGE_OVERHEAD_BYTES: u64 = 96;
+
+#[derive(Clone, Default)]
+pub(super) struct State {
+    /// The changes since the last checkpoint began.
+    pub new: Changes,
+    /// The changes that a checkpoint is writing.
+    pub writing: Arc<Changes>,
+    pub stored: Arc<Stored>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Changes {
+    /// New rows of `Bucket::Key`.
+    pub rows: OrdMap<Key, Bytes>,
+    /// Older rows of `Bucket::Key` that were deleted, and their sizes.
+    pub deleted: OrdMap<Key, u32>,
+    /// Changes of all other buckets, by [`other_key`]. `None` deletes a row.
+    pub others: OrdMap<Key, Option<Bytes>>,
+    pub memory_bytes: u64,
+    /// The size of the rows in `deleted`.
+    pub deleted_bytes: u64,
+}
+
+/// What the newest manifest describes.
+#[derive(Clone, Default)]
+pub(super) struct Stored {
+    /// Sorted by their keys, which do not overlap.
+    pub pieces: Vec<Arc<Piece>>,
+    /// The rows of all buckets except `Bucket::Key`, by [`other_key`].
+    pub others: OrdMap<Key, Bytes>,
+    /// The size of all pieces.
+    pub bytes: u64,
+}
+
+/// Consecutive rows of `Bucket::Key` on disk.
+#[derive(Clone)]
+pub(super) struct Piece {
+    /// The rows stay on disk while a piece refers to this allocation.
+    pub number: Arc<u64>,
+    pub first_key: Key,
+    pub last_key: Key,
+    /// The size of all keys and values.
+    pub bytes: u64,
+    /// The deleted rows, by [`row_number`].
+    pub dead_rows: RoaringTreemap,
+    /// Their size. Too high if a row was deleted again after a rewrite had removed it.
+    pub dead_bytes: u64,
+}
+
+/// Returns the part of a key that is the same for all rows of a piece: the upper half of the main revision.
+pub(super) fn shared_prefix(key: &[u8]) -> Option<&[u8]> {
+    key.get(..4)
+}
+
+/// Identifies a row within its piece. The numbers of neighbouring rows are close, so a set needs about a bit for each.
+/// Returns `None` if the key is no revision.
+pub(super) fn row_number(key: &[u8]) -> Option<u64> {
+    let main = u64::from(u32::from_be_bytes(*key.get(4..)?.first_chunk()?));
+    match u64::from_be_bytes(*key.get(9..)?.first_chunk()?) {
+        sub @ ..128 => Some(sub << 32 | main),
+        // One write with many rows, such as the deletion of a prefix.
+        sub @ ..0x8000_0000 => Some(1 << 63 | main << 31 | sub),
+        _ => None,
+    }
+}
+
+/// Returns the key of a row in the common map of all buckets except `Bucket::Key`.
+fn other_key(bucket: Bucket, key: &[u8]) -> Key {
+    [&[bucket as u8], key].concat().into()
+}
+
+pub(super) fn row_bytes((key, value): &(Key, Bytes)) -> u64 {
+    (key.len() + value.len()) as u64
+}
+
+impl Piece {
+    pub(super) fn is_dead(&self, key: &[u8]) -> bool {
+        self.dead_bytes > 0 && row_number(key).is_some_and(|number| self.dead_rows.contains(number))
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(self.dead_bytes)
+    }
+}
+
+impl Changes {
+    pub(super) fn add(&mut self, batch: &WriteBatch) {
+        let memory = |value: Option<&Bytes>| CHANGE_OVERHEAD_BYTES + value.map_or(0, |value| value.len() as u64);
+        for (bucket, key, value) in &batch.writes {
+            self.memory_bytes += memory(value.as_ref());
+            let replaced = match (bucket, value) {
+                (Bucket::Key, Some(value)) => self.rows.insert(key[..].into(), value.clone()).map(Some),
+                _ => self.others.insert(other_key(*bucket, key), value.clone()),
+            };
+            self.memory_bytes -= replaced.map_or(0, |value| memory(value.as_ref()));
+        }
+        for (key, bytes) in &batch.deleted_rows {
+            // The test is needed, because `remove` copies nodes even if it finds nothing.
+            if self.rows.contains_key(&key[..]) {
+                self.memory_bytes -= memory(self.rows.remove(&key[..]).as_ref());
+            } else if !self.deleted.contains_key(&key[..]) {
+                self.deleted.insert(key[..].into(), *bytes);
+                self.memory_bytes += memory(None);
+                self.deleted_bytes += u64::from(*bytes);
+            }
+        }
+    }
+
+    pub(super) fn apply_to(&self, others: &mut OrdMap<Key, Bytes>) {
+        for (key, value) in &self.others {
+            match value {
+                Some(value) => others.insert(key.clone(), value.clone()),
+                None => others.remove(key),
+            };
+        }
+    }
+}
+
+impl Stored {
+    /// Returns the position of the piece that would contain `key`, or of the next piece.
+    pub(super) fn position(&self, key: &[u8]) -> usize {
+        self.pieces.partition_point(|piece| *piece.last_key < *key)
+    }
+}
+
+impl State {
+    /// Returns the highest key of `Bucket::Key` that is not in `new`. Its row may be deleted.
+    pub(super) fn last_old_key(&self) -> Option<&Key> {
+        self.writing.rows.get_max().map(|(key, _)| key).or(self.stored.pieces.last().map(|piece| &piece.last_key))
+    }
+
+    fn is_deleted(&self, key: &[u8]) -> bool {
+        self.new.deleted.contains_key(key) || self.writing.deleted.contains_key(key)
+    }
+
+    pub(super) fn get(&self, files: &dyn Files, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        if bucket != Bucket::Key {
+            let key = other_key(bucket, key);
+            let changed = self.new.others.get(&key).or_else(|| self.writing.others.get(&key));
+            return Ok(changed.map_or_else(|| self.stored.others.get(&key).cloned(), Clone::clone));
+        }
+        match self.stored.pieces.get(self.stored.position(key)) {
+            _ if self.is_deleted(key) => Ok(None),
+            Some(piece) if piece.is_dead(key) => Ok(None),
+            Some(piece) => files.get(*piece.number, key),
+            None => Ok(self.new.rows.get(key).or_else(|| self.writing.rows.get(key)).cloned()),
+        }
+    }
+
+    pub(super) fn scan(
+        &self,
+        files: &dyn Files,
+        bucket: Bucket,
+        from: &[u8],
+        to: &[u8],
+        visit: RowVisitor<'_>,
+    ) -> Result<(), Error> {
+        let is_before_end = |key: &[u8]| to.is_empty() || key < to;
+        if bucket != Bucket::Key {
+            let mut others = self.stored.others.clone();
+            self.writing.apply_to(&mut others);
+            self.new.apply_to(&mut others);
+            let mut rows = others.range(other_key(bucket, from)..).take_while(|(key, _)| key[0] == bucket as u8);
+            rows.all(|(key, value)| is_before_end(&key[1..]) && visit(&key[1..], value.clone()));
+            return Ok(());
+        }
+        let pieces = self.stored.pieces[self.stored.position(from)..].iter();
+        for piece in pieces.take_while(|piece| is_before_end(&piece.first_key)) {
+            let mut goes_on = true;
+            files.scan(Space::Pieces, *piece.number, from, &mut |key, value| {
+                goes_on = is_before_end(key) && (piece.is_dead(key) || self.is_deleted(key) || visit(key, value));
+                goes_on
+            })?;
+            if !goes_on {
+                return Ok(());
+            }
+        }
+        let in_memory = [&self.writing.rows, &self.new.rows].into_iter();
+        let mut rows = in_memory.flat_map(|rows| rows.range::<_, [u8]>((Included(from), Unbounded)));
+        rows.all(|(key, value)| is_before_end(key) && (self.is_deleted(key) || visit(key, value.clone())));
+        Ok(())
+    }
+}
+
+/// The rows of a store at one point in time. A snapshot keeps the memory and the pieces that existed at its start, and
+/// nothing that is written later. So it may be read slowly.
+pub struct Snapshot {
+    pub(super) state: Arc<State>,
+    pub(super) files: Arc<dyn Files>,
+}
+
+impl Snapshot {
+    pub fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        self.state.get(&*self.files, bucket, key)
+    }
+
+    /// Returns the highest key of `Bucket::Key`. Its row may be deleted.
+    pub fn last_key(&self) -> Option<&[u8]> {
+        self.state.new.rows.get_max().map(|(key, _)| key).or(self.state.last_old_key()).map(|key| &key[..])
+    }
+
+    /// Like [`Storage::scan`](super::Storage::scan), but `visit` may wait.
+    pub fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
+        if bucket != Bucket::Key {
+            return self.state.scan(&*self.files, bucket, from, to, visit);
+        }
+        // An open iterator keeps the engine from cleaning up. So the rows are read in chunks, and visited afterwards.
+        let chunk_bytes = actd_kit::limit!(256 << 10, in_tests: 500);
+        let (mut next, mut chunk) = (Some(Key::from(from)), Vec::new());
+        while let Some(from) = next.take() {
+            let mut bytes = 0;
+            self.state.scan(&*self.files, bucket, &from, to, &mut |key, value| {
+                if bytes >= chunk_bytes {
+                    next = Some(key.into());
+                    return false;
+                }
+                bytes += CHANGE_OVERHEAD_BYTES as usize + value.len();
+                chunk.push((Key::from(key), value));
+                true
+            })?;
+            if !chunk.drain(..).all(|(key, value)| visit(&key, value)) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,305 @@
+//! Compares both kinds of stores with a model, under random writes, checkpoints, rewrites, readers, errors and crashes.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use rand::{Rng, RngExt, SeedableRng, rngs::StdRng, seq::IteratorRandom};
+
+use super::*;
+use crate::mvcc::Revision;
+
+type Rows = BTreeMap<(Bucket, Vec<u8>), Bytes>;
+
+pub(super) fn small_options() -> Options {
+    Options { piece_bytes: 2 << 10, value_cache_bytes: 4 << 10, ..Options::default() }
+}
+
+pub(super) fn row_key(main: i64) -> Bytes {
+    Revision::new(main, 0).to_row_key(false).into()
+}
+
+/// Commits a row of `bytes` for each revision.
+pub(super) fn put_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: usize) {
+    let mut batch = WriteBatch::default();
+    revisions.for_each(|main| batch.put(Bucket::Key, row_key(main), vec![main as u8; bytes]));
+    store.commit(batch).unwrap();
+}
+
+pub(super) fn delete_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: u32) {
+    let deleted_rows = revisions.map(|main| (row_key(main), 17 + bytes)).collect();
+    store.commit(WriteBatch { deleted_rows, ..WriteBatch::default() }).unwrap();
+}
+
+pub(super) fn free_all<F: Files>(store: &PieceStorage<F>, threshold: Threshold) {
+    store.sync().unwrap();
+    assert!((0..10_000).any(|_| !store.free_space(threshold).unwrap()), "the rewrites do not end");
+}
+
+pub(super) fn read_all(snapshot: &Snapshot) -> Rows {
+    let mut rows = Rows::new();
+    for bucket in Bucket::ALL {
+        let mut visit = |key: &[u8], value| {
+            assert!(rows.last_key_value().is_none_or(|(last, _)| *last < (bucket, key.to_vec())), "wrong order");
+            rows.insert((bucket, key.to_vec()), value).is_none()
+        };
+        snapshot.scan(bucket, &[], &[], &mut visit).unwrap();
+    }
+    rows
+}
+
+struct Model {
+    rng: StdRng,
+    rows: Rows,
+    /// The rows at the last checkpoint, and at later ones that have failed.
+    stored: Vec<Rows>,
+    /// Keys that were deleted or never existed.
+    absent: Vec<(Bucket, Vec<u8>)>,
+    readers: Vec<(Snapshot, Rows)>,
+    main: i64,
+    has_cache: bool,
+}
+
+impl Model {
+    fn new(seed: u64) -> Self {
+        let (rows, absent, readers) = Default::default();
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            rows,
+            stored: vec![Rows::new()],
+            absent,
+            readers,
+            main: 1,
+            has_cache: false,
+        }
+    }
+
+    fn write(&mut self, store: &dyn Storage) {
+        let (rng, mut batch) = (&mut self.rng, WriteBatch::default());
+        // Some revisions differ only in their upper half.
+        self.main += if rng.random_ratio(1, 100) { (1 << 32) - rng.random_range(0..5) } else { 1 };
+        for sub in 0..if rng.random_ratio(1, 50) { 200 } else { rng.random_range(0..4) } {
+            let mut value = vec![0; if rng.random_ratio(1, 100) { 5_000 } else { rng.random_range(0..100) }];
+            rng.fill_bytes(&mut value);
+            batch.put(Bucket::Key, Revision::new(self.main, sub).to_row_key(rng.random()), value);
+        }
+        for _ in 0..rng.random_range(0..4) {
+            let bucket = [Bucket::Alarm, Bucket::Lease, Bucket::V2][rng.random_range(0..3)];
+            let key = vec![[0, 1, 255][rng.random_range(0..3)]; rng.random_range(0..3)];
+            batch.writes.push((
+                bucket,
+                key.into(),
+                rng.random::<bool>().then(|| vec![7; rng.random_range(0..3)].into()),
+            ));
+        }
+        for (bucket, key, value) in &batch.writes {
+            match value {
+                Some(value) => self.rows.insert((*bucket, key.to_vec()), value.clone()),
+                None => self.rows.remove(&(*bucket, key.to_vec())),
+            };
+        }
+        let share = if rng.random_ratio(1, 20) { rng.random() } else { 0.0 };
+        for (key, value) in self.rows.extract_if(.., |(bucket, _), _| *bucket == Bucket::Key && rng.random_bool(share))
+        {
+            batch.deleted_rows.push((key.1.clone().into(), (key.1.len() + value.len()) as u32));
+            self.absent.push(key);
+        }
+        // After a restart, the clean-up deletes some rows again.
+        batch.deleted_rows.extend(self.absent.iter().choose(rng).map(|(_, key)| (key.clone().into(), 1)));
+        store.commit(batch).unwrap();
+    }
+
+    fn check_reads(&mut self, store: &dyn Storage) {
+        let keys =
+            self.rows.keys().sample(&mut self.rng, 3).into_iter().chain(self.absent.iter().choose(&mut self.rng));
+        let keys: Vec<_> = keys.collect();
+        for (row @ (bucket, from), (_, to)) in keys.iter().zip(keys.iter().rev()) {
+            let (found, expected) = (store.get(*bucket, from).unwrap(), self.rows.get(*row));
+            assert!(found.as_ref() == expected || self.has_cache && expected.is_none());
+            let (limit, mut found) = (self.rng.random_range(1..100), Vec::new());
+            let mut visit = |key: &[u8], value| {
+                found.push(((*bucket, key.to_vec()), value));
+                found.len() < limit
+            };
+            store.scan(*bucket, from, to, &mut visit).unwrap();
+            let expected = self.rows.range((*row).clone()..).map(|(key, value)| (key.clone(), value.clone()));
+            let expected = expected.take_while(|(key, _)| key.0 == *bucket && (to.is_empty() || key.1 < *to));
+            assert_eq!(found, Vec::from_iter(expected.take(limit)));
+        }
+    }
+
+    fn step<F: Files>(&mut self, store: &PieceStorage<F>) {
+        match self.rng.random_range(0..20) {
+            0 | 1 => {
+                if store.sync().is_ok() {
+                    self.stored.clear();
+                }
+                self.stored.push(self.rows.clone());
+            }
+            2 | 3 => _ = store.free_space([Threshold::Any, Threshold::Normal][self.rng.random_range(0..2)]),
+            4 if self.readers.len() < 3 => self.readers.push((store.snapshot(), self.rows.clone())),
+            4 => {
+                let (snapshot, rows) = self.readers.swap_remove(self.rng.random_range(0..3));
+                assert!(read_all(&snapshot) == rows, "a snapshot has changed");
+            }
+            5..8 => self.check_reads(store),
+            _ => self.write(store),
+        }
+    }
+
+    fn check_restart(&mut self, store: &dyn Storage) {
+        self.rows = read_all(&store.snapshot());
+        assert!(self.stored.contains(&self.rows), "the rows are not those of a checkpoint");
+        self.absent.retain(|key| !self.rows.contains_key(key));
+    }
+
+    fn check_space<F: Files>(mut self, store: &PieceStorage<F>) {
+        self.readers.clear();
+        free_all(store, Threshold::Normal);
+        assert!(read_all(&store.snapshot()) == self.rows);
+        let rows = self.rows.iter().filter(|((bucket, _), _)| *bucket == Bucket::Key);
+        let (live, stored) =
+            (rows.map(|((_, key), value)| (key.len() + value.len()) as u64).sum::<u64>(), store.stored());
+        assert!(stored.bytes * 7 <= live * 8, "{} bytes for {live}", stored.bytes);
+        let listed = stored.pieces.iter().map(|piece| *piece.number).collect();
+        assert_eq!(store.files.numbers(Space::Pieces), listed);
+        assert!(store.files.numbers(Space::Manifests).len() <= 33);
+        assert_eq!((store.unwritten_bytes(), store.backlog()), (0, Backlog::None));
+    }
+}
+
+#[test]
+fn a_store_in_memory_matches_the_model_despite_errors_and_crashes() {
+    for seed in 0..100 {
+        let (mut model, store) = (Model::new(seed), MemStorage::new());
+        for _ in 0..8 {
+            let writes_left = model.rng.random_range(0..40);
+            store.with_faults(|faults| faults.writes_left = Some(writes_left));
+            (0..60).for_each(|_| model.step(&store));
+            store.with_faults(|faults| faults.writes_left = None);
+            if model.rng.random() {
+                model.readers.clear();
+                store.crash(true);
+                model.check_restart(&store);
+            }
+        }
+        model.check_space(&store);
+    }
+}
+
+#[test]
+fn a_store_on_disk_matches_the_model() {
+    for seed in 0..3 {
+        let (mut model, dir) = (Model { has_cache: true, ..Model::new(seed) }, tempfile::tempdir().unwrap());
+        let mut store = FjallStorage::create(dir.path(), &small_options()).unwrap();
+        for _ in 0..4 {
+            (0..150).for_each(|_| model.step(&store));
+            model.readers.clear();
+            drop(store);
+            store = FjallStorage::open(dir.path(), &small_options()).unwrap();
+            model.check_restart(&store);
+        }
+        model.check_space(&store);
+    }
+}
+
+#[test]
+fn commits_checkpoints_rewrites_and_readers_run_at_the_same_time() {
+    const KEPT: i64 = 50;
+    let dir = tempfile::tempdir().unwrap();
+    let (store, is_done) = (FjallStorage::create(dir.path(), &small_options()).unwrap(), AtomicBool::new(false));
+    put_rows(&store, 0..KEPT, 50);
+    let until_done = |work: &dyn Fn()| {
+        while !is_done.load(Relaxed) {
+            work();
+        }
+    };
+    std::thread::scope(|threads| {
+        threads.spawn(|| until_done(&|| store.sync().unwrap()));
+        let rewriter = threads.spawn(|| (0..50).for_each(|_| while !store.free_space(Threshold::Any).unwrap() {}));
+        threads.spawn(|| until_done(&|| assert_eq!(read_all(&store.snapshot()).len(), KEPT as usize)));
+        for main in (KEPT..).take_while(|_| !rewriter.is_finished()) {
+            let mut batch = WriteBatch { deleted_rows: vec![(row_key(main - KEPT), 67)], ..WriteBatch::default() };
+            batch.put(Bucket::Key, row_key(main), vec![0; 50]);
+            store.commit(batch).unwrap();
+        }
+        is_done.store(true, Relaxed);
+    });
+    let rows = read_all(&store.snapshot());
+    free_all(&store, Threshold::Any);
+    drop(store);
+    assert_eq!(read_all(&FjallStorage::open(dir.path(), &small_options()).unwrap().snapshot()), rows);
+}
+
+#[test]
+fn a_reader_keeps_only_what_existed_at_its_start() {
+    let store = MemStorage::new();
+    put_rows(&store, 0..100, 83);
+    store.sync().unwrap();
+    let reader = store.snapshot();
+    for round in 1..50 {
+        put_rows(&store, round * 100..(round + 1) * 100, 83);
+        delete_rows(&store, (round - 1) * 100..round * 100, 83);
+        free_all(&store, Threshold::Normal);
+    }
+    assert_eq!(store.files.numbers(Space::Pieces).len(), 2 * store.stored().pieces.len());
+    assert_eq!(read_all(&reader).into_keys().next_back().unwrap().1, row_key(99));
+    drop(reader);
+    free_all(&store, Threshold::Normal);
+    assert_eq!(store.files.numbers(Space::Pieces).len(), store.stored().pieces.len());
+}
+
+#[test]
+fn small_pieces_are_joined_and_full_ones_stay() {
+    let store = MemStorage::new();
+    put_rows(&store, 0..100, 83);
+    store.sync().unwrap();
+    let full = store.files.numbers(Space::Pieces);
+    for main in 100..1_100 {
+        put_rows(&store, main..=main, 3);
+        free_all(&store, Threshold::Normal);
+    }
+    let all = store.files.numbers(Space::Pieces);
+    assert!(all.is_superset(&full) && all.len() <= full.len() + 20 + 8, "{all:?}");
+}
+
+#[test]
+fn a_rewrite_needs_room_for_one_piece_and_a_checkpoint_waits_for_room() {
+    const BYTES: usize = 100_000;
+    let store = MemStorage::new();
+    put_rows(&store, 0..100, BYTES);
+    store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
+    assert!(matches!(store.sync(), Err(Error::Refused(_))));
+    assert_eq!((read_all(&store.snapshot()).len(), store.disk_bytes()), (100, 0));
+    store.with_faults(|faults| faults.free_bytes = None);
+    store.sync().unwrap();
+    store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
+    delete_rows(&store, (0..100).step_by(2), BYTES as u32);
+    free_all(&store, Threshold::Normal);
+    assert!(store.disk_bytes() < 51 * BYTES as u64);
+}
+
+#[test]
+fn the_backlog_grows_with_the_changes() {
+    let store = MemStorage::new();
+    let backlogs = [(1, 3_000), (2, 64 << 20)].map(|(main, bytes)| {
+        put_rows(&store, main..=main, bytes);
+        store.backlog()
+    });
+    assert_eq!(backlogs, [Backlog::Due, Backlog::Full]);
+    store.sync().unwrap();
+    assert_eq!(store.backlog(), Backlog::None);
+    delete_rows(&store, 2..=2, 64 << 20);
+    assert_eq!(store.backlog(), Backlog::Due, "the space of a large row is freed soon");
+}
+
+#[test]
+fn a_row_on_disk_cannot_be_overwritten() {
+    let store = MemStorage::new();
+    put_rows(&store, 5..=5, 1);
+    store.sync().unwrap();
+    let mut batch = WriteBatch::default();
+    batch.put(Bucket::Key, row_key(5), "other");
+    assert!(matches!(store.commit(batch), Err(Error::Fatal(_))));
+}
