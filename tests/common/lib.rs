@@ -232,12 +232,16 @@ impl Server {
     /// Starts the process with its existing data and waits until it is healthy.
     pub fn restart(&mut self) {
         self.spawn();
-        self.wait_for_response("/health", r#""health":"true""#);
+        self.wait_until_healthy();
         // Rarely, etcd 3.4 closes all gRPC connections after its start. Only a restart helps.
         if self.program.ends_with("etcd") && !self.serves_grpc() {
             self.spawn();
-            self.wait_for_response("/health", r#""health":"true""#);
+            self.wait_until_healthy();
         }
+    }
+
+    pub fn wait_until_healthy(&mut self) {
+        self.wait_for_response("/health", r#""health":"true""#);
     }
 
     /// Returns false if the server closes several connections in a row.

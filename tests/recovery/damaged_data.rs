@@ -11,9 +11,7 @@ use std::{
     time::Duration,
 };
 
-use actd_client::pb::etcdserverpb::{
-    HashKvRequest, HashKvResponse, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest,
-};
+use actd_client::pb::etcdserverpb::{HashKvRequest, HashKvResponse, PutRequest, RangeRequest, WatchCreateRequest};
 use common::{
     Client, EventRecord, Server,
     calls::{Op, WatchStream, delete, get_all, put, unconditional_txn},
@@ -280,10 +278,9 @@ fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
         });
         servers.iter_mut().for_each(Server::kill);
         let server = &mut servers[0];
-        server.restart_without_health_check();
-        let status =
-            runtime().block_on(async { Client::connect(server).await.maintenance.status(StatusRequest {}).await });
-        assert_eq!(status.expect("a status").into_inner().header.expect("a header").revision, revision);
+        server.spawn();
+        let first_seen = eventually("the member responds", || server.metric("etcd_debugging_mvcc_current_revision"));
+        assert_eq!(first_seen, revision as f64);
         if uses_recover {
             eventually("the cluster is recovered", || {
                 let mut command = Command::new(common::actdctl());

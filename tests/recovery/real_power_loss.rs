@@ -226,7 +226,10 @@ async fn lose_power(flags: &[&str], rounds: usize) {
             let unmount = || Command::new("umount").arg(disks[member].dir()).status().is_ok_and(|end| end.success());
             common::eventually("the disk is unmounted", unmount);
             disks[member].mount();
-            servers[member].restart_without_health_check();
+            servers[member].spawn();
+        }
+        for server in &mut servers {
+            server.wait_until_healthy();
         }
         checked = check(&servers, &model, compacted).await;
     }
@@ -252,7 +255,6 @@ fn without_syncs_data_is_lost() {
     let failure =
         catch_unwind(AssertUnwindSafe(|| run_rounds(&["--unsafe-no-fsync"], 12))).expect_err("nothing is lost");
     let text = failure.downcast_ref::<String>().expect("a text");
-    let signs =
-        ["lacks the write", "has gone back", "the log was lost", "write-ahead log is damaged", "future revision"];
+    let signs = ["lacks the write", "has gone back", "the log was lost", "the write-ahead log is", "future revision"];
     assert!(signs.iter().any(|sign| text.contains(sign)), "{text}");
 }

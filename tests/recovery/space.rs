@@ -161,9 +161,9 @@ fn frequent_compactions_do_not_stop_the_freeing_of_space() {
 #[ignore = "needs strace"]
 fn writes_wait_for_slow_checkpoints_instead_of_filling_the_memory() {
     let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
-    // Only the first piece is slow: its 30 values take about three seconds.
-    let first_piece = server.data_dir().join("member/store/0/rows/keyspaces/1/tables/0");
-    server.delay_writes(&common::tool("strace"), &first_piece, Duration::from_millis(50));
+    // Only the first piece is slow: it takes about ten seconds.
+    let first_piece = server.data_dir().join("member/store/0/rows/keyspaces/1/tables/1");
+    server.delay_writes(&common::tool("strace"), &first_piece, Duration::from_millis(150));
     server.restart();
     runtime().block_on(async {
         let mut client = Client::connect(&server).await;
@@ -195,7 +195,7 @@ fn a_follower_without_room_for_a_snapshot_says_so_and_the_leader_waits() {
         servers.iter().map(|server| server.log().matches("not enough disk space for the database").count()).sum()
     };
     let began = Instant::now();
-    servers[2].restart_without_health_check();
+    servers[2].spawn();
     eventually("the follower reports it", || has_problem(&servers[2], "no_room_for_snapshot", "critical"));
     eventually("the leader tries again", || tries(&servers[..2]) >= 3);
     assert!(tries(&servers[..2]) as u64 <= 3 + began.elapsed().as_secs(), "the leader does not wait");

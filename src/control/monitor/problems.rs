@@ -11,9 +11,8 @@
 //! - **A disk that is almost full** (`--disk-reserve-bytes`): the member refuses new data of its clients before it is
 //!   proposed. While a quorum of others has space, it also drops log entries of the leader, and hands over the
 //!   leadership. It still votes, and continues by itself when there is space again. If no quorum has space, all members
-//!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. This does not
-//!   free a disk that the store has filled, because a merge needs space. Such a member must be replaced. A write or
-//!   sync that has failed ends the process.
+//!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. The store
+//!   then frees their space, for which it may use the reserve. A write or sync that has failed ends the process.
 
 mod detector;
 pub(crate) mod memory;

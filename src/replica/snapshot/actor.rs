@@ -20,7 +20,7 @@
 //!   further ones are refused.
 //! - **A job fails**, or its connection breaks: the sender learns it. Raft then sends the follower a new snapshot. An
 //!   incomplete store is deleted.
-//! - **A checkpoint fails:** the process ends, unless the disk only lacks room.
+//! - **A checkpoint fails:** the process ends, unless the disk only lacks room and the store still has memory.
 
 use std::{
     sync::{

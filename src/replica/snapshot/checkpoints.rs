@@ -158,9 +158,14 @@ impl Checkpoints {
         let result = self.wiring.storage.sync();
         match &result {
             Ok(()) => self.wiring.metrics.store_sync_times.record(began.elapsed()),
+            // Requests would wait without an end.
+            Err(Error::Refused(e)) if self.wiring.storage.backlog() == Backlog::Full => panic!(
+                "cannot write a checkpoint: {e}. Free some space and restart: all acknowledged writes are in the \
+                 write-ahead log"
+            ),
             Err(Error::Refused(_)) if self.lacks_room => {}
             Err(Error::Refused(e)) => {
-                tracing::warn!("cannot write a checkpoint: {e}; writes will stop; free some space")
+                tracing::warn!("cannot write a checkpoint: {e}; free some space, or the process will end")
             }
             Err(e) => panic!("cannot sync the store: {e}"),
         }

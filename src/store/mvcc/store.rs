@@ -68,9 +68,8 @@ pub struct Store {
 /// obsolete rows are left. First it removes some of them from the key index, in the order of their keys. Then it
 /// deletes the same rows from storage, in the order of their revisions.
 ///
-/// The second step uses the order of revisions for two reasons. This order is several times faster, because the storage
-/// engine also sorts rows by revision. And a tombstone must not be deleted before the older puts of its key. Otherwise,
-/// if the server crashed between these deletions, the deleted key would exist again after the restart.
+/// The second step uses the order of revisions, because a tombstone must not be deleted before the older puts of its
+/// key. Otherwise, if the server crashed between these deletions, the deleted key would exist again after the restart.
 struct CleanUp {
     /// Revision of the compaction whose obsolete rows are deleted.
     compact_revision: i64,

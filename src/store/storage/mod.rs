@@ -23,7 +23,7 @@
 //! | failure | result |
 //! |---|---|
 //! | crash or power loss | The newest manifest counts. The first rewrite deletes the files that it does not list. |
-//! | no room for a checkpoint | The changes stay in memory, and it is tried again. |
+//! | no room for a checkpoint | It is tried again. When the memory is full, too, the process ends. |
 //! | another error in a checkpoint | The process ends. |
 //! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
 //! | a file is missing, or older than `APPLIED` | The member does not start. The error names the file and the remedy. |
