@@ -303,7 +303,7 @@ pub static TABLE: &[Group] = &[
                 "use none of the values that were set with actdctl limit; they stay stored, and can still be changed"),
             flag("disk-reserve-bytes", Int(|c| &mut c.disk_reserve_bytes), "0",
                 "free disk space in bytes below which this member accepts no writes, until there is more space again; 0 means \
-                 a tenth of the disk, but 128 to 256 MiB; a negative value means no limit"),
+                 a tenth of the disk, but 128 to 256 MiB, and at most a third; a negative value means no limit"),
             flag("max-concurrent-streams", Uint32(|c| &mut c.max_concurrent_streams), "4294967295",
                 "maximum number of concurrent requests and watches on one client connection"),
             flag("grpc-keepalive-min-time", Duration(|c| &mut c.grpc_keepalive_min_time), "5s",

@@ -4,7 +4,8 @@
 
 use std::{
     fs::{self, File},
-    io::Write,
+    io::{self, Write},
+    net::TcpStream,
     os::unix::{fs::FileExt, process::ExitStatusExt},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
@@ -296,6 +297,21 @@ fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
         let found = runtime().block_on(eventually_async(async || Client::connect(server).await.range(get_all()).await));
         assert_eq!((found.count, found.header.expect("a header").revision), (101, revision));
     }
+}
+
+#[test]
+fn an_export_after_a_crash_notices_v2_keys_that_are_in_no_checkpoint() {
+    let mut server = Server::start(&common::server_under_test(), &["--enable-v2"]);
+    eventually("a v2 key is written", || {
+        let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).expect("connect");
+        socket.write_all(b"PUT /v2/keys/k?value=v HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("send the request");
+        io::read_to_string(socket).expect("a response").contains(r#""action":"set""#)
+    });
+    server.kill();
+    let mut export = Command::new(common::actdctl());
+    export.arg("export").arg(server.dir().join("exported")).arg("--data-dir").arg(server.data_dir());
+    let error = String::from_utf8(export.output().expect("actdctl runs").stderr).expect("a text");
+    assert!(error.contains("it contains keys of the v2 API"), "{error}");
 }
 
 #[test]

@@ -138,6 +138,23 @@ fn a_full_disk_is_freed_by_a_compaction() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn old_segments_of_the_log_do_not_fill_a_small_disk() {
+    let disk = SmallFileSystem::new(500);
+    let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
+    runtime().block_on(async {
+        let (mut client, value) = (Client::connect(&server).await, random_value());
+        for _ in 0..30 {
+            for _ in 0..80 {
+                eventually_async(async || client.put(put("k", value.clone())).await).await;
+            }
+            let revision = client.revision().await;
+            client.compact(revision, true).await.expect("the compaction succeeds");
+        }
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn frequent_compactions_do_not_stop_the_freeing_of_space() {
     let server = Server::start(&common::server_under_test(), &[]);

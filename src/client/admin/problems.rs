@@ -116,11 +116,11 @@ problems! {
     DISK_FULL, Critical, "disk_full", "actdDiskFull",
         "The disk is almost full",
         "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work.",
-        "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, deleting keys does not free it: while all other voters work, delete keys and run `actdctl compaction now` there. Then stop this member, empty its data directory, and start it with --initial-cluster-state=auto.";
+        "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete keys and run `actdctl compaction now`. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
         "The disks of too many members are almost full",
         "Puts fail on all members. Reads and deletions work as long as these disks have room for the log.",
-        "Start members that are missing, or free space on these disks, or enlarge them. Writes then go on by themselves.";
+        "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         "The disk does not respond",
         "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over.",

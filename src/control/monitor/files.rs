@@ -20,7 +20,7 @@ use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
 pub struct WatchedFiles {
     /// The directories of the data and of the log.
     pub dirs: Vec<String>,
-    /// The free disk space below which the member accepts no writes. `None`: a tenth of the disk, but 128 to 256 MiB.
+    /// The free disk space below which the member accepts no writes. `None`: a tenth of the disk, but 128 to 256 MiB, and at most a third.
     pub reserve_bytes: Option<u64>,
     pub certificate_files: Vec<String>,
     /// Files with the certificates of trusted authorities.
@@ -47,7 +47,9 @@ impl WatchedFiles {
         const RESERVE_BYTES_MIN: u64 = 128 << 20;
         const RESERVE_BYTES_MAX: u64 = 256 << 20;
         let disk = rustix::fs::statvfs(dir).ok()?;
-        let default = || (disk.f_blocks * disk.f_frsize / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+        let bytes = disk.f_blocks * disk.f_frsize;
+        // A tiny disk must still accept some writes.
+        let default = || (bytes / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(bytes / 3);
         Some(DiskObservation {
             path: dir.to_owned(),
             free_bytes: disk.f_bavail * disk.f_frsize,

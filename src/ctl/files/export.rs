@@ -13,9 +13,16 @@ use actd_replica::{
     snapshot::{export::Export, v2_member_tree},
     wal::{self, Wal},
 };
-use actd_store::storage::{Options, StoreDir};
+use actd_store::{
+    request::{LoggedRequest, Request},
+    storage::{Options, StoreDir},
+};
 use clap::Args;
 use prost::Message;
+
+const HAS_V2_KEYS: &str = "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API \
+     with `actdctl migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that \
+     cluster";
 
 pub(crate) static EXPORT: Command = Command::new(
     "export <directory> --data-dir {data dir}",
@@ -81,6 +88,15 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
     // After a crash, the member may have applied entries that neither its last checkpoint nor its commit index covers.
     let last_applied = store.last_applied().max(export.index());
     anyhow::ensure!(last_applied <= log.last_index(), "its log ends before entry {last_applied}, which it has applied");
+    let mut newer = recovered.entries.iter().filter(|entry| entry.index() > export.index());
+    let writes_v2_key = |entry: &raftpb::Entry| match LoggedRequest::decode(&entry.data.clone().unwrap_or_default()) {
+        Ok(LoggedRequest { request: Request::V2(request), .. }) => !request.supported_by.is_empty(),
+        _ => false,
+    };
+    anyhow::ensure!(
+        !newer.any(|entry| entry.r#type() == raftpb::EntryType::EntryNormal && writes_v2_key(entry)),
+        HAS_V2_KEYS
+    );
     if last_applied > recovered.hard_state.commit() {
         log.append(&[], Some(&raftpb::HardState { commit: Some(last_applied), ..recovered.hard_state }), true)?;
     }
@@ -98,11 +114,7 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
 
 /// Writes and syncs a database file for etcd.
 pub(crate) fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        !export.has_v2_keys()?,
-        "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API with `actdctl \
-         migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that cluster"
-    );
+    anyhow::ensure!(!export.has_v2_keys()?, HAS_V2_KEYS);
     let mut database = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     // `measure` asks the callback whether the client is still connected. An export has no client, so the callback
     // always returns true.

@@ -47,6 +47,11 @@ pub trait Disk: Send + Sync {
 
     /// Makes the names of all files in the directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Returns the free space of the file system that has this directory, or `u64::MAX` if it is unknown.
+    fn free_bytes(&self, _dir: &Path) -> u64 {
+        u64::MAX
+    }
 }
 
 /// An open file. Dropping it releases its lock.
@@ -79,6 +84,10 @@ pub trait File: Send {
 pub struct RealDisk;
 
 impl Disk for RealDisk {
+    fn free_bytes(&self, dir: &Path) -> u64 {
+        rustix::fs::statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize)
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(dir)? {

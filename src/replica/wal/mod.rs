@@ -398,10 +398,15 @@ impl Wal {
     }
 
     /// Deletes old segments that contain only entries below `below_index`, until `keep_files` segments are left. If
-    /// `keep_files` is 0, all segments are kept. Never deletes a segment that is needed for a restart. Returns the
-    /// number of deleted segments.
+    /// `keep_files` is 0, all segments are kept. Never deletes a segment that is needed for a restart, and keeps no
+    /// others if the disk has little space. Returns the number of deleted segments.
     pub fn purge(&mut self, below_index: u64, keep_files: usize) -> Result<usize> {
+        /// More than the reserve of a small disk, the margin before writes go on, and the next two segments.
+        const FREE_SEGMENTS_MIN: u64 = 5;
         self.check_not_poisoned()?;
+        let lacks_space =
+            self.options.disk.free_bytes(&self.options.dir) < FREE_SEGMENTS_MIN * self.options.segment_bytes;
+        let keep_files = if lacks_space { keep_files.min(1) } else { keep_files };
         let bound = below_index.min(self.restart_snapshot_index());
         let (mut deleted, mut last_deleted) = (0, None);
         // If the second segment starts at index `bound` or below, the oldest segment contains only entries below

@@ -13,20 +13,21 @@ use roaring::RoaringTreemap;
 use super::{
     Error, Files, PieceStorage, REMEDY, Space,
     fjall::Key,
+    pieces::Rows,
     state::{Changes, Piece, State, Stored, row_bytes, row_number, shared_prefix},
 };
 
-/// A manifest is complete if this many have listed only changes, or if these are larger than the last complete one.
+/// A manifest is complete if this many have listed only changes, or if it frees this many bytes and a fifth of all.
 const PARTIAL_MANIFESTS_MAX: usize = 32;
-/// A manifest is split into rows of this size.
-const MANIFEST_ROW_BYTES: usize = 1 << 20;
+const OUTDATED_BYTES_MAX: u64 = 4 << 20;
 /// Free disk space that a write needs for the engine's own files and for a manifest.
 const SPARE_BYTES: u64 = 512 << 10;
 
-/// Describes the store after a checkpoint or a rewrite.
+/// Describes the store after a checkpoint or a rewrite. This is the first row of its file. A [`ManifestRow`] follows for
+/// each row of the other buckets.
 #[derive(Message)]
 struct Manifest {
-    /// If this is false, `pieces` and `others` have only the changes since the previous manifest.
+    /// If this is false, `pieces` and the rows are only the changes since the previous manifest.
     #[prost(bool, tag = "1")]
     is_complete: bool,
     /// The numbers of all pieces, in the order of their keys.
@@ -34,8 +35,6 @@ struct Manifest {
     numbers: Vec<u64>,
     #[prost(message, repeated, tag = "3")]
     pieces: Vec<ManifestPiece>,
-    #[prost(message, repeated, tag = "4")]
-    others: Vec<ManifestRow>,
 }
 
 /// An encoded [`Piece`].
@@ -60,8 +59,8 @@ struct ManifestRow {
     #[prost(bytes = "vec", tag = "1")]
     key: Vec<u8>,
     /// `None` deletes the row.
-    #[prost(bytes = "vec", optional, tag = "2")]
-    value: Option<Vec<u8>>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    value: Option<Bytes>,
 }
 
 impl ManifestPiece {
@@ -86,7 +85,7 @@ pub(super) struct Writer {
     /// The highest number of a piece or manifest so far.
     last_number: u64,
     /// The numbers and sizes of the last complete manifest and of the later ones.
-    manifests: Vec<(u64, usize)>,
+    manifests: Vec<(u64, u64)>,
     /// Whether the last manifest could not be written. It may be on disk or not, so nothing is deleted before the next one.
     is_uncertain: bool,
     /// The numbers of replaced pieces that readers may still use.
@@ -100,37 +99,30 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn load(files: &dyn Files) -> Result<(Self, Stored), Error> {
         let damaged = |what: String| Error::Refused(format!("{what} of the store is missing or damaged. {REMEDY}"));
-        let (manifests, existing) = (files.numbers(Space::Manifests), files.numbers(Space::Pieces));
+        let (mut manifests, existing) = (files.numbers(Space::Manifests), files.numbers(Space::Pieces));
         let last_number = manifests.last().max(existing.last()).copied().unwrap_or(0);
         let mut writer = Self { last_number, has_unused_files: true, ..Self::default() };
-        let (mut stored, mut pieces, mut listed) = (Stored::default(), BTreeMap::new(), Vec::new());
-        let mut needed = Vec::new();
-        for number in manifests.into_iter().rev() {
-            let mut bytes = Vec::new();
+        let mut needed: Vec<(u64, Manifest)> = Vec::new();
+        while needed.last().map_or(!manifests.is_empty(), |(_, oldest)| !oldest.is_complete) {
+            let (number, mut manifest) = (manifests.pop_last().ok_or_else(|| damaged("a manifest".into()))?, None);
             files.scan(Space::Manifests, number, &[], &mut |_, row| {
-                bytes.extend_from_slice(&row);
-                true
+                manifest = Manifest::decode(row).ok();
+                false
             })?;
-            let manifest = Manifest::decode(&bytes[..]).map_err(|_| damaged(format!("manifest {number}")))?;
-            writer.manifests.insert(0, (number, bytes.len()));
-            let is_complete = manifest.is_complete;
-            needed.insert(0, manifest);
-            if is_complete {
-                break;
-            }
+            needed.push((number, manifest.ok_or_else(|| damaged(format!("manifest {number}")))?));
         }
-        if needed.first().is_some_and(|first| !first.is_complete) {
-            return Err(damaged("a manifest".into()));
-        }
-        for manifest in needed {
+        let (mut stored, mut pieces, mut listed) = (Stored::default(), BTreeMap::new(), Vec::new());
+        for (number, manifest) in needed.into_iter().rev() {
+            let (mut bytes, mut decoded) = (manifest.encoded_len(), Ok(()));
+            files.scan(Space::Manifests, number, &1_u64.to_be_bytes(), &mut |_, row| {
+                bytes += row.len();
+                decoded = ManifestRow::decode(row).map(|row| stored.set_other(&row.key.into(), row.value.as_ref()));
+                decoded.is_ok()
+            })?;
+            decoded.map_err(|_| damaged(format!("manifest {number}")))?;
+            writer.manifests.push((number, bytes as u64));
             listed = manifest.numbers;
             pieces.extend(manifest.pieces.into_iter().map(|piece| (piece.number, piece)));
-            for ManifestRow { key, value } in manifest.others {
-                match value {
-                    Some(value) => stored.others.insert(key.into(), value.into()),
-                    None => stored.others.remove(&key[..]),
-                };
-            }
         }
         for number in listed {
             let piece = pieces.remove(&number).filter(|_| existing.contains(&number));
@@ -141,7 +133,7 @@ impl Writer {
         Ok((writer, stored))
     }
 
-    fn write(&mut self, files: &dyn Files, space: Space, rows: &[(Key, Bytes)]) -> Result<u64, Error> {
+    fn write(&mut self, files: &dyn Files, space: Space, rows: Rows<'_>) -> Result<u64, Error> {
         self.last_number += 1;
         files.write(space, self.last_number, rows).inspect_err(|_| self.has_unused_files = true)?;
         Ok(self.last_number)
@@ -166,7 +158,7 @@ impl Writer {
                 };
                 let rows;
                 (rows, rest) = rest.split_at(rest.iter().position(is_last).map_or(rest.len(), |last| last + 1));
-                let number = Arc::new(self.write(files, Space::Pieces, rows)?);
+                let number = Arc::new(self.write(files, Space::Pieces, &mut rows.iter().cloned())?);
                 let (first_key, last_key) = (rows[0].0.clone(), rows[rows.len() - 1].0.clone());
                 let (dead_rows, dead_bytes) = Default::default();
                 pieces.push(Arc::new(Piece { number, first_key, last_key, bytes, dead_rows, dead_bytes }));
@@ -182,36 +174,32 @@ impl Writer {
         (old, new): (&Stored, &Stored),
         changes: &OrdMap<Key, Option<Bytes>>,
     ) -> Result<(), Error> {
-        let is_complete = self.manifests.split_first().is_none_or(|((_, complete_bytes), partial)| {
-            let partial_bytes: usize = partial.iter().map(|(_, bytes)| bytes).sum();
-            partial.len() >= PARTIAL_MANIFESTS_MAX || partial_bytes > MANIFEST_ROW_BYTES.max(*complete_bytes)
-        }) || self.is_uncertain;
+        let outdated_bytes = self.manifests.iter().map(|(_, bytes)| bytes).sum::<u64>().saturating_sub(new.other_bytes);
+        let is_worthwhile = self.manifests.len() > PARTIAL_MANIFESTS_MAX
+            || outdated_bytes > OUTDATED_BYTES_MAX.max(new.other_bytes / 4);
+        // The margin keeps a large manifest from using up the reserve of the disk.
+        let has_room = || check_room(files, new.other_bytes + (16 * new.other_bytes).min(256 << 20)).is_ok();
+        let is_complete = self.is_uncertain || self.manifests.is_empty() || is_worthwhile && has_room();
         let is_unchanged = |piece: &Arc<Piece>| {
             old.pieces.get(old.position(&piece.last_key)).is_some_and(|old| Arc::ptr_eq(old, piece))
         };
         let pieces = new.pieces.iter().filter(|piece| is_complete || !is_unchanged(piece));
-        let row =
-            |key: &Key, value: Option<&Bytes>| ManifestRow { key: key.to_vec(), value: value.map(|v| v.to_vec()) };
-        let manifest = Manifest {
-            is_complete,
-            numbers: new.pieces.iter().map(|piece| *piece.number).collect(),
-            pieces: pieces.map(ManifestPiece::new).collect(),
-            others: match is_complete {
-                true => new.others.iter().map(|(key, value)| row(key, Some(value))).collect(),
-                false => changes.iter().map(|(key, value)| row(key, value.as_ref())).collect(),
-            },
-        };
-        let bytes = Bytes::from(manifest.encode_to_vec());
-        drop(manifest);
-        let rows = (0_u32..).zip(bytes.chunks(MANIFEST_ROW_BYTES));
-        let rows: Vec<_> = rows.map(|(n, row)| (n.to_be_bytes().into(), bytes.slice_ref(row))).collect();
+        let numbers = new.pieces.iter().map(|piece| *piece.number).collect();
+        let manifest = Manifest { is_complete, numbers, pieces: pieces.map(ManifestPiece::new).collect() };
+        let all = is_complete.then(|| new.others.iter().map(|(key, value)| (key, Some(value.clone()))));
+        let changed = (!is_complete).then(|| changes.iter().map(|(key, value)| (key, value.clone())));
+        let others = all.into_iter().flatten().chain(changed.into_iter().flatten());
+        let others = others.map(|(key, value)| ManifestRow { key: key.to_vec(), value }.encode_to_vec());
+        let mut bytes = 0;
+        let rows = [manifest.encode_to_vec()].into_iter().chain(others).inspect(|row| bytes += row.len() as u64);
+        let mut rows = (0_u64..).zip(rows).map(|(n, row)| (n.to_be_bytes().into(), row.into()));
         self.is_uncertain = true;
-        let number = self.write(files, Space::Manifests, &rows)?;
+        let number = self.write(files, Space::Manifests, &mut rows)?;
         self.is_uncertain = false;
         if is_complete {
             self.has_unused_files |= !std::mem::take(&mut self.manifests).is_empty();
         }
-        self.manifests.push((number, bytes.len()));
+        self.manifests.push((number, bytes));
         Ok(())
     }
 }
@@ -230,6 +218,8 @@ impl<F: Files> PieceStorage<F> {
     pub(super) fn checkpoint(&self) -> Result<(), Error> {
         let mut writer = self.lock_writer()?;
         self.write_changes(&mut writer)?;
+        // Without room, the changes stay in `new`. There, a compaction can still delete rows, so that the rest fits.
+        check_room(&*self.files, self.state.load().new.disk_bytes())?;
         self.state.rcu(|state| State {
             new: Changes::default(),
             writing: Arc::new(state.new.clone()),
@@ -244,7 +234,6 @@ impl<F: Files> PieceStorage<F> {
         if changes.memory_bytes == 0 {
             return Ok(());
         }
-        check_room(&*self.files, changes.memory_bytes)?;
         let mut new = Stored::clone(&old);
         for (key, bytes) in &changes.deleted {
             let position = new.position(key);
@@ -258,7 +247,7 @@ impl<F: Files> PieceStorage<F> {
         let rows: Vec<_> = changes.rows.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
         new.pieces.extend(writer.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&old))?);
         new.bytes += rows.iter().map(row_bytes).sum::<u64>();
-        changes.apply_to(&mut new.others);
+        changes.others.iter().for_each(|(key, value)| new.set_other(key, value.as_ref()));
         writer.write_manifest(&*self.files, (&old, &new), &changes.others)?;
         self.files.cache(rows);
         let stored = Arc::new(new);
@@ -269,7 +258,7 @@ impl<F: Files> PieceStorage<F> {
     /// Makes `pieces` the pieces of the store.
     pub(super) fn replace_pieces(&self, writer: &mut Writer, pieces: Vec<Arc<Piece>>) -> Result<(), Error> {
         let (old, bytes) = (self.stored(), pieces.iter().map(|piece| piece.bytes).sum());
-        let new = Arc::new(Stored { pieces, others: old.others.clone(), bytes });
+        let new = Arc::new(Stored { pieces, others: old.others.clone(), bytes, ..*old });
         writer.write_manifest(&*self.files, (&old, &new), &OrdMap::new())?;
         self.state.rcu(|state| State { stored: new.clone(), ..State::clone(state) });
         Ok(())

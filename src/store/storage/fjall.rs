@@ -31,14 +31,15 @@ use ::fjall::{
     AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, UserValue,
     config::{BlockSizePolicy, CompressionPolicy, FilterPolicy, PartitioningPolicy},
 };
-use actd_kit::disk::{RealDisk, Replacement, delete_slowly};
+use actd_kit::disk::{Disk, RealDisk, Replacement, delete_slowly};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use paced_writer::PacedWriter;
 use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
 
 use super::{
-    Error, Files, IndexWriter, Options, PieceStorage, REMEDY, RowVisitor, Space, access_error, damaged_error, sync_dir,
+    Error, Files, IndexWriter, Options, PieceStorage, REMEDY, RowVisitor, Space, access_error, damaged_error,
+    pieces::Rows, sync_dir,
 };
 
 mod check;
@@ -174,7 +175,7 @@ impl FjallFiles {
 }
 
 impl Files for FjallFiles {
-    fn write(&self, space: Space, number: u64, rows: &[(Key, Bytes)]) -> Result<(), Error> {
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error> {
         let write = || {
             // An error ends the engine's worker, which deletes old lists of tables. Only this call reports that.
             self.db.persist(PersistMode::Buffer)?;
@@ -182,7 +183,7 @@ impl Files for FjallFiles {
             let mut engine_key = number.to_be_bytes().to_vec();
             for (key, value) in rows {
                 engine_key.truncate(NUMBER_BYTES);
-                engine_key.extend_from_slice(key);
+                engine_key.extend_from_slice(&key);
                 table.write(&engine_key[..], &value[..])?;
             }
             table.finish()
@@ -252,7 +253,7 @@ impl Files for FjallFiles {
     }
 
     fn free_bytes(&self) -> u64 {
-        rustix::fs::statvfs(&self.dir).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize)
+        RealDisk.free_bytes(&self.dir)
     }
 
     fn last_applied(&self) -> u64 {

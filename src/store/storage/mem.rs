@@ -9,7 +9,9 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Bucket, Error, Files, IndexWriter, Options, PieceStorage, RowVisitor, Space, Storage, fjall::Key};
+use super::{
+    Bucket, Error, Files, IndexWriter, Options, PieceStorage, RowVisitor, Space, Storage, fjall::Key, pieces::Rows,
+};
 
 /// A store in memory. Clones share the same rows.
 pub type MemStorage = PieceStorage<MemFiles>;
@@ -17,11 +19,11 @@ pub type MemStorage = PieceStorage<MemFiles>;
 #[derive(Default)]
 pub struct MemFiles(Mutex<Content>);
 
-type Rows = Arc<[(Key, Bytes)]>;
+type File = Arc<[(Key, Bytes)]>;
 
 #[derive(Default)]
 struct Content {
-    files: BTreeMap<(Space, u64), Rows>,
+    files: BTreeMap<(Space, u64), File>,
     applied: u64,
     synced_applied: u64,
     saved_index: Option<Vec<u8>>,
@@ -104,17 +106,17 @@ impl MemFiles {
         self.0.lock().expect("no holder of this lock panics")
     }
 
-    fn rows(&self, space: Space, number: u64) -> Rows {
+    fn rows(&self, space: Space, number: u64) -> File {
         self.lock().files.get(&(space, number)).cloned().expect("a file must not be deleted while it has readers")
     }
 }
 
 impl Files for MemFiles {
-    fn write(&self, space: Space, number: u64, rows: &[(Key, Bytes)]) -> Result<(), Error> {
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error> {
         let mut content = self.lock();
         let result = content.faults.count_write();
         if result.is_ok() || number.is_multiple_of(2) {
-            content.files.insert((space, number), rows.into());
+            content.files.insert((space, number), rows.collect());
         }
         result
     }

@@ -23,10 +23,12 @@ pub enum Space {
     Manifests,
 }
 
+pub(super) type Rows<'a> = &'a mut dyn Iterator<Item = (Key, Bytes)>;
+
 /// The files of a store. Only one thread at a time may call `write` and `retain`.
 pub trait Files: Send + Sync + 'static {
     /// Writes and syncs sorted rows. `number` is higher than all earlier ones. After an error, the rows may exist.
-    fn write(&self, space: Space, number: u64, rows: &[(Key, Bytes)]) -> Result<(), Error>;
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error>;
     /// Reads a row of a piece.
     fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error>;
     fn scan(&self, space: Space, number: u64, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;

@@ -43,6 +43,8 @@ pub(super) struct Stored {
     pub pieces: Vec<Arc<Piece>>,
     /// The rows of all buckets except `Bucket::Key`, by [`other_key`].
     pub others: OrdMap<Key, Bytes>,
+    /// The size that `others` have in a manifest.
+    pub other_bytes: u64,
     /// The size of all pieces.
     pub bytes: u64,
 }
@@ -99,6 +101,11 @@ impl Piece {
 }
 
 impl Changes {
+    /// Estimates the disk space that a checkpoint of these changes needs.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.memory_bytes - self.deleted.len() as u64 * (CHANGE_OVERHEAD_BYTES - 2)
+    }
+
     pub(super) fn add(&mut self, batch: &WriteBatch) {
         let memory = |value: Option<&Bytes>| CHANGE_OVERHEAD_BYTES + value.map_or(0, |value| value.len() as u64);
         for (bucket, key, value) in &batch.writes {
@@ -120,18 +127,19 @@ impl Changes {
             }
         }
     }
-
-    pub(super) fn apply_to(&self, others: &mut OrdMap<Key, Bytes>) {
-        for (key, value) in &self.others {
-            match value {
-                Some(value) => others.insert(key.clone(), value.clone()),
-                None => others.remove(key),
-            };
-        }
-    }
 }
 
 impl Stored {
+    /// Changes a row of `others`.
+    pub(super) fn set_other(&mut self, key: &Key, value: Option<&Bytes>) {
+        let bytes = |value: Option<&Bytes>| value.map_or(0, |value| (key.len() + value.len() + 16) as u64);
+        let old = match value {
+            Some(value) => self.others.insert(key.clone(), value.clone()),
+            None => self.others.remove(key),
+        };
+        self.other_bytes = self.other_bytes + bytes(value) - bytes(old.as_ref());
+    }
+
     /// Returns the position of the piece that would contain `key`, or of the next piece.
     pub(super) fn position(&self, key: &[u8]) -> usize {
         self.pieces.partition_point(|piece| *piece.last_key < *key)
@@ -172,10 +180,10 @@ impl State {
     ) -> Result<(), Error> {
         let is_before_end = |key: &[u8]| to.is_empty() || key < to;
         if bucket != Bucket::Key {
-            let mut others = self.stored.others.clone();
-            self.writing.apply_to(&mut others);
-            self.new.apply_to(&mut others);
-            let mut rows = others.range(other_key(bucket, from)..).take_while(|(key, _)| key[0] == bucket as u8);
+            let mut all = Stored { others: self.stored.others.clone(), pieces: Vec::new(), ..*self.stored };
+            let changes = self.writing.others.iter().chain(&self.new.others);
+            changes.for_each(|(key, value)| all.set_other(key, value.as_ref()));
+            let mut rows = all.others.range(other_key(bucket, from)..).take_while(|(key, _)| key[0] == bucket as u8);
             rows.all(|(key, value)| is_before_end(&key[1..]) && visit(&key[1..], value.clone()));
             return Ok(());
         }

@@ -281,6 +281,37 @@ fn a_rewrite_needs_room_for_one_piece_and_a_checkpoint_waits_for_room() {
 }
 
 #[test]
+fn a_compaction_frees_a_disk_that_has_no_room_for_a_checkpoint() {
+    let store = MemStorage::new();
+    put_rows(&store, 0..50, 100_000);
+    store.sync().unwrap();
+    put_rows(&store, 50..100, 100_000);
+    store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
+    assert!(matches!(store.sync(), Err(Error::Refused(_))));
+    delete_rows(&store, 0..99, 100_000);
+    free_all(&store, Threshold::Normal);
+    assert!(store.disk_bytes() < 200_000);
+}
+
+#[test]
+fn the_space_of_other_buckets_comes_back_and_their_copy_needs_room() {
+    let store = MemStorage::new();
+    let set = |key: u8, value: Option<Bytes>| {
+        store
+            .commit(WriteBatch { writes: vec![(Bucket::V2, vec![key].into(), value)], ..WriteBatch::default() })
+            .unwrap();
+        store.sync().unwrap();
+    };
+    store.with_faults(|faults| faults.free_bytes = Some(2 << 20));
+    (0..50).for_each(|key| set(key, Some(vec![0; 200_000].into())));
+    assert!(store.disk_bytes() < 51 * 200_000, "there is no room for a complete manifest");
+    store.with_faults(|faults| faults.free_bytes = None);
+    (0..50).for_each(|key| set(key, None));
+    free_all(&store, Threshold::Normal);
+    assert!(store.disk_bytes() < 5 << 20);
+}
+
+#[test]
 fn the_backlog_grows_with_the_changes() {
     let store = MemStorage::new();
     let backlogs = [(1, 3_000), (2, 64 << 20)].map(|(main, bytes)| {

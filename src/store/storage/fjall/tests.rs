@@ -74,7 +74,10 @@ fn unlisted_files_stay_until_the_first_rewrite() {
     let dir = tempfile::tempdir().unwrap();
     let (store, tables) = filled_store(dir.path());
     let listed = list(&tables);
-    store.files.write(Space::Pieces, 1_000, &[(row_key(100)[..].into(), "no manifest".into())]).unwrap();
+    store
+        .files
+        .write(Space::Pieces, 1_000, &mut [(row_key(100)[..].into(), "no manifest".into())].into_iter())
+        .unwrap();
     drop(store);
     let store = FjallStorage::open(dir.path(), &small_options()).unwrap();
     fs::write(tables.join("999"), "the rest of a failed write").unwrap();
