@@ -323,7 +323,7 @@ impl World {
         self.process(m).is_checkpoint_scheduled = false;
         // As the defragmenter does. A failed rewrite does not end the process.
         let store = self.members[m].stores().current().cloned().expect("a store");
-        if store.free_space(Threshold::Normal).is_ok_and(|has_rewritten| has_rewritten) {
+        if store.free_space(Threshold::Normal, || ()).is_ok_and(|has_rewritten| has_rewritten) {
             self.count_branch("pieces are rewritten");
         }
         let now = self.instant();

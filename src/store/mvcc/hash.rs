@@ -65,7 +65,7 @@ pub struct CompactionHashJob {
 
 impl CompactionHashJob {
     /// Computes the hash. This function reads all rows, so do not call it from a thread that serves requests. It calls
-    /// `after_row` for each row. It also checks that the index has the same keys and revisions as the rows.
+    /// `after_row` for each step. It also checks that the index has the same keys and revisions as the rows.
     ///
     /// As in etcd, the result differs from that of [`compute_hash_kv`] if no key exists at the revision of the
     /// compaction.
@@ -77,6 +77,7 @@ impl CompactionHashJob {
         let mut difference = 0_u64;
         self.index.for_each(&mut |key, history| {
             for row in history.rows_up_to(self.compaction_revision) {
+                after_row();
                 difference = difference.wrapping_add(digest(key, row.revision));
             }
         });

@@ -2,7 +2,7 @@
 //!
 //! - While a compaction deletes rows, it rewrites only pieces that are mostly dead, because the others would soon have to
 //!   be rewritten again. This ends after [`CLEAN_UP_WAIT_MAX`], so frequent compactions do not stop it.
-//! - While clients write, it pauses after each rewrite, unless there are many dead rows.
+//! - While clients write, it uses only a tenth of a core, unless there are many dead rows.
 //! - After a failure, it waits longer and longer, and reports a problem until all its work is done.
 //! - A defragmentation on request frees the space of all deleted rows, even if there are only a few.
 
@@ -13,7 +13,8 @@ use std::{
 };
 
 use actd_kit::actor::{
-    self, Actor, Environment, Inbox, Sender, Turn, Worker, placement::ActorThreads, shell::Flow, turn::NO_TIMEOUT,
+    self, Actor, Environment, Inbox, Sender, Turn, Worker, placement::ActorThreads, shell::Flow, threads::Pacer,
+    turn::NO_TIMEOUT,
 };
 use arc_swap::ArcSwapOption;
 
@@ -24,8 +25,9 @@ use crate::apply::ViewCell;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
 const CLEAN_UP_WAIT_MAX: Duration = Duration::from_secs(90);
-/// A pause is this many times as long as the rewrite before it.
-const PAUSE_FACTOR: u32 = 4;
+/// While clients write, a rewrite pauses for this time after each millisecond of reading.
+const PAUSE: Duration = Duration::from_millis(9);
+const PAUSE_TOTAL_MAX: Duration = Duration::from_secs(5);
 /// There are no pauses while the dead rows are larger than this and a quarter of the live rows.
 const DEAD_BYTES_MAX: u64 = 32 << 20;
 
@@ -39,7 +41,7 @@ pub struct Defragmenter {
 pub enum Message {
     Defragment,
     Check,
-    Rewritten { dead_bytes: u64 },
+    Rewritten,
     Finished,
     Failed(String),
 }
@@ -80,8 +82,7 @@ impl Defragmenter {
 struct Core {
     view: ViewCell,
     failure: Arc<ArcSwapOption<String>>,
-    /// The time and the applied index at which the current rewrite began.
-    running: Option<(Instant, u64)>,
+    is_running: bool,
     is_requested: bool,
     is_defragmenting: bool,
     cleaning_since: Option<Instant>,
@@ -93,12 +94,13 @@ struct Rewrite {
     threshold: Threshold,
     /// Only a checkpoint turns deleted rows into dead ones.
     needs_checkpoint: bool,
+    live_bytes: u64,
 }
 
 impl Core {
     fn new(view: ViewCell, failure: Arc<ArcSwapOption<String>>) -> Self {
-        let (running, is_requested, is_defragmenting, cleaning_since) = Default::default();
-        Self { view, failure, running, is_requested, is_defragmenting, cleaning_since, retry_delay: CHECK_INTERVAL }
+        let (is_running, is_requested, is_defragmenting, cleaning_since) = Default::default();
+        Self { view, failure, is_running, is_requested, is_defragmenting, cleaning_since, retry_delay: CHECK_INTERVAL }
     }
 
     fn begin_rewrite(&mut self, turn: &mut Turn<Self>) {
@@ -111,8 +113,12 @@ impl Core {
             Some(since) if turn.now - since < CLEAN_UP_WAIT_MAX => Threshold::MostlyDead,
             _ => Threshold::Normal,
         };
-        self.running = Some((turn.now, view.applied_index));
-        turn.run(Rewrite { threshold, needs_checkpoint }, NO_TIMEOUT, Message::Finished);
+        self.is_running = true;
+        turn.run(
+            Rewrite { threshold, needs_checkpoint, live_bytes: view.kv.sizes.in_use },
+            NO_TIMEOUT,
+            Message::Finished,
+        );
     }
 }
 
@@ -127,13 +133,9 @@ impl Actor for Core {
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         self.is_requested |= matches!(message, Message::Defragment);
-        if let Message::Defragment | Message::Check = message {
-            return if self.running.is_none() {
-                self.begin_rewrite(turn)
-            };
-        }
-        let (Some((began, applied_index)), view) = (self.running.take(), self.view.load_full()) else { return };
+        self.is_running &= matches!(message, Message::Defragment | Message::Check);
         match message {
+            _ if self.is_running => {}
             Message::Failed(reason) => {
                 if self.failure.swap(Some(Arc::new(reason.clone()))).is_none() {
                     tracing::warn!("cannot free the disk space of deleted rows: {reason}");
@@ -142,19 +144,16 @@ impl Actor for Core {
                 turn.after(self.retry_delay, Message::Check);
                 self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
             }
-            Message::Rewritten { dead_bytes } => {
+            Message::Rewritten => {
                 self.retry_delay = CHECK_INTERVAL;
-                match view.applied_index == applied_index || dead_bytes > DEAD_BYTES_MAX + view.kv.sizes.in_use / 4 {
-                    true => self.begin_rewrite(turn),
-                    false => turn.after(CHECK_INTERVAL.min(PAUSE_FACTOR * (turn.now - began)), Message::Check),
-                }
+                self.begin_rewrite(turn);
             }
-            _ if self.is_requested => self.begin_rewrite(turn),
-            _ => {
+            Message::Finished if !self.is_requested => {
                 (self.is_defragmenting, self.retry_delay) = (false, CHECK_INTERVAL);
                 self.failure.store(None);
                 turn.at_next_tick(CHECK_INTERVAL, Message::Check);
             }
+            _ => self.begin_rewrite(turn),
         }
     }
 
@@ -164,13 +163,15 @@ impl Actor for Core {
 }
 
 impl Environment<Core> for (Arc<CurrentStore>, Worker) {
-    async fn run(&self, Rewrite { threshold, needs_checkpoint }: Rewrite) -> Message {
+    async fn run(&self, Rewrite { threshold, needs_checkpoint, live_bytes }: Rewrite) -> Message {
         let store = self.0.load();
         let job = move || {
             // A checkpoint that fails here is tried again by the snapshotter, which handles the error.
             let _ = needs_checkpoint.then(|| store.sync());
-            match store.free_space(threshold) {
-                Ok(true) => Message::Rewritten { dead_bytes: store.dead_bytes() },
+            let is_behind = store.dead_bytes() > DEAD_BYTES_MAX + live_bytes / 4;
+            let mut pacer = Pacer::new(if is_behind { Duration::ZERO } else { PAUSE }, PAUSE_TOTAL_MAX);
+            match store.free_space(threshold, || pacer.step(|| store.last_applied())) {
+                Ok(true) => Message::Rewritten,
                 Ok(false) => Message::Finished,
                 Err(e) => Message::Failed(e.to_string()),
             }
@@ -206,7 +207,7 @@ mod tests {
     #[test]
     fn requests_during_a_defragmentation_share_the_next_one() {
         let (mut core, now) = new_core();
-        let messages = [Defragment, Rewritten { dead_bytes: 1 }, Defragment, Defragment, Finished, Finished, Check];
+        let messages = [Defragment, Rewritten, Defragment, Defragment, Finished, Finished, Check];
         let steps = messages.map(|message| step(&mut core, now, message));
         assert_eq!(steps, ["Any!", "Any", "-", "-", "Any!", "2000", "Normal"]);
     }
@@ -216,7 +217,7 @@ mod tests {
         let (mut core, now) = new_core();
         let delays = [(); 5].map(|()| [Check, Failed("no space".into())].map(|m| step(&mut core, now, m))[1].clone());
         assert_eq!(delays, ["2000", "4000", "8000", "16000", "16000"]);
-        _ = [Check, Rewritten { dead_bytes: 0 }].map(|message| step(&mut core, now, message));
+        _ = [Check, Rewritten].map(|message| step(&mut core, now, message));
         assert!(core.failure.load().is_some());
         step(&mut core, now, Finished);
         assert!(core.failure.load().is_none());
@@ -230,15 +231,5 @@ mod tests {
         core.view.publish(Arc::new(view));
         assert_eq!([Check, Finished].map(|message| step(&mut core, now, message)), ["MostlyDead", "2000"]);
         assert_eq!(step(&mut core, now + CLEAN_UP_WAIT_MAX, Check), "Normal");
-    }
-
-    #[test]
-    fn rewrites_pause_for_writes_unless_they_are_behind() {
-        for (dead_bytes, expected) in [(1, "40"), (2 * DEAD_BYTES_MAX, "Normal")] {
-            let (mut core, now) = new_core();
-            step(&mut core, now, Check);
-            core.view.publish(Arc::new(View { applied_index: 1, ..View::empty() }));
-            assert_eq!(step(&mut core, now + Duration::from_millis(10), Rewritten { dead_bytes }), expected);
-        }
     }
 }

@@ -97,7 +97,8 @@ impl<F: Files> PieceStorage<F> {
             let pieces = self.lock_writer()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
             stored.bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
             stored.pieces.extend(pieces);
-            Ok(self.options.piece_bytes_for(&stored))
+            // Larger pieces need fewer syncs, for which the source of the rows has to wait.
+            Ok((stored.bytes / 8).clamp(self.options.piece_bytes, 4 * self.options.piece_bytes))
         };
         let mut piece_bytes = self.options.piece_bytes;
         let result = fill(&mut |key, value| {

@@ -60,8 +60,8 @@ fn select(
 
 impl<F: Files> PieceStorage<F> {
     /// Deletes unused files, and does one rewrite. Returns false if there was nothing to rewrite. Only one thread may call
-    /// this function. Checkpoints go on while it reads.
-    pub fn free_space(&self, threshold: Threshold) -> Result<bool, Error> {
+    /// this function. Checkpoints go on while it reads, so `after_row` may pause.
+    pub fn free_space(&self, threshold: Threshold, mut after_row: impl FnMut()) -> Result<bool, Error> {
         let (old, selected) = {
             let mut writer = self.lock_writer()?;
             self.delete_unused_files(&mut writer)?;
@@ -73,6 +73,7 @@ impl<F: Files> PieceStorage<F> {
         for piece in &old {
             let read = self.files.scan(Space::Pieces, *piece.number, &[], &mut |key, value| {
                 rows.extend((!piece.is_dead(key)).then(|| (Key::from(key), value)));
+                after_row();
                 true
             });
             if let Err(e) = read {

@@ -34,7 +34,7 @@ pub(super) fn delete_rows(store: &dyn Storage, revisions: impl Iterator<Item = i
 
 pub(super) fn free_all<F: Files>(store: &PieceStorage<F>, threshold: Threshold) {
     store.sync().unwrap();
-    assert!((0..10_000).any(|_| !store.free_space(threshold).unwrap()), "the rewrites do not end");
+    assert!((0..10_000).any(|_| !store.free_space(threshold, || ()).unwrap()), "the rewrites do not end");
 }
 
 pub(super) fn read_all(snapshot: &Snapshot) -> Rows {
@@ -137,7 +137,7 @@ impl Model {
                 }
                 self.stored.push(self.rows.clone());
             }
-            2 | 3 => _ = store.free_space([Threshold::Any, Threshold::Normal][self.rng.random_range(0..2)]),
+            2 | 3 => _ = store.free_space([Threshold::Any, Threshold::Normal][self.rng.random_range(0..2)], || ()),
             4 if self.readers.len() < 3 => self.readers.push((store.snapshot(), self.rows.clone())),
             4 => {
                 let (snapshot, rows) = self.readers.swap_remove(self.rng.random_range(0..3));
@@ -217,7 +217,8 @@ fn commits_checkpoints_rewrites_and_readers_run_at_the_same_time() {
     };
     std::thread::scope(|threads| {
         threads.spawn(|| until_done(&|| store.sync().unwrap()));
-        let rewriter = threads.spawn(|| (0..50).for_each(|_| while !store.free_space(Threshold::Any).unwrap() {}));
+        let rewriter =
+            threads.spawn(|| (0..50).for_each(|_| while !store.free_space(Threshold::Any, || ()).unwrap() {}));
         threads.spawn(|| until_done(&|| assert_eq!(read_all(&store.snapshot()).len(), KEPT as usize)));
         for main in (KEPT..).take_while(|_| !rewriter.is_finished()) {
             let mut batch = WriteBatch { deleted_rows: vec![(row_key(main - KEPT), 67)], ..WriteBatch::default() };

@@ -61,7 +61,7 @@ fn a_damaged_piece_is_reported_and_does_not_stop_other_rewrites() {
     File::options().write(true).open(&damaged).unwrap().write_all_at(b"damage", 500).unwrap();
     delete_rows(&store, 0..99, 83);
     store.sync().unwrap();
-    let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal).err()).collect();
+    let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal, || ()).err()).collect();
     assert!(
         errors.len() >= 7 && matches!(&errors[0], Error::Damaged(text) if text.contains(damaged.to_str().unwrap()))
     );
