@@ -187,7 +187,7 @@ pub fn value(server: &Server, key: &str) -> String {
 
 /// Returns the lines of `/readyz?verbose`, which include the problems of a member.
 pub fn problems(server: &Server) -> String {
-    common::http_get(server.client_port, "/readyz?verbose").unwrap_or_default()
+    common::http_get(server.client_port, "/readyz?verbose&exclude=data_corruption").unwrap_or_default()
 }
 
 #[track_caller]

@@ -222,7 +222,7 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
         content[200_000] ^= 1;
         fs::write(table, content).expect("write the table");
     }
-    servers[damaged].restart();
+    servers[damaged].restart_without_health_check();
 
     let writer = &servers[(damaged + 1) % 3];
     eventually("the member reports the damage", || {

@@ -403,7 +403,10 @@ impl Cluster {
         repeat_while_refused("unhealthy", remove).await;
         let mut member = self.members.remove(removed);
         if member.is_running() {
-            assert_eq!(member.wait_until_ended().await, Some(0), "exit code of the removed member {}", member.name);
+            let code = member.wait_until_ended().await;
+            // etcd 3.4 may panic if a read arrives while it stops.
+            let is_panic_of_etcd = code == Some(2) && member.log().contains("etcdserverpb._KV_Range_Handler");
+            assert!(code == Some(0) || is_panic_of_etcd, "the removed member {} has ended with {code:?}", member.name);
         }
         member
     }

@@ -345,7 +345,7 @@ fn a_member_with_a_full_disk_survives_the_loss_of_another_voter_and_the_advice_r
 
         site.wait_for_doctor(0, "Start members that are missing").await;
         site.members[1].start();
-        site.wait_for_doctor(0, "stop this member, empty its data directory").await;
+        site.wait_for_doctor(0, "stop it, empty its data directory").await;
         eventually_async(async || delete_bulk(&site).await).await;
         site.actdctl(0, &["compaction", "now"], "").expect("the others work");
         site.members[2].terminate().await;
