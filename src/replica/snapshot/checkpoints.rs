@@ -165,7 +165,7 @@ impl Checkpoints {
             ),
             Err(Error::Refused(_)) if self.lacks_room => {}
             Err(Error::Refused(e)) => {
-                tracing::warn!("cannot write a checkpoint: {e}; free some space, or the process will end")
+                tracing::warn!("cannot write a checkpoint: {e}; free some disk space before the store's memory is full")
             }
             Err(e) => panic!("cannot sync the store: {e}"),
         }

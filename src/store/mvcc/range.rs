@@ -88,7 +88,7 @@ pub struct ReadLimits {
     pub bytes: usize,
 }
 
-/// A row as the index describes it.
+/// The revision of a row to read, and the key that the index expects in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WantedRow {
     pub revision: Revision,

@@ -17,8 +17,9 @@ use super::{
     state::{Changes, Piece, State, Stored, row_bytes, row_number, shared_prefix},
 };
 
-/// A manifest is complete if this many have listed only changes, or if it frees this many bytes and a fifth of all.
+/// After this many partial manifests, a complete one replaces them.
 const PARTIAL_MANIFESTS_MAX: usize = 32;
+/// A complete manifest is also written if it frees more than this, and more than a quarter of its own size.
 const OUTDATED_BYTES_MAX: u64 = 4 << 20;
 /// Free disk space that a write needs for the engine's own files and for a manifest.
 const SPARE_BYTES: u64 = 512 << 10;
@@ -86,7 +87,7 @@ pub(super) struct Writer {
     last_number: u64,
     /// The numbers and sizes of the last complete manifest and of the later ones.
     manifests: Vec<(u64, u64)>,
-    /// Whether the last manifest could not be written. It may be on disk or not, so nothing is deleted before the next one.
+    /// Set if writing the last manifest failed. It may be on disk anyway, so no file is deleted until a later one succeeds.
     is_uncertain: bool,
     /// The numbers of replaced pieces that readers may still use.
     pub replaced: Vec<Arc<u64>>,

@@ -32,6 +32,7 @@ pub trait Files: Send + Sync + 'static {
     /// Reads a row of a piece.
     fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error>;
     fn scan(&self, space: Space, number: u64, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
+    /// Returns the numbers of all pieces or manifests that exist, including unused ones.
     fn numbers(&self, space: Space) -> BTreeSet<u64>;
     /// Deletes everything except `numbers`, including the remains of failed writes.
     fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<(), Error>;
@@ -79,7 +80,7 @@ impl<F: Files> PieceStorage<F> {
         self.stored().pieces.iter().map(|piece| piece.dead_bytes).sum()
     }
 
-    /// Returns the memory of the changes that are not on disk yet.
+    /// Returns how much memory the changes use that no checkpoint has written yet.
     pub fn unwritten_bytes(&self) -> u64 {
         let state = self.state.load();
         state.new.memory_bytes + state.writing.memory_bytes
@@ -97,7 +98,7 @@ impl<F: Files> PieceStorage<F> {
             let pieces = self.lock_writer()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
             stored.bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
             stored.pieces.extend(pieces);
-            // Larger pieces need fewer syncs, for which the source of the rows has to wait.
+            // `fill` waits while a piece is synced. Larger pieces need fewer syncs.
             Ok((stored.bytes / 8).clamp(self.options.piece_bytes, 4 * self.options.piece_bytes))
         };
         let mut piece_bytes = self.options.piece_bytes;
