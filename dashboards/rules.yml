@@ -229,6 +229,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdentrieslost
           summary: "{{ $labels.instance }}: The cluster has lost committed log entries that a member still has"
           description: "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads. Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories."
+      - alert: actdTooFewPods
+        expr: actd_problem{problem="too_few_pods"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdtoofewpods
+          summary: "{{ $labels.instance }}: The StatefulSet was made too small for a quorum"
+          description: "All writes and linearizable reads fail. Scale it to this size or more, and do not run `actdctl recover`. When all pods are ready, it can shrink again."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m
@@ -389,6 +397,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdbackupshared
           summary: "{{ $labels.instance }}: Another cluster writes to the same backup"
           description: "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant. Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it."
+      - alert: actdBackupNotVisible
+        expr: actd_problem{problem="backup_not_visible"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdbackupnotvisible
+          summary: "{{ $labels.instance }}: This member does not see the newest changes in the backup"
+          description: "Clients notice nothing. But a restore on this machine fails, or gets old data. Let --backup-url lead to the same place on all machines: a bucket, or a shared file system. Until then, restore on the machine of the member that ships."
       - alert: actdBackupSettingsDiffer
         expr: actd_problem{problem="backup_settings_differ"} == 1
         for: 5m

@@ -1,8 +1,8 @@
 # All settings of the chart, with their defaults. They have the names that they have in the chart bitnami/etcd. A setting that
 # is not listed here is refused.
 
-# Number of members: 1, 3 or 5. It can change at any time: new members catch up before they vote, and members leave the cluster
-# before their pods end. With 0, all pods stop and keep their data: return to the same number as before.
+# Number of members: 1, 3 or 5. New members catch up before they vote, and members beyond this number leave the cluster. It can
+# shrink only while the pods that stay are ready. With 0, all pods stop and keep their data: return to the same number as before.
 replicaCount: 3
 
 image:
@@ -45,8 +45,8 @@ auth:
     certKeyFilename: tls.key
     caFilename: ca.crt
 
-  # TLS between members, which check each other's certificates. This cannot change while the cluster exists. Without it, no
-  # member can join while clients have to log in.
+  # TLS between members, which check each other's certificates. This cannot change while the cluster exists. Without it, new
+  # members log in as root to join, so the secret must have the current password.
   peer:
     secureTransport: true
     existingSecret: ""
@@ -131,7 +131,7 @@ service:
     client: 2379
 
 serviceAccount:
-  # Pods read the size of their StatefulSet with this account, to find the other members, and to see whether their own must
+  # Pods read the size of their StatefulSet with this account, to find the other members, and to see which members must
   # leave the cluster. An account that is not created here gets the same permission.
   create: true
   # Empty: the name of the release.

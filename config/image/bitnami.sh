@@ -5,19 +5,21 @@
 # without arguments. It starts run.sh if ALLOW_NONE_AUTHENTICATION or a root password is set, because bitnami/etcd does not start
 # without one of them. Otherwise it starts etcd, with the data in /var/lib/etcd.
 #
+# This script only translates variables. The server decides whether a member creates a cluster, joins one or waits.
+#
 # Besides the settings of etcd (ETCD_…) and files in /opt/bitnami/etcd/conf, these variables have their documented effect:
 #
 #   ALLOW_NONE_AUTHENTICATION=yes              serve without a password
 #   ETCD_ROOT_PASSWORD, …_FILE                 create the user root and enable authentication, if it is disabled
-#   ETCD_ON_K8S=yes                            a new pod joins the cluster if it runs
-#   ETCD_START_FROM_SNAPSHOT=yes               on the first start, restore the snapshot ETCD_INIT_SNAPSHOT_FILENAME
+#   ETCD_ON_K8S=yes                            a new pod joins the cluster if it runs, also after it was removed
+#   ETCD_START_FROM_SNAPSHOT=yes               a new cluster begins with the snapshot ETCD_INIT_SNAPSHOT_FILENAME
 #                                              in ETCD_INIT_SNAPSHOTS_DIR
 #   ETCD_SNAPSHOTS_DIR, …_HISTORY_LIMIT        where snapshot.sh saves snapshots, and how many remain
 #   ETCD_PREUPGRADE_START_DELAY                how many seconds preupgrade.sh waits
 #   ETCD_EXTRA_AUTH_FLAGS                      more flags for etcdctl
 #
 # With ETCD_DISASTER_RECOVERY=yes, a cluster that lost its data does not restore the last snapshot by itself. It does not start empty
-# either: run.sh says how to restore. The chart's job `defrag` needs bash and is not supported.
+# either, but says how to restore. The chart's job `defrag` needs bash and is not supported.
 set -eu
 
 data=/bitnami/etcd/data
@@ -61,69 +63,22 @@ other_members() {
         sed -E "s|.*://(.*):.*|${advertised%%:*}://\1:${advertised##*:}|" | xargs | tr ' ' ','
 }
 
-restore_snapshot() {
-    file=${ETCD_INIT_SNAPSHOTS_DIR:-/init-snapshot}/${ETCD_INIT_SNAPSHOT_FILENAME:-}
-    [ -f "$file" ] || fail "there is no snapshot $file; set ETCD_INIT_SNAPSHOT_FILENAME and ETCD_INIT_SNAPSHOTS_DIR"
-    rm -rf "$data/restored"
-    # With another token, members that still have data of the old cluster cannot mix with the new one.
-    etcdutl snapshot restore "$file" --data-dir="$data/restored" \
-        --initial-cluster-token="${ETCD_INITIAL_CLUSTER_TOKEN:-etcd-cluster}-$(sha256sum "$file" | head -c 16)" \
-        ${ETCD_NAME:+"--name=$ETCD_NAME"} ${ETCD_INITIAL_CLUSTER:+"--initial-cluster=$ETCD_INITIAL_CLUSTER"} \
-        ${ETCD_INITIAL_ADVERTISE_PEER_URLS:+"--initial-advertise-peer-urls=$ETCD_INITIAL_ADVERTISE_PEER_URLS"}
-    mv "$data/restored/member" "$data/member"
-    rmdir "$data/restored"
-}
-
-# Adds this member to the cluster if it runs, and uses the settings for its first start. With ETCD_INITIAL_CLUSTER_STATE=auto, the
-# server joins by itself. But if there is a password and members need no certificate, only a user may add members.
-join_with_password() {
-    others=$(other_members)
-    [ -n "$others" ] && members=$(ctl "$others" member list) || return 0
-    own=$(echo "$members" | grep -F ", $ETCD_INITIAL_ADVERTISE_PEER_URLS, ") || :
-    if [ -d "$data/member" ]; then
-        [ -z "$own" ] || return 0
-        echo "this member was removed from its cluster; it joins as a new one"
-        mv "$data/member" "$data/removed-$(date +%s)"
-    fi
-    case $own in
-    '') ;;
-    # The cluster was just created with this member, which has no client URLs yet.
-    *", started, "*", , "*) return 0 ;;
-    # This member has lost its data, or was added and never started.
-    *) ctl "$others" member remove "${own%%,*}" ;;
-    esac
-    # This fails while a member has been connected for less than five seconds.
-    until added=$(ctl "$others" member add "$ETCD_NAME" --peer-urls="$ETCD_INITIAL_ADVERTISE_PEER_URLS"); do
-        sleep 1
-    done
-    eval "$(echo "$added" | grep '^ETCD_')"
-}
-
 run() {
     [ -n "$password" ] || is_yes "${ALLOW_NONE_AUTHENTICATION:-}" ||
         fail "set ETCD_ROOT_PASSWORD, or ALLOW_NONE_AUTHENTICATION=yes to serve without a password"
     [ -d "$data" ] || mkdir -m 700 "$data"
     cd /opt/bitnami/etcd
 
-    # A new pod joins the cluster that runs, also if it was a member before and was removed.
     if is_yes "${ETCD_ON_K8S:-}"; then
         export ETCD_INITIAL_CLUSTER_STATE=auto
-        [ -z "$password" ] || is_yes "${ETCD_PEER_CLIENT_CERT_AUTH:-}" || join_with_password
+        # The chart has no variable with the UID of the pod, but the kubelet has it in the path of /etc/hosts.
+        uid=$(sed -n 's|.*/pods/\([^/]*\)/etc-hosts .*|\1|p' /proc/self/mountinfo | head -n 1)
+        export ETCD_POD_UID="${ETCD_POD_UID:-${uid:-${MY_POD_IP:-}}}"
     fi
-    if [ ! -d "$data/member" ]; then
-        is_yes "${ETCD_START_FROM_SNAPSHOT:-}" && restore=yes || restore=''
-        if [ -n "$restore" ] || is_yes "${ETCD_DISASTER_RECOVERY:-}"; then
-            others=$(other_members)
-            if [ -n "$others" ] && ctl "$others" member list; then
-                echo "the cluster has its data, so no snapshot is needed"
-            elif [ -n "$restore" ]; then
-                restore_snapshot
-            elif [ -n "$(ls "$snapshots")" ]; then
-                fail "this member has no data, its cluster does not respond, and there are snapshots in $snapshots. To restore one," \
-                    "set ETCD_START_FROM_SNAPSHOT=yes, ETCD_INIT_SNAPSHOTS_DIR=$snapshots and ETCD_INIT_SNAPSHOT_FILENAME (in the" \
-                    "chart: startFromSnapshot). To start without data, move them away"
-            fi
-        fi
+    if is_yes "${ETCD_START_FROM_SNAPSHOT:-}"; then
+        export ETCD_INITIAL_SNAPSHOT="${ETCD_INIT_SNAPSHOTS_DIR:-/init-snapshot}/${ETCD_INIT_SNAPSHOT_FILENAME:?}"
+    elif is_yes "${ETCD_DISASTER_RECOVERY:-}"; then
+        export ETCD_INITIAL_SNAPSHOT="$snapshots"
     fi
 
     # etcd ignores all other settings if there is a file.
@@ -150,14 +105,7 @@ preupgrade() {
     sleep "${ETCD_PREUPGRADE_START_DELAY:-0}"
     # Old charts list no members if there is only one.
     : "${ETCD_INITIAL_CLUSTER:=$MY_STS_NAME-0=http://$MY_STS_NAME-0.$ETCD_CLUSTER_DOMAIN:2380}"
-    endpoints=$(other_members)
-    members=$(ctl "$endpoints" member list)
-    echo "$members" | while IFS=, read -r id _ name peer_urls _; do
-        case ",$ETCD_INITIAL_CLUSTER," in
-        *",${name# }="* | *"=${peer_urls# },"*) ;;
-        *) ctl "$endpoints" member remove "$id" </dev/null ;;
-        esac
-    done
+    tool=actdctl ctl "$(other_members)" member prune "$ETCD_INITIAL_CLUSTER"
 }
 
 # Saves a snapshot of the first member that is healthy, and deletes old ones.

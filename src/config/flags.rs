@@ -384,13 +384,20 @@ pub static TABLE: &[Group] = &[
                 .key("discovery-config.client.auth.password"),
             flag("discovery-kubernetes", Bool(|c| &mut c.discovery_kubernetes), "false",
                 "with --initial-cluster-state=auto: the initial members are the pods that the StatefulSet of this pod \
-                 has at the moment; --name must be the name of the pod, and part of its peer URLs"),
+                 has at the moment, and dead members beyond its size are removed; --name must be the name of the pod, \
+                 and part of its peer URLs"),
             flag("discovery-srv", Text(|c| &mut c.discovery_srv), "",
                 "domain whose DNS SRV records list the members of a new cluster"),
             flag("discovery-srv-name", Text(|c| &mut c.discovery_srv_name), "",
                 "suffix of the service name in the DNS SRV records, appended with a hyphen"),
             flag("discovery-fallback", choice(&["exit", "proxy"], |c| &mut c.discovery_fallback), "exit",
                 "what to do if discovery fails; only exit is supported").key(""),
+            flag("initial-snapshot", Text(|c| &mut c.initial_snapshot), "",
+                "file of `snapshot save` with which a new cluster begins, the same for all members; a directory instead \
+                 prevents a new cluster unless it is empty"),
+            flag("pod-uid", Text(|c| &mut c.pod_uid), "",
+                "with --initial-cluster-state=auto: a removed member joins again if this text has changed since it \
+                 last served; for charts that remove each pod that stops"),
             flag("standby", Bool(|c| &mut c.standby), "false",
                 "join the running cluster as a learner that takes the place of a lost voter; --initial-cluster must \
                  contain at least one of its members"),
@@ -494,7 +501,7 @@ pub static TABLE: &[Group] = &[
                  disables tokens"),
             flag("auth-root-password-file", Text(|c| &mut c.auth_root_password_file), "",
                 "if authentication is disabled at the start: create the user root with the password in this file, and \
-                 enable authentication before clients are served"),
+                 enable authentication before clients are served; without peer certificates, also join as root"),
             flag("bcrypt-cost", Uint(|c| &mut c.bcrypt_cost), "10",
                 "cost of hashing a password with bcrypt, 4 to 31; each step doubles the time"),
             flag("auth-token-ttl", Uint(|c| &mut c.auth_token_ttl_secs), "300",

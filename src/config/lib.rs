@@ -112,6 +112,8 @@ with_empty! {
         pub initial_cluster: String,
         pub initial_cluster_state: String,
         pub initial_cluster_token: String,
+        pub initial_snapshot: String,
+        pub pod_uid: String,
         pub advertise_client_urls: Vec<Url>,
         pub discovery: Discovery,
         pub discovery_kubernetes: bool,

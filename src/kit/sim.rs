@@ -36,6 +36,8 @@ pub trait Machine: Sync {
     fn listen(&self, host_port: &str) -> flume::Receiver<Box<dyn Connection>>;
     fn connect(&self, host_port: &str) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
     fn bucket(&self) -> Arc<dyn ObjectStore>;
+    /// Asks Kubernetes for the size of the StatefulSet. Returns `None` if there is no answer.
+    fn stateful_set_size(&self) -> BoxFuture<'static, Option<u64>>;
 }
 
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -151,6 +153,12 @@ pub enum Bug {
     BackupThinnedByClock,
     /// Nobody checks that the changes since the last base are complete.
     BackupGapIgnored,
+    /// Only its own hook removes a pod that the StatefulSet no longer has.
+    DeadPodStays,
+    /// A member that has created a cluster alone serves it, although its earlier cluster still runs.
+    EmptyClusterServes,
+    /// A restart undoes `member remove` and `member leave`.
+    RemovedMemberRejoins,
 }
 
 impl Bug {

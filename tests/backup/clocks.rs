@@ -104,3 +104,38 @@ fn a_shipper_whose_clock_steps_back_does_not_rewrite_earlier_seconds() {
         assert!(!output.status.success() || output.stdout == b"old\n", "second {second}: {output:?}");
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_second_that_occurred_twice_is_refused() {
+    let place = Place::directory();
+    let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+    place.attach(&mut server);
+    let Some(clock) = clock_of(&mut server) else { return };
+    server.restart();
+    place.wait_for_second(next_second());
+    let write_each_second = |value: &str| {
+        let second = next_second();
+        put(&server, "key", value);
+        second
+    };
+    let first: Vec<u64> = (0..9).map(|_| write_each_second("first")).collect();
+    clock.shift(-6);
+    let last = [(); 11].map(|()| write_each_second("again"))[10];
+    place.wait_for_second(last - 6);
+    let get = |second: &u64| format!("get key --at=@{second} --print-value-only");
+    for second in &first[1..] {
+        let output = crate::support::run(&server, &get(second));
+        assert!(!output.status.success() || output.stdout == b"first\n", "second {second}: {output:?}");
+    }
+    server.kill();
+    let restore =
+        |second: u64| place.run(&format!("restore --at=@{second} --data-dir={}/{second}", place.dir.path().display()));
+    for second in &first[5..] {
+        let text = failure(restore(*second));
+        assert!(text.contains("occurred twice"), "{second} of {first:?}: {text}\n{:#?}", place.files(""));
+    }
+    for second in [first[1], last - 6] {
+        stdout(restore(second));
+    }
+}

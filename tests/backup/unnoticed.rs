@@ -295,3 +295,19 @@ fn limits_and_budgets_are_restored() {
     let earlier = run_on(&place.restore(&format!("--revision={revision}")), "limit");
     assert!(earlier.contains("/events/") && !earlier.contains("alice"), "{earlier}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_separate_directory_on_each_machine_is_a_problem() {
+    let place = Place::directory();
+    let mut servers = place.prepare_cluster();
+    // The same URL leads to another directory in each process.
+    let dirs: Vec<_> = servers.iter().map(|server| server.dir().to_owned()).collect();
+    for (server, dir) in servers.iter_mut().zip(dirs) {
+        server.working_dir = Some(dir);
+        server.add_flags(&["--backup-url=file:///proc/self/cwd/backup"]);
+    }
+    common::start_all(&mut servers);
+    let is_reported = |server: &&Server| problems(server).contains("does not see the newest changes in the backup");
+    eventually("both other members report it", || servers.iter().filter(is_reported).count() == 2);
+}

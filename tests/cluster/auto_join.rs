@@ -11,7 +11,7 @@ use std::{
 
 use actd_client::{
     Client,
-    pb::etcdserverpb::{MemberListRequest, MemberRemoveRequest, StatusRequest},
+    pb::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest, StatusRequest},
 };
 use common::{Server, eventually_async};
 
@@ -73,6 +73,16 @@ async fn remove(client: &Client, id: u64) {
         _ => Ok(()),
     })
     .await;
+}
+
+/// Starts a member that was removed, and waits until it says that it does not join.
+fn expect_staying_out(server: &mut Server) {
+    server.spawn();
+    let answer = common::eventually("an answer", || {
+        let answer = common::http_response(server.client_port, "/readyz");
+        answer.filter(|(status, text)| *status == 200 || text.contains("it was removed")).ok_or("it still starts")
+    });
+    assert_eq!(answer.0, 503, "the member has joined again");
 }
 
 /// Waits until all of these members have logged `text`.
@@ -170,7 +180,7 @@ fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
 }
 
 #[test]
-fn members_that_were_removed_or_lost_their_data_join_again() {
+fn a_member_that_lost_its_data_joins_again_but_a_removed_one_only_after_it_was_added() {
     run(|| async {
         let (mut servers, all) = start_three().await;
         let names = ["n0", "n1", "n2"];
@@ -193,7 +203,12 @@ fn members_that_were_removed_or_lost_their_data_join_again() {
         remove(&all, old_id).await;
         assert!(servers[1].run_to_end().success(), "{}", servers[1].stderr_tail());
         assert!(servers[1].log().contains("moved its data to"), "{}", servers[1].stderr_tail());
-        servers[1].restart_without_health_check();
+        expect_staying_out(&mut servers[1]);
+        let peer_urls = vec![format!("http://127.0.0.1:{}", servers[1].peer_port)];
+        eventually_async(async || {
+            all.member_add(MemberAddRequest { peer_urls: peer_urls.clone(), is_learner: true }).await
+        })
+        .await;
         wait_for_voters(&all, &names).await;
         assert_ne!(id_of("n1").await, old_id);
         // The member refuses reads until it has applied its promotion.
@@ -236,7 +251,141 @@ fn members_that_left_create_no_second_cluster() {
         servers[1..].iter_mut().for_each(Server::spawn);
         wait_for_log(&servers[1..], "cannot join or create the cluster yet").await;
         servers[0].spawn();
+        wait_for_voters(&first, &["n0"]).await;
+        for server in &mut servers[1..] {
+            expect_staying_out(server);
+            wipe(server);
+            server.spawn();
+        }
         wait_for_voters(&all, &["n0", "n1", "n2"]).await;
         assert!(all.get("k").await.expect("the cluster responds").is_some());
+    });
+}
+
+fn wipe(server: &mut Server) {
+    server.kill();
+    std::fs::remove_dir_all(server.data_dir()).expect("delete the data");
+}
+
+#[test]
+#[ignore = "slow"]
+fn after_leaving_only_a_new_pod_joins_again() {
+    run(|| async {
+        let mut servers = prepare(3, 3);
+        servers[2].add_flags(&["--pod-uid=first"]);
+        common::start_all(&mut servers);
+        let (all, names) = (client(&servers[..2]), ["n0", "n1", "n2"]);
+        leave(&servers[2]).expect("the member leaves");
+        wait_for_log(&servers[2..], "moved its data to").await;
+        expect_staying_out(&mut servers[2]);
+        servers[2].add_flags(&["--pod-uid=second"]);
+        servers[2].restart();
+        wait_for_voters(&all, &names).await;
+
+        // Only the third pod learns that the second one was removed.
+        servers[2].kill();
+        let list = all.member_list(MemberListRequest { linearizable: true }).await.expect("the cluster responds");
+        remove(&all, list.members.iter().find(|member| member.name == "n2").expect("it is listed").id).await;
+        servers[2].add_flags(&["--pod-uid=third"]);
+        assert!(servers[2].run_to_end().success());
+        servers[2].restart();
+        wait_for_voters(&all, &names).await;
+    });
+}
+
+/// Gives these members the password of root. Returns a client that logs in at the first one.
+fn require_password(servers: &mut [Server]) -> Client {
+    for server in servers.iter_mut() {
+        let file = server.dir().join("password");
+        std::fs::write(&file, "secret\n").expect("write the password");
+        server.add_flags(&[format!("--auth-root-password-file={}", file.display())]);
+    }
+    let user = Some(("root".to_owned(), "secret".to_owned()));
+    Client::new(actd_client::Options { user, ..[servers[0].endpoint()].into() }).expect("valid options")
+}
+
+#[test]
+#[ignore = "slow"]
+fn members_without_certificates_join_as_root() {
+    run(|| async {
+        let (mut servers, names) = (prepare(5, 3), ["n0", "n1", "n2", "n3", "n4"]);
+        let root = require_password(&mut servers);
+        common::start_all(&mut servers[..3]);
+        root.put("k", "v").await.expect("the write succeeds");
+        std::fs::write(servers[4].dir().join("password"), "wrong").expect("write the password");
+        servers[3..].iter_mut().for_each(Server::spawn);
+        wait_for_log(&servers[4..], "cannot join as root: etcdserver: authentication failed").await;
+        require_password(&mut servers[4..]);
+        servers[4].spawn();
+        wait_for_voters(&root, &names).await;
+
+        // A volume is lost while the others are down.
+        servers.iter_mut().for_each(Server::kill);
+        wipe(&mut servers[1]);
+        servers[1].spawn();
+        wait_for_log(&servers[1..2], "cannot join or create the cluster yet").await;
+        [0, 2, 3, 4].into_iter().for_each(|i| servers[i].spawn());
+        wait_for_log(&servers[1..2], "votes from now on").await;
+        wait_for_voters(&root, &names).await;
+    });
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_member_joins_etcd_as_root() {
+    run(|| async {
+        let etcd = Server::start(&common::tool("etcd"), &[]);
+        let mut servers = prepare(1, 1);
+        servers[0].add_flags(&[format!("--initial-cluster=m0=http://127.0.0.1:{}", etcd.peer_port)]);
+        require_password(&mut servers);
+        servers[0].restart();
+        wait_for_log(&servers, "votes from now on").await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn only_a_new_cluster_begins_with_the_initial_snapshot() {
+    run(|| async {
+        let old = Server::start(common::actd(), &[]);
+        crate::support::run_successfully(&old, "put k old");
+        let file = old.dir().join("snapshot.db");
+        crate::support::run_successfully(&old, &format!("snapshot save {}", file.display()));
+        let (mut servers, names) = (prepare(3, 3), ["n0", "n1", "n2"]);
+        let root = require_password(&mut servers);
+        servers
+            .iter_mut()
+            .for_each(|server| server.add_flags(&[format!("--initial-snapshot={}", old.dir().display())]));
+        servers.iter_mut().for_each(Server::spawn);
+        wait_for_log(&servers, "there are snapshots in").await;
+
+        servers.iter_mut().for_each(Server::kill);
+        servers.iter_mut().for_each(|server| server.add_flags(&[format!("--initial-snapshot={}", file.display())]));
+        servers[..2].iter_mut().for_each(Server::spawn);
+        wait_for_log(&servers[..2], "no answer from n2").await;
+        servers[2].spawn();
+        wait_for_voters(&root, &names).await;
+        assert_eq!(root.get("k").await.expect("a response").expect("a value").value, "old");
+        root.put("k", "new").await.expect("the write succeeds");
+
+        servers.iter_mut().for_each(Server::kill);
+        wipe(&mut servers[0]);
+        servers[0].spawn();
+        wait_for_log(&servers[..1], "no answer from n1, n2").await;
+        servers[1..].iter_mut().for_each(Server::spawn);
+        wait_for_voters(&root, &names).await;
+        assert_eq!(root.get("k").await.expect("a response").expect("a value").value, "new");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn pruning_removes_a_member_that_is_down_first() {
+    run(|| async {
+        let (mut servers, _) = start_three().await;
+        servers[1].kill();
+        assert!(!crate::support::run(&servers[0], "member prune other=http://127.0.0.1:1").status.success());
+        crate::support::run_successfully(&servers[0], "member prune n0=http://127.0.0.1:1");
+        wait_for_voters(&client(&servers[..1]), &["n0"]).await;
     });
 }

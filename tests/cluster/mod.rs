@@ -7,6 +7,7 @@ mod backup_faults;
 mod bootstrap;
 mod bulk;
 mod corruption;
+mod created_alone;
 mod disaster;
 mod disk_errors;
 mod failover;

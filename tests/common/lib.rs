@@ -129,6 +129,7 @@ pub struct Server {
     pub open_files_max: Option<u32>,
     /// Additional environment variables.
     pub env: Vec<(&'static str, &'static str)>,
+    pub working_dir: Option<PathBuf>,
     /// Maximum time from the start of the process until it is healthy.
     pub start_timeout: Duration,
     pub client_port: u16,
@@ -195,6 +196,7 @@ impl Server {
             child: None,
             open_files_max: None,
             env: Vec::new(),
+            working_dir: None,
             start_timeout: START_TIMEOUT,
             client_port,
             peer_port,
@@ -208,10 +210,15 @@ impl Server {
 
     /// From the next start on, each write to `file` takes `delay` longer.
     pub fn delay_writes(&mut self, strace: &Path, file: &Path, delay: Duration) {
-        let (file, inject) =
-            (file.to_string_lossy(), format!("inject=write,pwrite64:delay_enter={}", delay.as_micros()));
+        self.delay_calls(strace, "write,pwrite64", file, delay);
+    }
+
+    /// Like [`Self::delay_writes`], for these system calls.
+    pub fn delay_calls(&mut self, strace: &Path, calls: &str, file: &Path, delay: Duration) {
+        let (file, trace) = (file.to_string_lossy(), format!("trace={calls}"));
+        let inject = format!("inject={calls}:delay_enter={}", delay.as_micros());
         // With `-D`, the server is the child of this process, and strace ends with it.
-        let options = ["-D", "-f", "-qq", "-o", "/dev/null", "-P", &file, "-e", "trace=write,pwrite64", "-e", &inject];
+        let options = ["-D", "-f", "-qq", "-o", "/dev/null", "-P", &file, "-e", &trace, "-e", &inject];
         let server = std::mem::replace(&mut self.program, strace.to_owned());
         self.args.splice(..0, options.map(OsString::from).into_iter().chain([server.into()]));
     }
@@ -294,6 +301,9 @@ impl Server {
                 shell
             }
         };
+        if let Some(dir) = &self.working_dir {
+            command.current_dir(dir);
+        }
         let child = command
             .args(&self.args)
             .envs(self.env.iter().copied())
@@ -493,6 +503,11 @@ fn try_bind(port: u16) -> std::io::Result<()> {
 
 /// Sends a plain HTTP request. Returns the body if the status is 200.
 pub fn http_get(port: u16, path: &str) -> Option<String> {
+    http_response(port, path).and_then(|(status, body)| (status == 200).then_some(body))
+}
+
+/// Like [`http_get`], but returns any status with its body.
+pub fn http_response(port: u16, path: &str) -> Option<(u16, String)> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).ok()?;
     socket.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
     write!(socket, "GET {path} HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").ok()?;
@@ -500,8 +515,7 @@ pub fn http_get(port: u16, path: &str) -> Option<String> {
     socket.read_to_end(&mut answer).ok()?;
     let answer = String::from_utf8_lossy(&answer);
     let (head, body) = answer.split_once("\r\n\r\n")?;
-    head.split(' ').nth(1).filter(|status| *status == "200")?;
-    Some(body.to_owned())
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
 }
 
 /// The generated clients, sharing one connection.

@@ -67,6 +67,8 @@ fn actd_has_the_flags_of_etcd() {
         "disk-reserve-bytes",
         "early-elections",
         "enable-v2",
+        "initial-snapshot",
+        "pod-uid",
         "ignore-stored-limits",
         "limits-file",
         "max-client-memory-bytes",

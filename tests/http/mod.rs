@@ -8,4 +8,5 @@ mod history;
 mod listeners;
 mod proxy;
 mod reflection;
+mod starting;
 mod web_pages;

@@ -42,6 +42,8 @@ pub enum Fault {
     Slow(Duration),
     /// Uploads succeed, but store nothing, as while a file system is not mounted.
     LosesUploads,
+    /// A lookup of a single object fails, as if the URL led to another place.
+    FindsNothing,
 }
 
 pub struct Deletion {
@@ -98,7 +100,9 @@ impl ObjectStore for Access {
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.fault()?;
+        if self.fault()? == Some(Fault::FindsNothing) && options.head {
+            return InMemory::new().get_opts(path, options).await;
+        }
         OBJECTS.get_opts(path, options).await
     }
 

@@ -190,6 +190,7 @@ impl World {
                     Ok(head) => Some((second, head)),
                     // The names of the objects cannot tell this.
                     Err(e) if e.to_string().contains("whose clock was not confirmed") => None,
+                    Err(e) if self.had_wrong_clock && e.to_string().contains("occurred twice") => None,
                     Err(e) => panic!("the backup offers second {second} of {}, but fails: {e}", series.name()),
                 })
                 .collect();

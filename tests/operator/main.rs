@@ -9,6 +9,7 @@ mod log;
 mod machine;
 mod network;
 mod operator;
+mod pods;
 mod process;
 mod short_faults;
 mod system_calls;
@@ -29,7 +30,7 @@ use actd_kit::sim::{self, Bug};
 use crate::{process::lock, world::World};
 
 /// Each bug, with the action that reveals it, and a text that its failure must contain.
-const BUGS: [(Bug, &str, &str); 12] = [
+const BUGS: [(Bug, &str, &str); 15] = [
     (Bug::EmptyMemberJoinsRestore, "restores the backup", "members have different data"),
     (Bug::OutdatedAnswerGivesOldId, operator::WIPE_ONE, "a second cluster"),
     (Bug::OwnLearnerLimit, "raises --max-learners", "has panicked"),
@@ -42,6 +43,9 @@ const BUGS: [(Bug, &str, &str); 12] = [
     (Bug::BaseTrustsOwnClock, operator::SET_CLOCK, "the backup has wrong data"),
     (Bug::BackupThinnedByClock, operator::SET_CLOCK, "deleted too early"),
     (Bug::BackupGapIgnored, "unmounts the backup", "cannot restore the newest writes"),
+    (Bug::DeadPodStays, pods::RESIZE, "does not become healthy"),
+    (Bug::EmptyClusterServes, operator::WIPE_FIRST_OF_KUBEADM, "serves an empty cluster"),
+    (Bug::RemovedMemberRejoins, "lets a member leave", "a restart has undone"),
 ];
 
 /// Texts in the logs of members that must occur in a long run, besides each action of the operator.
@@ -55,6 +59,8 @@ const REQUIRED_LOG_TEXTS: &[&str] = &[
     "has no quorum, so it cannot add this member",
     "another member ships the backup",
     "changes are missing in the backup",
+    "which the StatefulSet no longer has",
+    "it was removed from its cluster",
 ];
 /// From this number of seeds on, a run counts as long.
 const LONG_RUN_SEEDS: u64 = 200;

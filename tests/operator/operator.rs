@@ -3,11 +3,15 @@
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
 use actd_client::{
-    admin::problems::CLUSTER_SPLIT,
+    admin::problems::{BACKUP_NOT_VISIBLE, CLUSTER_SPLIT},
     pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
 };
+use actd_replica::snapshot::download;
 use actd_server::node::Caller;
-use actd_store::cluster::repair::Recovery;
+use actd_store::cluster::{
+    identity::{STANDBY_FILE, STOPPED_FILE},
+    repair::Recovery,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use crate::{
@@ -16,6 +20,7 @@ use crate::{
     log::{LINES, Line, note},
     machine::{Disk, Machine},
     network::{Link, network},
+    pods,
     process::lock,
     system_calls::{START_SECOND, now},
     world::{TICK, World, identity, peer_url, secs},
@@ -23,6 +28,7 @@ use crate::{
 
 pub const WIPE_ONE: &str = "wipes a disk";
 pub const WIPE_FIRST: &str = "wipes the only initial member";
+pub const WIPE_FIRST_OF_KUBEADM: &str = "wipes the only initial member, which has the flags of etcd";
 pub const SET_CLOCK: &str = "sets a clock wrong";
 const BACKUP_URL: &str = "file:///bucket";
 /// After the last fault, the cluster must be healthy within this time.
@@ -56,6 +62,10 @@ pub const ACTIONS: &[Action] = &[
     ("recovers a member that is only cut off", World::recover_cut_off),
     (SET_CLOCK, World::set_clock_wrong),
     ("unmounts the backup", World::unmount_backup),
+    (WIPE_FIRST_OF_KUBEADM, World::wipe_first_of_kubeadm),
+    (pods::RESIZE, World::resize),
+    ("begins again with a snapshot", World::begin_with_snapshot),
+    ("hides the backup from members", World::hide_backup),
 ];
 
 pub fn first_action(seed: u64) -> &'static Action {
@@ -65,8 +75,14 @@ pub fn first_action(seed: u64) -> &'static Action {
 impl World {
     pub fn run(&mut self, seed: u64) {
         network().snapshot_resets = Some(StdRng::seed_from_u64(seed));
-        self.set_up(first_action(seed).0);
-        let (mut actions_left, mut outcome) = (self.rng.random_range(1..=3), Outcome::Done);
+        // The other actions expect members with a list in their flags.
+        let has_pods = first_action(seed).0 == pods::RESIZE;
+        if has_pods {
+            self.set_up_pods()
+        } else {
+            self.set_up(first_action(seed).0)
+        }
+        let (mut actions_left, mut outcome) = (if has_pods { 1 } else { self.rng.random_range(1..=3) }, Outcome::Done);
         for attempt in 0..20 {
             let (name, action) = if attempt == 0 { first_action(seed) } else { ACTIONS.choose(&mut self.rng).unwrap() };
             note(format!("OPERATOR {name}"));
@@ -100,7 +116,7 @@ impl World {
             .choose(&mut self.rng)
             .unwrap();
         let (initial, all) = match first_action {
-            WIPE_FIRST => (1, 3),
+            WIPE_FIRST | WIPE_FIRST_OF_KUBEADM => (1, 3),
             // Only a single member deletes old objects while its clock is wrong.
             SET_CLOCK if self.chance(25) => (1, 1),
             _ => (initial, all),
@@ -176,7 +192,7 @@ impl World {
         outcome
     }
 
-    fn expect_health(&mut self) {
+    pub fn expect_health(&mut self) {
         let (since, end) = (self.history.acknowledged.len(), now() + RECOVERY_TIME);
         let has_written = |world: &Self| {
             let own = world.newest_member().map(|node| identity(node));
@@ -185,6 +201,27 @@ impl World {
         while !self.run_until(secs(10), |world| world.is_healthy() && has_written(world)) {
             assert!(now() < end, "the cluster does not become healthy");
             self.make_room_for_learners();
+            self.add_removed_members();
+        }
+    }
+
+    /// Follows the advice of members that wait because they were removed.
+    fn add_removed_members(&mut self) {
+        let advises = |line: &&Line| line.time + secs(8) > now() && line.text.contains("to let it join again");
+        let waiting: BTreeSet<usize> = lock(&LINES).iter().filter(advises).filter_map(|line| line.machine).collect();
+        for machine in waiting {
+            let Some(via) = self.choose(|machine| machine.node().is_some()) else { return };
+            if self.machines[machine].disk.has_log() {
+                continue;
+            }
+            let request =
+                MemberAddRequest { peer_urls: vec![self.machines[machine].url().to_owned()], is_learner: true };
+            let added =
+                self.call(via, secs(8), async |node| node.members.member_add(&Caller::MEMBER, request).await.map(drop));
+            note(format!("member add of m{machine} at m{via}: {added:?}"));
+            if format!("{added:?}").contains("TooManyLearners") {
+                self.set_max_learners(5, |_| {});
+            }
         }
     }
 
@@ -253,6 +290,94 @@ impl World {
             }
             world.wipe_and_start(0);
             world.expect_health();
+            Outcome::Done
+        })
+    }
+
+    /// With `--initial-cluster-state=new`, it creates an empty cluster. It must stop, until the operator lets it join.
+    fn wipe_first_of_kubeadm(&mut self) -> Outcome {
+        if self.machines[0].flags["initial-cluster"].contains(',')
+            || self.machines[0].flags.contains_key("initial-snapshot")
+        {
+            return Outcome::Skipped;
+        }
+        self.without_faults(|world| {
+            if world.choose_dispensable().is_none() || !world.voters().unwrap().contains(&0) {
+                return Outcome::Skipped;
+            }
+            let earlier: BTreeSet<_> = world.history.last_acknowledged.keys().copied().collect();
+            world.history.allowed_clusters += 1;
+            world.wipe(0);
+            world.machines[0].flags.insert("initial-cluster-state", "new".to_owned());
+            world.start(0);
+            let is_stopped = |world: &Self| world.machines[0].disk.dir.join(STOPPED_FILE).exists();
+            assert!(world.run_until(secs(8), is_stopped), "a member serves an empty cluster beside its earlier one");
+            world.run_between(0, 3000);
+            world.kill(0);
+            world.start(0);
+            world.run_between(1000, 3000);
+            assert!(world.machines[0].node().is_none(), "a member serves an empty cluster after a restart");
+            run_tool(format!("actdctl member rejoin --data-dir={}", world.machines[0].disk.dir.display()));
+            // The operator has given up the writes of the empty cluster.
+            world.history.last_acknowledged.retain(|cluster, _| earlier.contains(cluster));
+            (world.machines[0].disk.member_id, world.machines[0].disk.head) = (None, None);
+            world.expect_health();
+            world.machines[0].flags.insert("initial-cluster-state", "auto".to_owned());
+            Outcome::Done
+        })
+    }
+
+    /// After the loss of all disks, with `--initial-snapshot`. One member is late. The flag stays for the later actions.
+    fn begin_with_snapshot(&mut self) -> Outcome {
+        struct File(Vec<u8>);
+        impl download::Receiver for File {
+            fn is_connected(&self) -> bool {
+                true
+            }
+
+            fn send_part(&mut self, part: download::Part) -> bool {
+                self.0.extend_from_slice(&part.blob);
+                true
+            }
+        }
+        if self.has_backup() || self.machines.iter().any(|machine| machine.flags.contains_key("standby")) {
+            return Outcome::Skipped;
+        }
+        self.without_faults(|world| {
+            let (mut file, path) = (File(Vec::new()), world.root.join("snapshot.db"));
+            download::send(&**world.newest_member().unwrap().replica.storage(), &mut file).unwrap();
+            std::fs::write(&path, file.0).unwrap();
+            let revision = world.newest_member().unwrap().replica.view().load().kv.revision;
+            let machines = world.lose_everything();
+            world.history.allowed_clusters += 1;
+            let members = list_members(machines.iter().copied());
+            for machine in machines {
+                let flags = [("initial-cluster", members.clone()), ("initial-snapshot", path.display().to_string())];
+                world.machines[machine].flags.extend(flags);
+                world.start(machine);
+                world.run_between(0, 10_000);
+            }
+            world.expect_health();
+            let first_revision = world.newest_member().unwrap().replica.peer_client().identity().first_revision;
+            assert!(first_revision >= revision, "the new cluster lacks the data of the snapshot");
+            Outcome::Done
+        })
+    }
+
+    fn hide_backup(&mut self) -> Outcome {
+        if !self.has_backup() || self.machines.len() == 1 || self.machines.iter().any(|machine| machine.id.site != 0) {
+            return Outcome::Skipped;
+        }
+        self.without_faults(|world| {
+            bucket()
+                .faults
+                .extend(world.find(|_| true).into_iter().map(|machine| (machine, bucket::Fault::FindsNothing)));
+            let is_reported = |world: &Self| {
+                let mut nodes = world.machines.iter().filter_map(Machine::node);
+                nodes.any(|node| node.health().problems.iter().any(|problem| problem.id == BACKUP_NOT_VISIBLE.id))
+            };
+            assert!(world.run_until(secs(100), is_reported), "no member reports that it does not see the backup");
+            bucket().faults.clear();
             Outcome::Done
         })
     }
@@ -395,9 +520,7 @@ impl World {
                 "actdctl restore --from={BACKUP_URL} --series={series} --at={at} --name=m{machine} --data-dir={dir} \
                  --initial-cluster={members} --initial-cluster-token=etcd-cluster"
             );
-            note(command.clone());
-            let args: Vec<_> = command.split(' ').map(Into::into).collect();
-            assert_eq!(std::thread::spawn(move || actd_ctl::run(&args)).join().unwrap(), ExitCode::SUCCESS);
+            run_tool(command);
         };
         let restored = self.rng.random_range(1..=machines.len());
         self.history.allowed_clusters += 1;
@@ -436,14 +559,23 @@ impl World {
         Outcome::Done
     }
 
-    /// The member then starts again, and joins as a new one.
+    /// The service manager starts the member again. It must wait until the operator adds it.
     fn leave(&mut self) -> Outcome {
         let Some(machine) = self.choose_dispensable() else { return Outcome::Skipped };
         let (other, patience) = (self.kill_another(machine), self.time_between(100, 15_000));
+        let id = self.machines[machine].disk.member_id;
         let result = self.call(machine, patience, async |node| node.members.leave(async || {}).await);
         note(format!("leave at m{machine}: {result:?}"));
         self.run_between(0, 5000);
         other.into_iter().for_each(|other| self.start(other));
+        if let Some(Ok(())) = result {
+            self.run_for(secs(10));
+            let disk = &self.machines[machine].disk;
+            // A standby may have replaced it at the same time.
+            let has_joined = disk.member_id.is_some() && disk.member_id != id && !disk.dir.join(STANDBY_FILE).exists();
+            assert!(!has_joined, "a restart has undone `member leave`");
+            self.add_removed_members();
+        }
         Outcome::Done
     }
 
@@ -575,6 +707,12 @@ impl World {
         bucket().faults.clear();
         Outcome::Done
     }
+}
+
+fn run_tool(command: String) {
+    note(command.clone());
+    let args: Vec<_> = command.split(' ').map(Into::into).collect();
+    assert_eq!(std::thread::spawn(move || actd_ctl::run(&args)).join().unwrap(), ExitCode::SUCCESS);
 }
 
 /// Returns a value for `--initial-cluster`.

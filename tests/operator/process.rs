@@ -119,8 +119,15 @@ impl sim::Machine for CurrentMachine {
     fn connect(&self, host_port: &str) -> BoxFuture<'static, io::Result<Box<dyn sim::Connection>>> {
         match has_ended() {
             true => std::future::pending().boxed(),
-            false => network::connect(current().expect("a process runs"), host_port.to_owned()).boxed(),
+            false => network::connect(current().expect("a process runs"), crate::pods::resolve(host_port)).boxed(),
         }
+    }
+
+    fn stateful_set_size(&self) -> BoxFuture<'static, Option<u64>> {
+        let size = *lock(&crate::pods::SIZE);
+        // The answer is old when it arrives.
+        let delay = Duration::from_millis(if size.is_some() { 300 } else { 10_000 });
+        tokio::time::sleep(delay).map(move |()| size).boxed()
     }
 
     fn bucket(&self) -> Arc<dyn ObjectStore> {

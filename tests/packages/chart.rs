@@ -1,29 +1,18 @@
 //! The Helm chart in `config/helm`. Needs `helm`.
 //!
-//! In `.ci/check-release`, a cluster also runs in Kubernetes, while clients write all the time. Only the nodes are
-//! simulated, see `kubernetes.rs`. This needs root, `ip`, `kubectl`, and the programs of the Kubernetes server.
+//! `tests/nodes` runs it in Kubernetes.
 
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
     process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
 };
 
-use actd_client::{Client, Connector, Options, pb::etcdserverpb::MemberListRequest, tls};
 use actd_config::flags;
-use common::{calls::block_on, eventually};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::packages::{
-    kubernetes::{Kubernetes, SERVICE_ADDRESS, output, own_namespaces},
-    release::{self, VERSION},
-};
+use crate::packages::release::output;
 
 /// Packs the chart into `out`. Returns the path of the archive.
 fn pack(out: &Path) -> PathBuf {
@@ -180,197 +169,4 @@ fn wrong_values_are_refused() {
     assert!(chart.refusal("replicas=3").contains("'replicas' not allowed"));
     assert!(chart.refusal("auth.rbac.enabled=true").contains("'enabled' not allowed"));
     assert!(chart.refusal("auth.client.enableAuthentication=true").contains("needs auth.client.existingSecret"));
-}
-
-/// Clients that write through the service for clients until they are stopped.
-struct Load {
-    is_stopped: Arc<AtomicBool>,
-    writes: Arc<AtomicU64>,
-    /// Returns the errors, and the last value that each client has written.
-    clients: std::thread::JoinHandle<(Vec<String>, Vec<u64>)>,
-}
-
-const CLIENTS: usize = 4;
-
-/// Returns a client that logs in as root. It must be created in the context of a runtime.
-fn connect(kubernetes: &Kubernetes) -> Client {
-    let trusted_ca_file = kubernetes.dir.join("client-ca.crt");
-    std::fs::write(&trusted_ca_file, kubernetes.secret("db-actd-client-tls", "ca.crt")).expect("write the file");
-    let password = String::from_utf8(kubernetes.secret("db-actd", "etcd-root-password")).expect("a password");
-    let mut options = Options::from([format!("https://{SERVICE_ADDRESS}")]);
-    let trusted_ca_file = trusted_ca_file.display().to_string();
-    let settings = tls::Settings { trusted_ca_file, server_name: "db-actd.default".into(), ..Default::default() };
-    options.tls = Some(Connector::new(&settings).expect("valid TLS settings").for_grpc());
-    options.user = Some(("root".to_owned(), password));
-    Client::new(options).expect("valid options").with_timeout(Some(Duration::from_secs(20)))
-}
-
-impl Load {
-    fn start(kubernetes: &Kubernetes) -> Self {
-        let is_stopped = Arc::new(AtomicBool::new(false));
-        let writes = Arc::new(AtomicU64::new(0));
-        let clients: Vec<Client> = (0..CLIENTS).map(|_| connect(kubernetes)).collect();
-        let (stop, count) = (is_stopped.clone(), writes.clone());
-        let write = async move |number: usize, client: Client| {
-            let (mut errors, mut last) = (Vec::new(), 0);
-            while !stop.load(Ordering::Relaxed) {
-                match client.put(format!("load/{number}"), (last + 1).to_string()).await {
-                    Ok(_) => last += 1,
-                    Err(e) => {
-                        // The output shows in which step this has happened.
-                        eprintln!("a write has failed: {e}");
-                        errors.push(format!("client {number}, value {}: {e}", last + 1));
-                    }
-                }
-                count.fetch_add(1, Ordering::Relaxed);
-            }
-            (errors, last)
-        };
-        let run = move || {
-            let all = clients.into_iter().enumerate().map(|(number, client)| write(number, client));
-            let results = block_on(futures_util::future::join_all(all));
-            let (errors, last): (Vec<_>, Vec<_>) = results.into_iter().unzip();
-            (errors.concat(), last)
-        };
-        Self { is_stopped, writes, clients: std::thread::spawn(run) }
-    }
-
-    /// Waits until the clients have written something after this moment.
-    fn wait_for_writes(&self) {
-        let before = self.writes.load(Ordering::Relaxed);
-        eventually("writes", || self.writes.load(Ordering::Relaxed) > before + 10 * CLIENTS as u64);
-    }
-
-    /// Stops the clients. Checks that no write has failed, and that the last value of each client is stored.
-    fn stop(self, client: &Client) {
-        self.is_stopped.store(true, Ordering::Relaxed);
-        let (errors, last) = self.clients.join().expect("the clients do not panic");
-        assert!(errors.is_empty(), "{} writes failed: {:#?}", errors.len(), &errors[..errors.len().min(20)]);
-        eprintln!("{} writes, none failed", last.iter().sum::<u64>());
-        for (number, last) in last.into_iter().enumerate() {
-            let found = block_on(client.get(format!("load/{number}"))).expect("a response");
-            assert_eq!(found.expect("a value").value, last.to_string(), "client {number}");
-        }
-    }
-}
-
-/// Waits until the cluster has exactly `count` members, all of them voters, in pods that are ready.
-fn wait_for_members(kubernetes: &Kubernetes, client: &Client, count: usize) {
-    let expected: BTreeSet<String> = (0..count).map(|number| format!("db-actd-{number}")).collect();
-    let list = || block_on(client.member_list(MemberListRequest { linearizable: true }));
-    eventually(&format!("{count} members"), || {
-        kubernetes.ready_pods() == expected
-            && list().is_ok_and(|found| {
-                let voters = found.members.iter().filter(|member| !member.is_learner);
-                found.members.len() == count
-                    && voters.map(|member| member.name.clone()).collect::<BTreeSet<_>>() == expected
-            })
-    });
-}
-
-#[test]
-#[ignore = "only for .ci/check-release"]
-fn for_releases_cluster_in_kubernetes_changes_under_load() {
-    let Some(dir) = own_namespaces("packages::chart::for_releases_cluster_in_kubernetes_changes_under_load") else {
-        return;
-    };
-    let mut chart = Chart::pack();
-    if let Some(released) = release::dir() {
-        chart.archive = released.join(format!("actd-{VERSION}.tgz"));
-    }
-    let kubernetes = Kubernetes::start(&dir);
-    let helm =
-        |command: &str, settings: &str| output(chart.helm(command, settings).env("KUBECONFIG", kubernetes.config()));
-    let kubectl = |arguments: &str| output(kubernetes.kubectl().args(arguments.split(' ')));
-    let step = |text: &str| eprintln!("== {text}");
-
-    step("install");
-    // Helm's own dry run does not send the objects to the API server.
-    let objects = dir.join("objects.yaml");
-    std::fs::write(&objects, helm("template db", "metrics.dashboards.enabled=true")).expect("write the file");
-    kubectl(&format!("create --dry-run=server --validate=strict --filename={}", objects.display()));
-    helm("install db --dry-run=server", "");
-    helm("install db", "");
-    let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
-    let _context = runtime.enter();
-    let client = connect(&kubernetes);
-    wait_for_members(&kubernetes, &client, 3);
-    let first_pods = kubernetes.pod_ids();
-    let load = Load::start(&kubernetes);
-    load.wait_for_writes();
-
-    step("grow to 5 members");
-    helm("upgrade db --reuse-values", "replicaCount=5");
-    wait_for_members(&kubernetes, &client, 5);
-    assert!(kubernetes.pod_ids().is_superset(&first_pods), "the first pods were restarted");
-
-    step("update all pods");
-    let before = kubernetes.pod_ids();
-    helm("upgrade db --reuse-values", "podAnnotations.changed=yes");
-    eventually("new pods", || kubernetes.pod_ids().is_disjoint(&before) && kubernetes.ready_pods().len() == 5);
-    wait_for_members(&kubernetes, &client, 5);
-
-    step("shrink to 1 member");
-    kubectl("scale statefulset/db-actd --replicas=1");
-    wait_for_members(&kubernetes, &client, 1);
-    load.wait_for_writes();
-
-    step("grow to 3 members, on old volumes");
-    // Helm 4 knows that the number was changed without it.
-    helm("upgrade db --reuse-values --force-conflicts", "replicaCount=3");
-    wait_for_members(&kubernetes, &client, 3);
-
-    step("lose the volume of a pod");
-    kubernetes.lose_volume("data-db-actd-0");
-    kubectl("delete pod db-actd-0");
-    wait_for_members(&kubernetes, &client, 3);
-
-    step("roll back");
-    output(Command::new(&chart.helm).args(["rollback", "db", "3"]).env("KUBECONFIG", kubernetes.config()));
-    wait_for_members(&kubernetes, &client, 5);
-    load.wait_for_writes();
-    load.stop(&client);
-
-    step("stop all pods, and start them again");
-    helm("upgrade db --reuse-values", "replicaCount=0");
-    eventually("no pods", || kubernetes.pod_ids().is_empty());
-    helm("upgrade db --reuse-values", "replicaCount=5");
-    wait_for_members(&kubernetes, &client, 5);
-
-    step("grow while the only member is away");
-    helm("upgrade db --reuse-values", "replicaCount=1");
-    wait_for_members(&kubernetes, &client, 1);
-    kubernetes.hold(Some("db-actd-0"));
-    kubectl("delete pod db-actd-0");
-    helm("upgrade db --reuse-values", "replicaCount=3");
-    // The new members must not create a second cluster without data.
-    eventually("two members that wait", || {
-        let ids = kubernetes.pod_ids();
-        ids.len() == 2 && ids.iter().all(|id| kubernetes.log(id).contains("cannot join or create the cluster yet"))
-    });
-    kubernetes.hold(None);
-    wait_for_members(&kubernetes, &client, 3);
-
-    step("grow from 1 member without Helm, and lose its volume");
-    helm("upgrade db --reuse-values", "replicaCount=1");
-    wait_for_members(&kubernetes, &client, 1);
-    kubectl("scale statefulset/db-actd --replicas=3");
-    wait_for_members(&kubernetes, &client, 3);
-    kubernetes.lose_volume("data-db-actd-0");
-    kubectl("delete pod db-actd-0");
-    wait_for_members(&kubernetes, &client, 3);
-    // Any member may answer the client above, also if the first pod has created a second cluster.
-    let joined = |id: &String| kubernetes.log(id).contains("joining the running cluster");
-    assert!(kubernetes.pod_ids().iter().all(joined), "a pod has not joined the running cluster");
-
-    step("uninstall, and install again");
-    let password = kubernetes.secret("db-actd", "etcd-root-password");
-    output(Command::new(&chart.helm).args(["uninstall", "db"]).env("KUBECONFIG", kubernetes.config()));
-    eventually("no pods", || kubernetes.pod_ids().is_empty());
-    helm("install db", "");
-    wait_for_members(&kubernetes, &client, 3);
-    assert_eq!(kubernetes.secret("db-actd", "etcd-root-password"), password);
-    let found = block_on(client.get("load/0")).expect("a response");
-    assert!(found.is_some(), "the data is still there");
-    assert_eq!(kubernetes.restarts(), 0, "no process ended by itself");
 }

@@ -195,6 +195,11 @@ impl Container {
         String::from_utf8_lossy(&fs::read(self.volumes.path().join("log")).unwrap_or_default()).into_owned()
     }
 
+    /// Takes effect at the next start.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.env.push((name.to_owned(), value.to_owned()));
+    }
+
     /// Starts the container, or starts it again with its volumes.
     pub fn start(&mut self) {
         let (root, user) = (self.root.display(), self.installation.user);

@@ -1,20 +1,12 @@
 //! The container images, started as installations start etcd's image.
-//!
-//! In `.ci/check-release`, a Kubernetes API server also stores its objects in the image. This needs `kubeadm`,
-//! `kube-apiserver` and `kubectl`, for example from the packages `kubernetes-server` and `kubernetes-client` of
-//! conda-forge.
+//! `tests/nodes` runs them under real kubelets.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader},
-    process::{Command, Stdio},
-    thread,
-};
+use std::thread;
 
 use common::eventually;
 use rustix::process::Signal;
 
-use crate::packages::container::{Container, IMAGES, Images, Installation, Network, expect_success};
+use crate::packages::container::{Container, IMAGES, Images, Installation, Network};
 
 fn installations() -> Vec<Installation> {
     vec![
@@ -264,6 +256,11 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
     let upgrade = format!("{} /opt/bitnami/scripts/etcd/preupgrade.sh", members(2));
     eventually("the script succeeds", || pods[0].run(&upgrade).status.success());
     assert_eq!(pods[0].etcdctl("member list").lines().count(), 2);
+    // The new pod learns of the removal and ends. The kubelet starts its container again.
+    pods[2].set_variable("ETCD_POD_UID", "second");
+    pods[2].start();
+    eventually("the data is moved aside", || pods[2].log().contains("moved its data to"));
+    pods[2].stop(Signal::KILL);
     pods[2].start();
     pods[2].wait_until_ready();
 
@@ -273,100 +270,12 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
         pods[0].etcdctl("member list").lines().count() == 2
     });
     pods[1].stop(Signal::TERM);
+    pods[1].set_variable("ETCD_POD_UID", "second");
     pods[1].start();
     pods[1].wait_until_ready();
 
     assert_eq!(pods[0].etcdctl("member list").lines().count(), 3);
     for pod in &pods {
         assert_eq!(pod.etcdctl("get key --print-value-only"), "value");
-    }
-}
-
-/// The manifest of a real kubeadm starts the image, and a real API server works with it.
-#[test]
-#[ignore = "only for .ci/check-release"]
-fn for_releases_kubernetes_stores_its_objects() {
-    let [kubeadm, api_server, kubectl] = ["kubeadm", "kube-apiserver", "kubectl"].map(common::tool);
-    let images = &*IMAGES;
-    let node = tempfile::tempdir().expect("create a directory");
-    let config = "apiVersion: kubeadm.k8s.io/v1beta4
-kind: InitConfiguration
-localAPIEndpoint: {advertiseAddress: 10.0.0.1}
-nodeRegistration: {name: node, criSocket: 'unix:///run/containerd/containerd.sock'}
----
-apiVersion: kubeadm.k8s.io/v1beta4
-kind: ClusterConfiguration
-kubernetesVersion: v1.34.0
-etcd: {local: {imageRepository: localhost, imageTag: 3.7.1-actd0.1.0}}
-";
-    fs::write(node.path().join("config"), config).expect("write a file");
-    for phase in ["certs all", "kubeconfig super-admin", "etcd local", "control-plane apiserver"] {
-        let mut command = Command::new(&kubeadm);
-        command.args(["init", "phase"]).args(phase.split(' ')).arg("--rootfs").arg(node.path()).arg("--config=/config");
-        expect_success(&command.output().expect("kubeadm starts"));
-    }
-    let kubernetes = node.path().join("etc/kubernetes");
-    let command_in_manifest = |name: &str| -> String {
-        let manifest = fs::read_to_string(kubernetes.join("manifests").join(name)).expect("kubeadm wrote a manifest");
-        let lines = manifest.lines().skip_while(|line| !line.contains("command:")).skip(1);
-        lines.map_while(|line| line.strip_prefix("    - ")).collect::<Vec<_>>().join(" ")
-    };
-
-    let etcd = Installation {
-        name: "kubeadm's manifest",
-        command: command_in_manifest("etcd.yaml").leak(),
-        volumes: &["/var/lib/etcd", "/etc/kubernetes/pki/etcd"],
-        probes: &["http://127.0.0.1:2381/readyz"],
-        client: "etcdctl --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/server.crt
-            --key=/etc/kubernetes/pki/etcd/server.key",
-        ..Default::default()
-    };
-    let mut etcd = Container::new(images, etcd, Network::isolated());
-    for file in fs::read_dir(kubernetes.join("pki/etcd")).expect("kubeadm wrote certificates") {
-        let file = file.expect("an entry");
-        fs::copy(file.path(), etcd.volume("/etc/kubernetes/pki/etcd").join(file.file_name())).expect("copy a file");
-    }
-    etcd.start();
-    etcd.wait_until_ready();
-
-    // The API server runs outside of a container, with the files that kubeadm wrote.
-    let flags =
-        command_in_manifest("kube-apiserver.yaml").replace("/etc/kubernetes", &kubernetes.display().to_string());
-    let log = fs::File::create(node.path().join("log")).expect("create the log");
-    let mut api_server = etcd
-        .network
-        .command("unshare --pid --fork --kill-child")
-        .arg(api_server)
-        .args(flags.split(' ').skip(1))
-        .stderr(log)
-        .spawn()
-        .expect("the API server starts");
-    let kubectl = |args: &str| {
-        let mut command = etcd.network.command("");
-        command.arg(&kubectl).arg("--kubeconfig").arg(kubernetes.join("super-admin.conf")).args(args.split(' '));
-        command
-    };
-    eventually("Kubernetes is ready", || {
-        kubectl("get --raw /readyz").output().expect("kubectl starts").status.success()
-    });
-    let run = |args: &str| {
-        let output = kubectl(args).output().expect("kubectl starts");
-        expect_success(&output);
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
-    for name in ["one", "two"] {
-        run(&format!("create configmap {name} --from-literal=key=value"));
-    }
-    assert_eq!(run("get configmaps --output=name"), "configmap/one\nconfigmap/two\n");
-    let watch = "get configmaps one --watch --output-watch-events --no-headers --request-timeout=60s";
-    let mut watch = kubectl(watch).stdout(Stdio::piped()).spawn().expect("kubectl starts");
-    let mut events = BufReader::new(watch.stdout.take().expect("a pipe")).lines().map(|line| line.expect("a line"));
-    assert!(events.next().is_some_and(|event| event.starts_with("ADDED")));
-    run("delete configmap one");
-    assert!(events.next().is_some_and(|event| event.starts_with("DELETED")));
-    assert_eq!(run("get configmaps --output=name"), "configmap/two\n");
-    for process in [&mut watch, &mut api_server] {
-        process.kill().expect("the process runs");
-        process.wait().expect("wait for the process");
     }
 }

@@ -6,6 +6,5 @@ mod chart;
 mod container;
 mod debian;
 mod image;
-mod kubernetes;
 mod readme;
 mod release;

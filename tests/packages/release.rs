@@ -9,8 +9,6 @@ use std::{
     process::Command,
 };
 
-use crate::packages::kubernetes::output;
-
 /// The architecture of this machine, as packages name it.
 pub const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -18,6 +16,13 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Returns the directory of the release, if one is tested.
 pub fn dir() -> Option<PathBuf> {
     env::var_os("ACTD_DIST").map(PathBuf::from)
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub fn output(command: &mut Command) -> String {
+    let done = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    assert!(done.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8_lossy(&done.stdout).into_owned()
 }
 
 /// The default URLs contain the name `localhost`.

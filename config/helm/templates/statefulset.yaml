@@ -3,6 +3,21 @@
 {{- $client := .Values.auth.client }}
 {{- $peer := .Values.auth.peer }}
 {{- $image := .Values.image }}
+{{- /* Members leave only while those that stay have a quorum, but Kubernetes would end their pods in any case. */}}
+{{- $size := int .Values.replicaCount }}
+{{- if lt $size (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int) }}
+{{- range $number := until $size }}
+{{- $pod := printf "%s-%d" $name $number }}
+{{- $found := lookup "v1" "Pod" $.Release.Namespace $pod }}
+{{- $ready := false }}
+{{- range dig "status" "conditions" list $found }}
+{{- $ready = or $ready (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if or (not $ready) (dig "metadata" "deletionTimestamp" "" $found) }}
+{{- fail (printf "cannot shrink to replicaCount=%d: the pod %s stays, but is not ready, so the cluster could lose its quorum. Wait until it is ready, or repair it first" $size $pod) }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -167,11 +182,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # The port opens when the data is loaded. This can take long after a crash, or with data of etcd.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 1800
+          # This also succeeds while a member opens its data, or waits for others.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
@@ -185,8 +196,8 @@ spec:
           lifecycle:
             preStop:
               # Leaves the cluster if the StatefulSet no longer contains this pod. Does nothing if the pod will return.
-              # On a busy node, the login can take longer than the default timeouts. A member that fails to leave would
-              # still count towards the quorum.
+              # If this hook does not run or fails, the others remove the member when it is gone, but clients may get errors.
+              # On a busy node, the login can take longer than the default timeouts.
               exec:
                 command: [actdctl, member, leave, --kubernetes, --dial-timeout=60s, --command-timeout=60s]
           securityContext:

@@ -53,6 +53,7 @@ pub struct MemberStatus {
     pub last_index: u64,
     /// The term of the entry at `last_index`.
     pub last_term: u64,
+    pub cluster_id: String,
     /// Tells apart clusters with the same cluster id. Empty if it is unknown.
     pub identity: String,
 }

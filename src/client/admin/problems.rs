@@ -65,6 +65,9 @@ impl Problem {
     }
 }
 
+/// Begins the answer of a member that still starts, or waits before it can start. The reason follows.
+pub const NOT_SERVING: &str = "the member does not serve clients yet";
+
 macro_rules! problems {
     ($($name:ident, $severity:ident, $id:literal, $alert:literal, $title:literal, $effect:literal, $advice:literal;)*) => {
         $(pub static $name: ProblemKind = ProblemKind {
@@ -85,6 +88,10 @@ problems! {
         "The cluster has lost committed log entries that a member still has",
         "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",
         "Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories.";
+    TOO_FEW_PODS, Critical, "too_few_pods", "actdTooFewPods",
+        "The StatefulSet was made too small for a quorum",
+        "All writes and linearizable reads fail.",
+        "Scale it to this size or more, and do not run `actdctl recover`. When all pods are ready, it can shrink again.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         "No quorum: too few members are connected",
         "All writes and linearizable reads fail.",
@@ -189,6 +196,10 @@ problems! {
         "Another cluster writes to the same backup",
         "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant.",
         "Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it.";
+    BACKUP_NOT_VISIBLE, Warning, "backup_not_visible", "actdBackupNotVisible",
+        "This member does not see the newest changes in the backup",
+        "Clients notice nothing. But a restore on this machine fails, or gets old data.",
+        "Let --backup-url lead to the same place on all machines: a bucket, or a shared file system. Until then, restore on the machine of the member that ships.";
     BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
         "The members have different settings for the continuous backup",
         "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_client::admin::problems::{BACKUP_LATE, BACKUP_NOT_VISIBLE, BACKUP_SHARED};
 use actd_kit::actor::{Actor, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT};
 use actd_replica::backup::{
     Error, Position,
@@ -34,6 +35,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
 /// missing, a new base is written.
 pub(super) const BASE_CHECK_SECONDS: u64 = 60;
+/// A lookup that has failed is repeated after this time, and this many failures in a row are a problem. By then, a shipper
+/// that cannot reach the target itself has said so.
+const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(4);
+const LOOKUP_FAILURES_MAX: u32 = 4;
 
 pub struct Wiring {
     pub host: Box<dyn Host>,
@@ -73,6 +78,11 @@ pub struct Core {
     base_error: Option<String>,
     rival: Option<SeriesId>,
 
+    /// When to look for the newest object of the shipper. `None` while a lookup is in progress.
+    next_lookup: Option<Instant>,
+    /// The number of lookups that have failed in a row, and the last reason.
+    lookup_failures: (u32, String),
+
     /// Set when the member stops.
     finish: Option<StopSignal>,
     is_finished: bool,
@@ -98,6 +108,8 @@ impl Core {
             is_thinned: false,
             base_error: None,
             rival: None,
+            next_lookup: Some(now),
+            lookup_failures: (0, String::new()),
             finish: None,
             is_finished: false,
         }
@@ -126,7 +138,7 @@ impl Core {
     }
 
     /// Decides whether this member ships, and publishes the result.
-    fn decide(&mut self, asked: &[u64], answers: &[(u64, ShipperState)], turn: &Turn<Self>) {
+    fn decide(&mut self, asked: &[u64], answers: &[(u64, ShipperState)], turn: &mut Turn<Self>) {
         let (uptime, host) = (self.uptime(turn), &self.wiring.host);
         let others = host.peers().into_iter().map(|peer| {
             let answer = answers.iter().find(|(id, _)| *id == peer.rank.member_id).map(|(_, state)| *state);
@@ -158,9 +170,28 @@ impl Core {
                 false => tracing::info!("another member ships the backup from now on"),
             }
         }
-        let (problem, rival) = if is_shipping { (self.problem(turn.now), self.rival) } else { (None, None) };
-        self.wiring.state.status.store(Arc::new(Status { state, problem, rival }));
+        let found = match is_shipping {
+            true => vec![
+                (&BACKUP_LATE, self.problem(turn.now)),
+                (&BACKUP_SHARED, self.rival.map(|series| format!("it writes to the series {series}"))),
+            ],
+            false => vec![(&BACKUP_NOT_VISIBLE, self.look_for_newest(turn))],
+        };
+        let problems = found.into_iter().filter_map(|(kind, details)| Some((kind, details?))).collect();
+        let newest = self.newest.map(|object| object.name());
+        self.wiring.state.status.store(Arc::new(Status { state, newest, problems }));
         self.flush_if_shipping();
+    }
+
+    /// Looks for the newest object of the shipper if that is due. Returns the reason if this member cannot see it.
+    fn look_for_newest(&mut self, turn: &mut Turn<Self>) -> Option<String> {
+        let shipper = self.wiring.host.peers().into_iter().find(|peer| peer.state == ShipperState::Shipping)?;
+        if let Some(object) = Object::parse(&shipper.newest?, 0)
+            && self.next_lookup.take_if(|time| *time <= turn.now).is_some()
+        {
+            turn.run(Effect::LookUp(object), NO_TIMEOUT, Message::LookedUp(Ok(())));
+        }
+        (self.lookup_failures.0 >= LOOKUP_FAILURES_MAX).then(|| self.lookup_failures.1.clone())
     }
 
     /// Returns what is wrong with the backup of a member that ships it.
@@ -337,6 +368,11 @@ impl Actor for Core {
             Message::Uploaded(result) => self.on_uploaded(result, turn),
             Message::RetryUpload => self.upload(turn),
             Message::BaseStep(result) => self.on_base_step(result, turn),
+            Message::LookedUp(result) => {
+                let pause = if result.is_ok() { Duration::from_secs(BASE_CHECK_SECONDS) } else { LOOKUP_RETRY_PAUSE };
+                self.next_lookup = Some(turn.now + pause);
+                self.lookup_failures = result.map_or_else(|e| (self.lookup_failures.0 + 1, e), |()| (0, String::new()));
+            }
         }
         // Changes are useless without a base.
         if self.is_finished && (self.without_base_since.is_none() || self.base_jobs == 0) {

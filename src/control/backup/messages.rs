@@ -45,6 +45,8 @@ pub enum Message {
     Uploaded(Result<Uploaded, Error>),
     RetryUpload,
     BaseStep(Result<BaseStep, Error>),
+    /// Why the object of another member was not found.
+    LookedUp(Result<(), String>),
 }
 
 /// A step of the regular work on a series has succeeded.
@@ -65,7 +67,7 @@ impl actor::Message for Message {
             Self::Flush { .. } | Self::Finish(_) | Self::States(_) => 1,
             Self::Spilled(_) => 2,
             Self::Uploaded(_) | Self::RetryUpload => 3,
-            Self::BaseStep(_) => 4,
+            Self::BaseStep(_) | Self::LookedUp(_) => 4,
         }
     }
 
@@ -80,6 +82,8 @@ pub enum Effect {
     Spill(BlocksByIndex),
     Upload(Changes),
     Base(BaseJob),
+    /// Checks that this member sees an object that another one has uploaded.
+    LookUp(Object),
 }
 
 /// Slow work on a series. It has a low priority, and changes never wait for it.

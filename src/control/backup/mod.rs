@@ -16,6 +16,8 @@
 //!   restart or a change of the shipper, the uploader reads the missing rows from the store. If they are compacted, or if the
 //!   end of the series is no ancestor of this member's state, it begins a new series with a base.
 //! * **Holes.** Each minute, the shipper checks that all changes since the last base exist, and otherwise writes a base.
+//! * **The same place.** Each minute, the other members look for the newest object of the shipper. If they do not find it, the
+//!   URL leads elsewhere on their machine.
 //! * **Thinning.** A cluster deletes only objects that no other history needs, only while its clock agrees with a quorum, and only
 //!   after it has read back the base that replaces them ([`thinning`]).
 
@@ -35,7 +37,7 @@ pub mod uploader;
 use std::{sync::Arc, time::Instant};
 
 use actd_replica::backup::{
-    ancestry, catalog, current_second,
+    ancestry, current_second,
     settings::{BackupSettings, ShipperState},
     target,
 };
@@ -58,10 +60,9 @@ pub struct BackupState {
 #[derive(Default)]
 pub struct Status {
     pub state: ShipperState,
-    /// Why the backup is late, if this member ships it.
-    pub problem: Option<String>,
-    /// The series of another cluster that writes to the same place, if this member ships the backup.
-    pub rival: Option<catalog::SeriesId>,
+    /// The name of the last object that this member has uploaded.
+    pub newest: Option<String>,
+    pub problems: crate::monitor::Found,
 }
 
 /// Lets the two actors of the backup read the state of their member. No method blocks.
@@ -85,6 +86,8 @@ pub struct Peer {
     pub connected_since: Instant,
     pub runs_actd: bool,
     pub state: ShipperState,
+    /// [`Status::newest`].
+    pub newest: Option<String>,
 }
 
 impl BackupState {

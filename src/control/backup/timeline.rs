@@ -13,11 +13,11 @@
 //! 3. A step of the clock also begins a new period. No second is known unless a quorum has the same time. So none is known
 //!    after a start or a step, until the clocks were compared.
 //!
-//! The backup and `/revision` offer only known seconds.
+//! The backup and `/revision` offer only known seconds. Both refuse a second that occurred twice, after a step back.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
-use actd_replica::backup::{CLOCK_DIFFERENCE_MAX, Position, record::Mark};
+use actd_replica::backup::{CLOCK_DIFFERENCE_MAX, Position, UNCONFIRMED_SECONDS, record::Mark};
 use arc_swap::ArcSwap;
 
 /// Number of seconds with changes that are remembered. They take 2 MB.
@@ -37,6 +37,8 @@ struct State {
     periods: imbl::Vector<Period>,
     /// One mark for each second in which the store has changed, in ascending order.
     marks: imbl::Vector<Mark>,
+    /// The seconds over which the clock has stepped back.
+    repeated: imbl::Vector<RangeInclusive<u64>>,
     /// False until the first read round. The first period begins before the clock was compared with others.
     is_confirmed: bool,
 }
@@ -57,6 +59,9 @@ impl Timeline {
     pub(crate) fn start_period(&self, now: Mark) {
         self.change(|state| {
             // The clock may have been ahead.
+            let ahead = state.periods.iter().filter(|period| period.last > now.second);
+            let repeated = ahead.map(|period| period.start.second.max(now.second)..=period.last + UNCONFIRMED_SECONDS);
+            state.repeated.extend(repeated);
             state.periods.retain(|period| period.start.second < now.second);
             state.marks.retain(|mark| mark.second <= now.second);
             match state.periods.back_mut() {
@@ -122,7 +127,8 @@ impl Timeline {
 
     /// Returns the state at the beginning of `second`, if it is known. `current` is the newest state.
     pub fn position_at(&self, second: u64, current: Position) -> Option<Position> {
-        self.period_before(second.checked_sub(1)?).filter(|period| second <= period.last)?;
+        let is_repeated = self.0.load().repeated.iter().any(|seconds| seconds.contains(&second));
+        self.period_before(second.checked_sub(1)?).filter(|period| second <= period.last && !is_repeated)?;
         Some(self.marks_for(second - 1, second).first().map_or(current, |mark| mark.position))
     }
 

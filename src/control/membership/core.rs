@@ -25,6 +25,7 @@ use actd_store::{
 use tokio::sync::SetOnce;
 
 use super::{Control, Effect, Message, ReleaseCheck, V2Admission, identity::Survey};
+use crate::monitor::Found;
 
 /// The calls within an effect have shorter timeouts of their own, unless the election timeout is very long.
 pub(super) const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,10 +43,13 @@ pub enum State {
     /// The cluster was recovered without this member. Raft is being stopped, so that the last check is final.
     FollowingRecovery(RecoveryPoint),
     /// Final: the member was removed or replaced, or has followed a recovery.
-    Removed,
+    Removed {
+        by_recovery: bool,
+    },
     /// Final: the member has accepted the request of `actdctl recover`, and must start again.
     Recovering,
-    /// Final: the member has stopped raft for a recovery that it cannot follow. It keeps its data, and must start again.
+    /// Final: the member has stopped raft for a recovery that it cannot follow, or belongs to another cluster. It keeps its
+    /// data, and must start again.
     Restarting,
 }
 
@@ -56,6 +60,10 @@ pub struct Settings {
     pub is_standby: bool,
     /// Whether a learner that is no standby asks for its own promotion.
     pub joins_by_itself: bool,
+    /// Whether the member has created an empty cluster alone, and no operator has confirmed this.
+    pub has_created_alone: bool,
+    /// Whether the size of a StatefulSet decides who is a member.
+    pub is_pod: bool,
     /// The peer URLs through which this member has joined.
     pub initial_urls: Vec<String>,
     /// A random number. It becomes the identity of a cluster that has none, if this member must choose one.
@@ -76,8 +84,8 @@ pub struct Wiring {
     pub removed: Arc<SetOnce<()>>,
     /// Only this actor sets it.
     pub final_state: Arc<SetOnce<State>>,
-    /// Publishes the description of another cluster that has the id of this one. Never blocks.
-    pub report_split: Box<dyn Fn(Option<String>) + Send>,
+    /// Publishes the problems that this actor has found. Never blocks.
+    pub report_problems: Box<dyn Fn(Found) + Send>,
 }
 
 pub struct Core {
@@ -89,6 +97,9 @@ pub struct Core {
     /// The peer URL of the member whose recovery this one follows.
     pub(super) survivor_url: String,
     pub(super) survey: Survey,
+    pub(super) is_asking_stranger: bool,
+    /// The details of the problem `too_few_pods`.
+    pub(super) missing_pods: Option<String>,
     /// New members that do not support v2 keys. Each is logged once.
     pub(super) refused_members: BTreeSet<u64>,
     pub(super) repair: Repair,
@@ -109,6 +120,8 @@ impl Core {
             split: Split::default(),
             survivor_url: String::new(),
             survey: Survey::default(),
+            is_asking_stranger: false,
+            missing_pods: None,
             refused_members: BTreeSet::new(),
             repair,
             pending_change: None,
@@ -123,7 +136,7 @@ impl Core {
 
     pub(super) fn end(&mut self, state: State) {
         self.state = state;
-        if state == State::Removed {
+        if matches!(state, State::Removed { .. }) {
             let _ = self.wiring.removed.set(());
         }
         let _ = self.wiring.final_state.set(state);
@@ -132,8 +145,8 @@ impl Core {
     /// Follows the published values. Called before each message, so that no job acts in an outdated state.
     fn update_state(&mut self) {
         match self.state {
-            State::Removed | State::Recovering | State::Restarting => {}
-            _ if self.wiring.removed.initialized() => self.end(State::Removed),
+            State::Removed { .. } | State::Recovering | State::Restarting => {}
+            _ if self.wiring.removed.initialized() => self.end(State::Removed { by_recovery: false }),
             State::Joining | State::FollowingRecovery(_) => {}
             State::Learner | State::Standby | State::Voter | State::Leaving => self.state = self.role(),
         }
@@ -189,7 +202,13 @@ impl Core {
         match message {
             Message::RaftStopped(_) | Message::Removed => {}
             Message::Contact(contact) => self.on_contact(contact, turn),
-            Message::ReportSplit => self.report_split_regularly(turn),
+            Message::TrustedStranger(url) => self.ask_stranger(url, turn),
+            Message::StrangerAsked(cluster) => self.on_stranger_asked(cluster, turn),
+            Message::StopSaved(true) => self.end(State::Restarting),
+            Message::StopSaved(false) => self.is_asking_stranger = false,
+            Message::ReportProblems => self.report_problems_regularly(turn),
+            Message::CheckPods => self.check_pods(turn),
+            Message::PodsChecked(result) => self.on_pods_checked(result, turn),
             Message::CallFormerMembers => self.call_former_members(turn),
             Message::FormerMembersCalled(answers) => self.on_former_members_called(answers, turn),
             Message::FindIdentity => self.find_identity(turn),
@@ -225,7 +244,10 @@ impl Actor for Core {
     fn on_start(&mut self, turn: &mut Turn<Self>) {
         let removed = self.wiring.removed.clone();
         turn.when(async move { _ = removed.wait().await }, Message::Removed);
-        self.report_split_regularly(turn);
+        self.report_problems_regularly(turn);
+        if self.settings.is_pod {
+            self.on_pods_checked(Ok(None), turn);
+        }
         Self::call_former_members_later(turn);
         self.find_identity_later(turn);
         self.check_recovery_request(turn);
@@ -235,7 +257,7 @@ impl Actor for Core {
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         self.update_state();
         match (self.state, message) {
-            (State::Removed | State::Recovering | State::Restarting, _) => {}
+            (State::Removed { .. } | State::Recovering | State::Restarting, _) => {}
             (State::FollowingRecovery(point), Message::RaftStopped(has_stopped)) => {
                 self.on_raft_stopped(point, has_stopped);
             }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use actd_client::admin::problems::{CLUSTER_SPLIT, TOO_FEW_PODS};
 use actd_kit::{
     actor::{Turn, timers::QUIET_INTERVAL, turn::NO_TIMEOUT},
     sim::{self, Bug},
@@ -11,7 +12,7 @@ use actd_replica::peer::{MemberReport, client::Error, identity::Contact};
 use actd_store::cluster::{
     Members,
     first_start::RunningCluster,
-    identity::{Identity, RecoveryPoint},
+    identity::{Identity, RecoveryPoint, belongs_to},
 };
 
 use super::{Core, Effect, Message, State, core::EFFECT_TIMEOUT};
@@ -35,13 +36,29 @@ impl Core {
             return turn.run(Effect::StopRaft, EFFECT_TIMEOUT, Message::RaftStopped(false));
         }
         self.split.on_contact(url, identity, turn.now.saturating_duration_since(self.start));
-        self.report_split(turn);
+        self.report_problems(turn);
+    }
+
+    /// A member that has created its cluster alone asks whether the caller's cluster is the one to which it belongs.
+    pub(super) fn ask_stranger(&mut self, url: String, turn: &mut Turn<Self>) {
+        let may_be_wrong = self.settings.has_created_alone && self.wiring.view.load().members.has_always_had_one();
+        if may_be_wrong && !sim::has(Bug::EmptyClusterServes) && !std::mem::replace(&mut self.is_asking_stranger, true)
+        {
+            turn.run(Effect::AskStranger(url), EFFECT_TIMEOUT, Message::StrangerAsked(None));
+        }
+    }
+
+    pub(super) fn on_stranger_asked(&mut self, cluster: Option<RunningCluster>, turn: &mut Turn<Self>) {
+        match cluster.filter(|cluster| belongs_to(&self.wiring.view.load().members, cluster)) {
+            Some(cluster) => turn.run(Effect::SaveStop(cluster), NO_TIMEOUT, Message::StopSaved(false)),
+            None => self.is_asking_stranger = false,
+        }
     }
 
     pub(super) fn on_raft_stopped(&mut self, point: RecoveryPoint, has_stopped: bool) {
         if has_stopped && self.has_all_committed_entries(point) {
             tracing::warn!(survivor = self.survivor_url, "the cluster was recovered without this member");
-            self.end(State::Removed);
+            self.end(State::Removed { by_recovery: true });
         } else {
             self.end(State::Restarting);
         }
@@ -55,14 +72,15 @@ impl Core {
         point.contains(raft.commit.max(view.applied_index), term) || sim::has(Bug::RecoveryOverridesNewerData)
     }
 
-    pub(super) fn report_split_regularly(&mut self, turn: &mut Turn<Self>) {
-        self.report_split(turn);
-        turn.at_next_tick(QUIET_INTERVAL, Message::ReportSplit);
+    pub(super) fn report_problems_regularly(&mut self, turn: &mut Turn<Self>) {
+        self.report_problems(turn);
+        turn.at_next_tick(QUIET_INTERVAL, Message::ReportProblems);
     }
 
-    fn report_split(&mut self, turn: &Turn<Self>) {
+    fn report_problems(&mut self, turn: &Turn<Self>) {
         let (own, now) = (self.wiring.identity.load_full(), turn.now.saturating_duration_since(self.start));
-        (self.wiring.report_split)(self.split.report(&own, now));
+        let found = [(&CLUSTER_SPLIT, self.split.report(&own, now)), (&TOO_FEW_PODS, self.missing_pods.clone())];
+        (self.wiring.report_problems)(found.into_iter().filter_map(|(kind, details)| Some((kind, details?))).collect());
     }
 
     pub(super) fn call_former_members_later(turn: &mut Turn<Self>) {

@@ -15,7 +15,7 @@ pub enum Control {
     Stop,
 }
 
-/// Only `Contact` comes from outside the actor. The rest are grouped by job: its timer and the results of its effects.
+/// Only `Contact` and `TrustedStranger` come from outside the actor. The rest are grouped by job: its timer and the results of its effects.
 #[derive(Debug)]
 pub enum Message {
     Contact(Contact),
@@ -24,7 +24,18 @@ pub enum Message {
     /// [`super::Wiring::removed`] is set.
     Removed,
 
-    ReportSplit,
+    /// The peer URL of a caller that is not in the member list.
+    TrustedStranger(String),
+    /// `None` unless it has reached a quorum.
+    StrangerAsked(Option<RunningCluster>),
+    /// Whether the member must stop.
+    StopSaved(bool),
+
+    ReportProblems,
+
+    CheckPods,
+    /// As `node::Membership::remove_dead_pods` returns it.
+    PodsChecked(Result<Option<String>, Failure>),
 
     CallFormerMembers,
     FormerMembersCalled(Vec<(String, Result<RunningCluster, client::Error>)>),
@@ -69,7 +80,7 @@ impl actor::Message for Message {
     const KINDS: &'static [&'static str] = &[
         "contact",
         "removal",
-        "split",
+        "problems",
         "former_members",
         "identity",
         "recovery",
@@ -79,13 +90,14 @@ impl actor::Message for Message {
         "version",
         "leadership",
         "downgrade",
+        "pods",
     ];
 
     fn kind(&self) -> usize {
         match self {
-            Self::Contact(_) => 0,
+            Self::Contact(_) | Self::TrustedStranger(_) | Self::StrangerAsked(_) | Self::StopSaved(_) => 0,
             Self::RaftStopped(_) | Self::Removed => 1,
-            Self::ReportSplit => 2,
+            Self::ReportProblems => 2,
             Self::CallFormerMembers | Self::FormerMembersCalled(_) => 3,
             Self::FindIdentity | Self::Reports(_) | Self::MembersRead(_) | Self::IdentitySaved => 4,
             Self::CheckRecoveryRequest | Self::RecoveryRequestChecked(_) => 5,
@@ -95,6 +107,7 @@ impl actor::Message for Message {
             Self::CheckVersion | Self::Releases(ReleaseCheck::Version { .. }, _) | Self::VersionSet(..) => 9,
             Self::LeadershipChanged => 10,
             Self::CheckDowngrade | Self::Releases(ReleaseCheck::Downgrade { .. }, _) | Self::DowngradeEnded(_) => 11,
+            Self::CheckPods | Self::PodsChecked(_) => 12,
         }
     }
 }
@@ -103,6 +116,11 @@ impl actor::Message for Message {
 #[derive(Debug)]
 pub enum Effect {
     StopRaft,
+    /// Reads the member list at this peer URL linearizably.
+    AskStranger(String),
+    /// Records that this member belongs to that cluster, unless an operator has decided meanwhile that it stays alone.
+    SaveStop(RunningCluster),
+    RemoveDeadPods,
     /// Tells the processes at `urls` that `caller` runs, and asks for their cluster.
     CallFormerMembers {
         urls: Vec<String>,

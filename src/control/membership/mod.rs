@@ -5,6 +5,8 @@
 //! | job | runs | file |
 //! |---|---|---|
 //! | finds the cluster's identity, reports a split, follows a recovery | from the start | `identity.rs` |
+//! | stops a member that has created a cluster by mistake | from the start, while it has never had another member | `identity.rs` |
+//! | removes dead pods beyond the size of the StatefulSet | from the start, with `--discovery-kubernetes` | `voters.rs` |
 //! | accepts the request of `actdctl recover` | from the start, without a leader | `core.rs` |
 //! | connects new members that support v2 keys | from the start, if there are such keys | `v2.rs` |
 //! | replaces voters by standbys | after joining, on the leader | `voters.rs` |
@@ -28,9 +30,10 @@
 //! Joining and leaving:
 //! - **Who may join.** Whoever reaches the peer port, as long as clients need no login. With authentication, the
 //!   connection must have a trusted certificate. Limits then go only to such connections, and authors also to the
-//!   process at a member's peer URL. As in etcd, only certificates protect raft's own messages.
-//! - **A removed member** moves its data to `removed-…` in the data directory, and joins as a new one at its next
-//!   start.
+//!   process at a member's peer URL. As in etcd, only certificates protect raft's own messages. Without a
+//!   certificate, a member that knows the password of root adds and promotes itself on the client port (`lifecycle::root_user`).
+//! - **A removed member** moves its data to `removed-…` in the data directory. After a restart it waits, until an operator adds it or
+//!   empties its directory, or until it runs in another pod (`lifecycle::auto_join`). After a recovery it joins at once.
 //! - **`actdctl member leave`** (`POST /leave`). The member hands over its leadership, lets its clients finish, removes
 //!   itself, and stops. A leader that stops or leaves first asks the others whether they do so, too, and prefers one
 //!   that stays. A leader that removed itself would lose the writes that others have forwarded to it. So a leader never

@@ -65,7 +65,7 @@ impl Fixture {
             is_leaving: Arc::default(),
             removed: Arc::default(),
             final_state: Arc::default(),
-            report_split: Box::new(drop),
+            report_problems: Box::new(drop),
         };
         let settings = Settings { member_id: 1, joins_by_itself: true, spare_identity: 77, ..Settings::default() };
         let core = Core::new(settings, Repair::new(100, 10, 5_000), wiring, Instant::now());
@@ -150,9 +150,11 @@ fn a_learner_asks_for_its_promotion_until_it_votes() {
 
 #[test]
 fn a_recovery_is_followed_only_if_it_has_all_committed_entries_after_raft_has_stopped() {
-    for (commit, has_stopped, expected) in
-        [(10, true, State::Removed), (11, true, State::Restarting), (10, false, State::Restarting)]
-    {
+    for (commit, has_stopped, expected) in [
+        (10, true, State::Removed { by_recovery: true }),
+        (11, true, State::Restarting),
+        (10, false, State::Restarting),
+    ] {
         let mut f = Fixture::new(false);
         assert!(f.contact_survivor(9, true).is_empty() && f.contact_survivor(10, false).is_empty());
         assert!(matches!(f.contact_survivor(10, true)[..], [Effect::StopRaft]));
@@ -162,7 +164,7 @@ fn a_recovery_is_followed_only_if_it_has_all_committed_entries_after_raft_has_st
         f.change_raft(|raft| raft.commit = commit);
         f.send(Message::RaftStopped(has_stopped));
         assert_eq!(f.final_state(), Some(expected));
-        assert_eq!(f.core.wiring.removed.initialized(), expected == State::Removed);
+        assert_eq!(f.core.wiring.removed.initialized(), expected != State::Restarting);
     }
 }
 
@@ -184,7 +186,7 @@ fn a_removed_member_runs_no_job() {
     let mut f = Fixture::new(false);
     f.core.wiring.removed.set(()).unwrap();
     assert!(f.send(Message::CheckRecoveryRequest).is_empty());
-    assert_eq!(f.final_state(), Some(State::Removed));
+    assert_eq!(f.final_state(), Some(State::Removed { by_recovery: false }));
 }
 
 #[test]

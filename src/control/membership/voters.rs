@@ -1,5 +1,5 @@
-//! Changes who votes: the leader replaces voters by standbys, and a learner asks for its own promotion. `cluster::repair`
-//! decides about replacements.
+//! Changes who votes: the leader replaces voters by standbys, a learner asks for its own promotion, and pods remove the dead
+//! ones beyond the size of their StatefulSet. `cluster::repair` decides about replacements, and `node::pods` about pods.
 
 use std::time::Duration;
 
@@ -19,8 +19,25 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// Time from one step of a replacement to the next. In this time, the others store the first step.
 const STEP_PAUSE: Duration = Duration::from_millis(100);
 const PROMOTION_RETRY_PAUSE: Duration = Duration::from_millis(250);
+const POD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
+    /// Kubernetes is asked only while a member is not connected.
+    pub(super) fn check_pods(&mut self, turn: &mut Turn<Self>) {
+        let is_away = |id| id != self.settings.member_id && self.wiring.connections.connected_since(id).is_none();
+        let has_absent_member = self.wiring.view.load().members.iter().any(|member| is_away(member.id));
+        match has_absent_member {
+            true => turn.run(Effect::RemoveDeadPods, EFFECT_TIMEOUT, Message::PodsChecked(Err(Timeout.into()))),
+            false => self.on_pods_checked(Ok(None), turn),
+        }
+    }
+
+    pub(super) fn on_pods_checked(&mut self, result: Result<Option<String>, Failure>, turn: &mut Turn<Self>) {
+        let result = result.inspect_err(|e| tracing::info!("cannot remove a pod that is gone yet: {e}"));
+        self.missing_pods = result.unwrap_or_default();
+        turn.at_next_tick(POD_CHECK_INTERVAL, Message::CheckPods);
+    }
+
     /// Replaces voters that are gone and removes dead standbys, while this member leads.
     pub(super) fn repair(&self, turn: &mut Turn<Self>) {
         if !self.wiring.raft_status.read().is_leader {

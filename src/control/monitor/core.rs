@@ -341,7 +341,7 @@ impl Monitor {
                 reason: load.explain_wait(actor),
             }),
             certificates: self.certificates.clone(),
-            split: self.wiring.handle.split.load().as_deref().cloned(),
+            membership_problems: self.wiring.handle.membership_problems.load().to_vec(),
             ..observed
         }
     }

@@ -6,7 +6,7 @@
 //! Its messages are its own timers, the notice that a write has exceeded the quota, and the results of its effects.
 //!
 //! Others also write to the handle, and so bypass the inbox: requests and the applier report an exceeded quota, requests and
-//! `accounts` add events for the incidents, and `membership` sets the description of a split.
+//! `accounts` add events for the incidents, and `membership` sets the problems that it has found.
 //!
 //! | timer | interval | effects |
 //! |---|---|---|
@@ -41,10 +41,13 @@ mod tests;
 
 use std::sync::Arc;
 
-use actd_client::admin::{load::Advice, problems::Problem};
+use actd_client::admin::{
+    load::Advice,
+    problems::{Problem, ProblemKind},
+};
 use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
-use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use arc_swap::{ArcSwap, Guard};
 use tokio::sync::Notify;
 
 pub use self::{
@@ -54,6 +57,9 @@ pub use self::{
 use self::{load::Load, problems::DiskObservation};
 use crate::monitor::history::History;
 pub use crate::monitor::periods::Period;
+
+/// Problems with their details.
+pub type Found = Vec<(&'static ProblemKind, String)>;
 
 /// While less than this multiple of the reserve is free, space counts as short. Much can be written in a second.
 const SHORT_SPACE_RESERVES: u64 = 8;
@@ -108,7 +114,7 @@ pub struct Handle {
     health: ArcSwap<Health>,
     /// Not a message, because thousands of refused writes must count as one notice.
     quota_exceeded: Notify,
-    split: ArcSwapOption<String>,
+    membership_problems: ArcSwap<Found>,
     events: Events,
 }
 
@@ -140,8 +146,7 @@ impl Handle {
         let _ = self.events.0.try_send(event);
     }
 
-    /// Sets the description of another cluster that has the id of this one.
-    pub fn set_split(&self, split: Option<String>) {
-        self.split.store(split.map(Arc::new));
+    pub fn set_membership_problems(&self, found: Found) {
+        self.membership_problems.store(Arc::new(found));
     }
 }

@@ -168,7 +168,8 @@ fn problems_are_found_while_raft_and_the_disk_do_not_respond() {
     run.world.borrow_mut().hanging = vec!["inspect", "disks", "save", "other"];
     run.pass(100_000);
     run.world.borrow_mut().sample.actors = vec![("wal", 0, ActorState::Paused)];
-    run.handle.set_split(Some("another cluster".to_owned()));
+    run.handle
+        .set_membership_problems(vec![(&actd_client::admin::problems::CLUSTER_SPLIT, "another cluster".to_owned())]);
     run.pass(1_100);
     assert!(["disk_full", "writes_paused", "cluster_split"].iter().all(|id| run.has_problem(id)));
     assert_eq!(run.handle.health().reported_problems(), ["writes_paused"]);

@@ -17,7 +17,10 @@ use actd_replica::{
         replay::{Interruption, Replayed, replay},
         target::Target,
     },
-    snapshot::export::{CONSISTENT_INDEX, Export, TERM},
+    snapshot::{
+        export::{CONSISTENT_INDEX, Export, TERM},
+        restore,
+    },
 };
 use actd_store::{
     cluster::bootstrap::{InitialCluster, NewCluster},
@@ -35,7 +38,7 @@ use super::times::{self, past_second};
 use crate::{
     backup::{Backup, FromFlags, blocking},
     connect::Call,
-    files::{export::write_database, restore},
+    files::{export::write_database, restore::check_is_free},
 };
 
 pub(crate) static RESTORE: Command = Command::new(
@@ -130,7 +133,7 @@ fn settings(given: &Arguments, flags: &RestoreFlags) -> Result<Settings, Exit> {
             dir if names.len() == 1 && !dir.is_empty() => PathBuf::from(dir),
             parent => Path::new(parent).join(format!("{name}.etcd")),
         };
-        restore::check_is_free(&dir).map(|()| ((*name).to_owned(), dir))
+        check_is_free(&dir).map(|()| ((*name).to_owned(), dir))
     });
     let members = members.collect::<Result<_, _>>()?;
     // With a new token, the restored cluster ignores members of the old one that come back.

@@ -1,12 +1,14 @@
 //! The commands `member`, `move-leader` and `downgrade`.
 
 use std::{
+    fs,
     io::Write,
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use actd_cli::{
-    Command, Exit, Task,
+    Arguments, Command, Exit, Task,
     exit::{BAD_ARGS, error_text, write},
     go::{self, quote},
     http::request,
@@ -18,6 +20,10 @@ use actd_client::pb::etcdserverpb::{
 };
 use actd_kit::go::Url;
 use actd_replica::discovery::kubernetes;
+use actd_store::cluster::{
+    bootstrap::InitialCluster,
+    identity::{CREATED_ALONE_FILE, STANDBY_FILE, STOPPED_FILE},
+};
 use clap::Args;
 use http::Method;
 use prost::Message;
@@ -40,12 +46,13 @@ pub(crate) static MEMBER: Command = Command::new("member", "Shows and changes th
 
 /// Like [`MEMBER`], with the commands that only members that run actd support.
 pub(crate) static ACTDCTL_MEMBER: Command = Command::new("member", "Shows and changes the members of the cluster")
-    .group(&[&ADD, &LEAVE, &LIST, &PROMOTE, &REMOVE, &UPDATE]);
+    .group(&[&ADD, &LEAVE, &LIST, &PROMOTE, &PRUNE, &REJOIN, &REMOVE, &STAY_ALONE, &UPDATE]);
 
 static LEAVE: Command = Command::new(
     "leave",
     "Removes the member at the first endpoint from its cluster, and stops it.\n\n\
-     Before that, the member hands over its leadership and finishes the requests of its clients.",
+     Before that, the member hands over its leadership and finishes the requests of its clients. A restart does not \
+     undo this.",
 )
 .remote(|| Task::with_flags(leave));
 
@@ -53,6 +60,33 @@ static LEAVE: Command = Command::new(
 struct LeaveFlags {
     /// do nothing if the StatefulSet of this pod still has a place for it; for the preStop hook of a container
     kubernetes: bool,
+}
+
+static PRUNE: Command = Command::new(
+    "prune <name=url,…>",
+    "Removes all members that have neither a name nor a peer URL of this list.\n\n\
+     The list has the format of --initial-cluster. Retries for a minute, because members that are down must go first.",
+)
+.remote(|| Task::new(prune));
+
+static REJOIN: Command = Command::new(
+    "rejoin --data-dir {data dir}",
+    "Lets a member that has created an empty cluster by mistake join its earlier cluster again.\n\n\
+     Run it on the machine of the member, when that member asks for it. Its data is moved aside, and not deleted.",
+)
+.local(|| Task::with_flags(rejoin));
+
+static STAY_ALONE: Command = Command::new(
+    "stay-alone --data-dir {data dir}",
+    "Lets a member that has created a cluster alone serve it for good, although an earlier cluster still lists it.\n\n\
+     Run it on the machine of the member. Then stop the members of the earlier cluster.",
+)
+.local(|| Task::with_flags(stay_alone));
+
+#[derive(Args)]
+struct DataDirFlag {
+    /// data directory of the member
+    data_dir: PathBuf,
 }
 
 static ADD: Command =
@@ -203,6 +237,42 @@ async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
     let client = call.client_of(target.clone()).await?;
     request(None, &target, Some(&client), (Method::POST, "/leave"), String::new()).await?;
     write(b"The member has left its cluster, and stops.\n")
+}
+
+async fn prune(call: Call) -> Result<(), Exit> {
+    let kept = InitialCluster::parse(&call.given.arg(0), |url| Url::parse(url).map(|url| url.to_string()));
+    let kept = kept.map_err(|e| Exit::bad_args(format!("the list of members is invalid: {e}")))?;
+    let is_kept =
+        |m: &Member| kept.has_member(&m.name) || kept.urls().any(|url| m.peer_urls.iter().any(|own| own == url));
+    let (client, deadline) = (call.client_with_timeout().await?, Instant::now() + Duration::from_secs(60));
+    for attempt in 0.. {
+        let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
+        let (staying, surplus): (Vec<_>, Vec<_>) = members.into_iter().partition(is_kept);
+        if staying.is_empty() {
+            return Err(Exit::failed("the list names no member of this cluster; nothing was removed"));
+        }
+        let Some(&Member { id, .. }) = surplus.get(attempt % surplus.len().max(1)) else { break };
+        match client.member_remove(MemberRemoveRequest { id }).await {
+            Ok(answer) => write(change_text(id, "removed from", answer.header.as_ref()).as_bytes())?,
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_secs(1)).await,
+            Err(e) => return Err(e.into()),
+        }
+    }
+    Ok(())
+}
+
+async fn rejoin(_: Arguments, DataDirFlag { data_dir }: DataDirFlag) -> Result<(), Exit> {
+    let renamed = fs::rename(data_dir.join(STOPPED_FILE), data_dir.join(STANDBY_FILE));
+    renamed.map_err(|e| Exit::failed(format!("no member waits for this in {}: {e}", data_dir.display())))?;
+    write(b"The member moves its data aside, and joins its earlier cluster.\n")
+}
+
+async fn stay_alone(_: Arguments, DataDirFlag { data_dir }: DataDirFlag) -> Result<(), Exit> {
+    // In this order, so that the member cannot stop again.
+    if let [Err(e), Err(_)] = [CREATED_ALONE_FILE, STOPPED_FILE].map(|file| fs::remove_file(data_dir.join(file))) {
+        return Err(Exit::failed(format!("no member needs this in {}: {e}", data_dir.display())));
+    }
+    write(b"The member serves its own data for good. Stop the members of the earlier cluster.\n")
 }
 
 async fn remove(call: Call) -> Result<(), Exit> {

@@ -1,16 +1,16 @@
 //! The command `export`: converts the data directory of an actd member to a data directory for etcd.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions},
+    fs::{self, DirBuilder, OpenOptions},
     io::Write,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::Path,
 };
 
 use actd_cli::{Arguments, Command, Exit, Task, exit::write};
-use actd_client::pb::{raftpb, snappb};
+use actd_client::pb::raftpb;
 use actd_replica::{
-    snapshot::{export::Export, v2_member_tree},
+    snapshot::{export::Export, restore::write_snap, v2_member_tree},
     wal::{self, Wal},
 };
 use actd_store::{
@@ -18,7 +18,6 @@ use actd_store::{
     storage::{Options, StoreDir},
 };
 use clap::Args;
-use prost::Message;
 
 const HAS_V2_KEYS: &str = "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API \
      with `actdctl migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that \
@@ -121,15 +120,4 @@ pub(crate) fn write_database(export: &Export, path: &Path) -> anyhow::Result<()>
     let layout = export.measure(&mut || true)?;
     export.send(&layout, &mut |chunk| Ok(database.write_all(&chunk)?))?;
     Ok(database.sync_all()?)
-}
-
-/// Writes and syncs a `.snap` file.
-pub(crate) fn write_snap(dir: &Path, snapshot: &raftpb::Snapshot) -> anyhow::Result<()> {
-    let metadata = snapshot.metadata.clone().unwrap_or_default();
-    let data = snapshot.encode_to_vec();
-    let framed = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
-    let mut file = File::create(dir.join(format!("{:016x}-{:016x}.snap", metadata.term(), metadata.index())))?;
-    file.write_all(&framed.encode_to_vec())?;
-    file.sync_all()?;
-    Ok(File::open(dir)?.sync_all()?)
 }

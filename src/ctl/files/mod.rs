@@ -7,9 +7,8 @@ pub(crate) mod save;
 use actd_kit::disk::{RealDisk, Replacement};
 use std::{
     collections::HashSet,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -256,13 +255,6 @@ async fn lock_database(path: &Path, timeout: Duration) -> Result<File, String> {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(file)
-}
-
-/// Copies a database with the given changes, and syncs the copy. Only the owner can read the copy.
-pub(crate) fn copy_database(source: &str, target: &Path, changes: &Changes) -> Result<(), Error> {
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(target)?;
-    rewrite(&|| open_database(source), changes, &mut |chunk| Ok(file.write_all(&chunk)?))?;
-    Ok(file.sync_all()?)
 }
 
 async fn defragment(_: Arguments, flags: DefragFlags) -> Result<(), Exit> {

@@ -2,41 +2,25 @@
 //! start with this directory.
 
 use std::{
-    collections::BTreeMap,
-    fs::{self, DirBuilder, File},
-    io,
-    os::unix::fs::DirBuilderExt,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use actd_cli::{Arguments, Command, Exit, Task, exit::write, split_list};
-use actd_client::pb::{etcdserverpb::Metadata, raftpb, record::KeyValue, walpb};
+use actd_client::pb::record::KeyValue;
 use actd_kit::go::Url;
-use actd_replica::{
-    snapshot::{
-        Error, download,
-        export::{CONF_STATE, CONSISTENT_INDEX, TERM, conf_state_json},
-        rewrite::{BucketChanges, Changes},
-        v2_member_tree,
-    },
-    wal::{self, Wal},
-};
+use actd_replica::snapshot::{Error, download, restore::build_member, rewrite::Changes};
 use actd_store::{
-    cluster::{
-        Change as MemberChange, Members,
-        bootstrap::{InitialCluster, NewCluster},
-        ids::hex,
-    },
+    cluster::{bootstrap::InitialCluster, ids::hex},
     mvcc::{Revision, store::SCHEDULED_COMPACT_KEY},
-    storage::{Bucket, WriteBatch, layout::RESTORE_DIR},
+    storage::{Bucket, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
 use clap::Args;
 use prost::Message;
 use serde_json::json;
 
-use super::export::write_snap;
-use crate::files::{self, copy_database, read_status, stat_error};
+use crate::files::{self, read_status, stat_error};
 
 pub(crate) static RESTORE: Command = Command::new(
     "restore <filename> --data-dir {output dir} [options]",
@@ -154,7 +138,7 @@ async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
             Err(e) => return Err(Exit::failed(format!("{path}: {e}"))),
         }
     }
-    let result = build_member(&plan);
+    let result = build(&plan);
     if result.is_err() {
         let _ = fs::remove_dir_all(plan.data_dir.join(RESTORE_DIR));
         // This call removes the data directory only if it is empty.
@@ -208,70 +192,17 @@ fn print_log_lines(plan: &RestorePlan) {
     line("restored snapshot", json!({ "path": plan.snapshot, "data-dir": plan.data_dir }));
 }
 
-fn build_member(plan: &RestorePlan) -> anyhow::Result<()> {
-    let temp_dir = plan.data_dir.join(RESTORE_DIR);
-    let _ = fs::remove_dir_all(&temp_dir);
-    let snap = temp_dir.join("member/snap");
-    DirBuilder::new().recursive(true).mode(0o700).create(&snap)?;
-    let new_cluster = plan.cluster.new_cluster(&plan.token);
-    let index = new_cluster.entries().len() as u64;
-
-    let (members, member_rows) = members(&new_cluster)?;
-    let conf_state = members.conf_state();
-    let mut changes = Changes::from([
-        (Bucket::Members.name(), BucketChanges { drops_old_rows: true, rows: member_rows }),
-        (Bucket::MembersRemoved.name(), BucketChanges { drops_old_rows: true, rows: BTreeMap::new() }),
-    ]);
-    let meta = changes.entry(Bucket::Meta.name()).or_default();
-    meta.rows.insert(Bytes::from_static(CONSISTENT_INDEX), Some(Bytes::copy_from_slice(&index.to_be_bytes())));
-    meta.rows.insert(Bytes::from_static(TERM), Some(Bytes::copy_from_slice(&1u64.to_be_bytes())));
-    meta.rows.insert(Bytes::from_static(CONF_STATE), Some(conf_state_json(&conf_state).into()));
+fn build(plan: &RestorePlan) -> anyhow::Result<()> {
+    let mut changes = Changes::new();
     if plan.revision_bump > 0 {
         // Raise the current revision by adding an empty row with the higher revision. Mark all older revisions as
         // compacted, so that clients must discard their cached data.
         let newest = Revision::new(read_status(&plan.snapshot)?.revision + plan.revision_bump, 0).to_row_key(false);
+        let meta = changes.entry(Bucket::Meta.name()).or_default();
         meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(Bytes::copy_from_slice(&newest)));
         let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
         changes.entry(Bucket::Key.name()).or_default().rows.insert(Bytes::copy_from_slice(&newest), Some(placeholder));
     }
-    copy_database(&plan.snapshot, &snap.join("db"), &changes)?;
-
-    let wal_dir = if plan.wal_dir.as_os_str().is_empty() { temp_dir.join("member/wal") } else { plan.wal_dir.clone() };
-    write_log(&new_cluster, &plan.name, &wal_dir, Some(snap))?;
-
-    fs::rename(temp_dir.join("member"), plan.data_dir.join("member"))?;
-    fs::remove_dir(&temp_dir)?;
-    Ok(File::open(&plan.data_dir)?.sync_all()?)
-}
-
-/// Writes the log of a member whose data contains the first entries of `new_cluster`. With `snap_dir`, also writes a
-/// `.snap` file, from which etcd up to version 3.6 reads the member list.
-pub(crate) fn write_log(
-    new_cluster: &NewCluster,
-    name: &str,
-    wal_dir: &Path,
-    snap_dir: Option<PathBuf>,
-) -> anyhow::Result<()> {
-    let (entries, members) = (new_cluster.entries(), members(new_cluster)?.0);
-    let (index, term, conf_state) = (Some(entries.len() as u64), Some(1), Some(members.conf_state()));
-    if let Some(snap_dir) = snap_dir {
-        let metadata = Some(raftpb::SnapshotMetadata { conf_state: conf_state.clone(), index, term });
-        write_snap(&snap_dir, &raftpb::Snapshot { data: Some(v2_member_tree::encode(&members).into()), metadata })?;
-    }
-    let metadata = Metadata { node_id: new_cluster.member_id(name), cluster_id: Some(new_cluster.cluster_id) };
-    let mut log = Wal::create(wal::Options::new(wal_dir), &metadata, &entries, Some(&new_cluster.hard_state()))?;
-    log.append_snapshot(&walpb::Snapshot { index, term, conf_state })?;
-    Ok(log.close()?)
-}
-
-/// Returns the members of the new cluster, and their rows for the database.
-pub(crate) fn members(new_cluster: &NewCluster) -> anyhow::Result<(Members, BTreeMap<Bytes, Option<Bytes>>)> {
-    let (mut members, mut batch) = (Members::default(), WriteBatch::default());
-    for member in &new_cluster.members {
-        members
-            .apply(MemberChange::Add(member.clone()), usize::MAX, &mut batch)
-            .map_err(|e| anyhow::anyhow!("{e:?}"))?;
-    }
-    let rows = batch.writes.into_iter().filter(|(bucket, ..)| *bucket == Bucket::Members);
-    Ok((members, rows.map(|(_, key, value)| (key, value)).collect()))
+    let member = (&plan.cluster.new_cluster(&plan.token), plan.name.as_str());
+    build_member(&plan.snapshot, changes, member, &plan.data_dir, &plan.wal_dir)
 }

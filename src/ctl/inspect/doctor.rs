@@ -16,14 +16,15 @@ use actd_client::{
     admin::{
         ClusterStatus, MemberStatus,
         problems::{
-            CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, PREFIX_FULL, Problem, ProblemKind,
-            STORE_FILLS, STORE_FULL,
+            CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, NOT_SERVING, PREFIX_FULL, Problem,
+            ProblemKind, STORE_FILLS, STORE_FULL,
             Severity::{self, Critical, Note, Warning},
         },
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
 };
 use actd_replica::peer::client::Versions;
+use actd_store::cluster::ids::hex;
 use clap::Args;
 use futures_util::future::join_all;
 use http::{Method, header};
@@ -84,6 +85,20 @@ static ENDPOINT_AWAY: ProblemKind = kind(
     "An address for clients does not answer",
     "Clients use the other members.",
     "Start the member, or check the network between it and this machine.",
+);
+static MEMBER_WAITS: ProblemKind = kind(
+    "member_waits",
+    Warning,
+    "A member runs, but waits",
+    "Clients cannot use this member.",
+    "Follow the advice in the line above, if it has one. Otherwise the member goes on by itself.",
+);
+static DIFFERENT_CLUSTERS: ProblemKind = kind(
+    "different_clusters",
+    Critical,
+    "The endpoints belong to different clusters",
+    "Clients with these endpoints get different data, depending on the member that they use.",
+    "Correct the endpoints. If they should be one cluster, see config/manual/disasters.md. This report is about the first one.",
 );
 static CERTIFICATE_NEEDED: ProblemKind = kind(
     "certificate_needed",
@@ -219,6 +234,21 @@ enum Answer {
     Etcd(StatusResponse),
 }
 
+impl Answer {
+    /// Returns the id and the identity of the cluster. An empty text is unknown.
+    fn cluster(&self) -> [String; 2] {
+        match self {
+            Self::Cluster(members) => {
+                let own = members.iter().find(|member| member.is_self);
+                own.map(|own| [own.cluster_id.clone(), own.identity.clone()]).unwrap_or_default()
+            }
+            Self::Etcd(status) => {
+                [status.header.map(|header| hex(header.cluster_id)).unwrap_or_default(), String::new()]
+            }
+        }
+    }
+}
+
 /// Sends requests to single endpoints.
 struct Prober {
     call: Call,
@@ -326,6 +356,16 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
         let kind = if voters - silent.len() <= voters / 2 { &NO_QUORUM } else { &MEMBER_SILENT };
         found.add_own("all", kind, &silent.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", "));
     }
+    // Their peer ports have answered, so the network is fine.
+    let has_no_data = |member: &&MemberStatus| member.error.as_ref().is_some_and(|e| e.ends_with("has no data yet"));
+    if !silent.is_empty() && silent.iter().all(has_no_data) {
+        for finding in
+            found.0.iter_mut().filter(|f| [MEMBER_AWAY.id, MEMBER_SILENT.id].contains(&f.problem.id.as_str()))
+        {
+            finding.problem.advice =
+                "The missing members run, but have no data. Their /readyz says what they wait for.".to_owned();
+        }
+    }
     match members.iter().filter(|member| member.is_voter()).count() {
         2 => found.add_own("all", &TWO_VOTERS, ""),
         voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
@@ -344,10 +384,12 @@ fn add_load_problems(members: &[MemberStatus], found: &mut Findings) {
     }
 }
 
-/// Returns the kind of problem if an error shows that a member runs, but that the flags of this command do not fit it.
-fn wrong_flags(error: &str) -> Option<&'static ProblemKind> {
+/// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit it.
+fn running_member(error: &str) -> Option<&'static ProblemKind> {
     let mismatches = ["signed by unknown authority", "requires TLS", "does not look like a TLS handshake"];
-    if error.split_once("remote error: tls: ").is_some_and(|(_, alert)| alert.contains("certificate")) {
+    if error.contains(NOT_SERVING) {
+        Some(&MEMBER_WAITS)
+    } else if error.split_once("remote error: tls: ").is_some_and(|(_, alert)| alert.contains("certificate")) {
         Some(&CERTIFICATE_NEEDED)
     } else {
         mismatches.iter().any(|text| error.contains(text)).then_some(&TLS_FLAGS_WRONG)
@@ -400,13 +442,15 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         answers.push(Ok(answer));
     }
     let (mut found, mut members, mut errors) = (Findings::default(), Vec::<MemberStatus>::new(), Vec::new());
+    let (mut cluster, mut strangers) = (<[String; 2]>::default(), Vec::new());
     for (endpoint, answer) in listed.iter().zip(answers) {
         match answer {
+            Ok(answer) if !is_same_cluster(&mut cluster, answer.cluster()) => strangers.push(endpoint.as_str()),
             Ok(Answer::Cluster(list)) => merge(&mut members, list),
             Ok(Answer::Etcd(status)) => {
                 add_etcd_problems(endpoint, &status, &mut found);
                 let role = if status.is_learner { "learner" } else { "follower" };
-                let id = actd_store::cluster::ids::hex(status.header.map_or(0, |header| header.member_id));
+                let id = hex(status.header.map_or(0, |header| header.member_id));
                 merge(
                     &mut members,
                     vec![MemberStatus { id, role: role.to_owned(), answers: true, ..Default::default() }],
@@ -415,8 +459,14 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             Err(error) => errors.push((endpoint, error)),
         }
     }
+    if !strangers.is_empty() {
+        found.add_own("all", &DIFFERENT_CLUSTERS, &format!("another one answers at {}", strangers.join(", ")));
+    }
     let kind = if members.is_empty() { &NO_ANSWER } else { &ENDPOINT_AWAY };
-    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, wrong_flags(error).unwrap_or(kind), error));
+    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, running_member(error).unwrap_or(kind), error));
+    if members.is_empty() {
+        found.0.iter_mut().filter(|f| f.problem.id == MEMBER_WAITS.id).for_each(|f| f.problem.severity = Critical);
+    }
     add_member_problems(&members, &mut found);
     add_load_problems(&members, &mut found);
     let first_text = found.text();
@@ -425,23 +475,32 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         write(first_text.as_bytes())?;
     }
 
-    let answered = |endpoint: &&String| errors.iter().all(|(failed, _)| failed != endpoint);
+    let answered = |endpoint: &&String| {
+        errors.iter().all(|(failed, _)| failed != endpoint) && !strangers.contains(&endpoint.as_str())
+    };
     let mut endpoints: Vec<String> = listed.iter().filter(answered).cloned().collect();
     let answering_endpoints = endpoints.clone();
-    if is_whole_cluster {
-        let urls = members.iter().filter(|member| member.answers).flat_map(|member| &member.client_urls);
-        let is_listed = |url: &&String| listed.iter().any(|known| url.ends_with(known.as_str()));
-        endpoints.extend(urls.filter(|url| !is_listed(url)).cloned());
-    }
-    let (ports, story) = tokio::join!(
+    let unlisted_urls = |answers| {
+        let urls =
+            members.iter().filter(move |m| m.answers == answers && is_whole_cluster).flat_map(|m| &m.client_urls);
+        urls.filter(|url| !listed.iter().any(|known| url.ends_with(known.as_str())))
+    };
+    endpoints.extend(unlisted_urls(true).cloned());
+    let (silent, ports, story) = tokio::join!(
+        join_all(unlisted_urls(false).map(async |url| (url, prober.ask(url).await.err()))),
         join_all(endpoints.iter().map(|endpoint| prober.check_port(endpoint))),
         incidents::fetch(&prober.call, &prober.target, &answering_endpoints, period)
     );
     let mut outside = Findings::default();
+    for (endpoint, error) in silent {
+        error
+            .filter(|error| error.contains(NOT_SERVING))
+            .inspect(|error| outside.add_own(endpoint, &MEMBER_WAITS, error));
+    }
     for (endpoint, port) in endpoints.iter().zip(&ports) {
         match port {
             Ok(port) => add_port_problems(endpoint, port, admin::uses_tls(&prober.target, endpoint), &mut outside),
-            Err(error) => outside.add_own(endpoint, wrong_flags(error).unwrap_or(&ENDPOINT_AWAY), error),
+            Err(error) => outside.add_own(endpoint, running_member(error).unwrap_or(&ENDPOINT_AWAY), error),
         }
     }
     let omits_keys = |Finding { problem, .. }: &Finding| {
@@ -484,6 +543,13 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         0 => Ok(()),
         code => Err(Exit { code, ..Exit::default() }),
     }
+}
+
+/// Compares the result of [`Answer::cluster`] with what is `known` of the first cluster, and completes that.
+fn is_same_cluster(known: &mut [String; 2], new: [String; 2]) -> bool {
+    let is_same = known.iter().zip(&new).all(|(known, new)| known.is_empty() || new.is_empty() || known == new);
+    known.iter_mut().zip(new).filter(|(known, _)| is_same && known.is_empty()).for_each(|(known, new)| *known = new);
+    is_same
 }
 
 /// Adds the members of one answer. Two endpoints can describe the same member differently, for example if the network

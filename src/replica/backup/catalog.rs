@@ -20,7 +20,7 @@
 use std::{cmp::Reverse, fmt, str::FromStr};
 
 use super::{
-    Error, IDLE_SECONDS, Position,
+    Error, IDLE_SECONDS, Position, UNCONFIRMED_SECONDS,
     ancestry::{Ancestry, Lineage},
     format_second,
 };
@@ -395,6 +395,24 @@ impl Series {
         found
     }
 
+    /// Returns whether a clock has stepped back over `second`: after the cluster had reached it, a later state was confirmed for
+    /// an earlier time.
+    fn has_repeated(&self, second: u64) -> bool {
+        let confirmed = || self.changes.iter().filter(|object| object.from_second < object.to_second);
+        // The last seconds before the step may not have been confirmed.
+        let mut first = confirmed()
+            .filter(|object| (object.from_second + 1..=object.to_second + UNCONFIRMED_SECONDS).contains(&second));
+        first.any(|first| {
+            confirmed().filter(|again| again.from_index >= first.to.index && again.to.index > first.to.index).any(
+                |again| {
+                    // Two members can disagree about a second or two.
+                    let tolerance = if again.member_id == first.member_id { 0 } else { CLOCK_TOLERANCE_SECONDS };
+                    again.from_second + tolerance < first.to_second && again.from_second < second
+                },
+            )
+        })
+    }
+
     fn plan(&self, goal: Goal) -> Option<Plan> {
         let contains_goal = |chain: &Chain<'_>| match goal {
             Goal::Newest => self.objects().all(|object| object.to.index <= chain.end.index),
@@ -442,6 +460,14 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
     };
     check_no_rival(catalog, found.as_ref().map_or(newest, |(series, _)| series))?;
     let (series, mut plan) = found.ok_or_else(|| Error::Failed(explain_missing(catalog, newest, goal)))?;
+    if let Goal::Second(second) = goal
+        && series.has_repeated(second)
+    {
+        let time = format_second(second);
+        return Err(Error::Failed(format!(
+            "{time} occurred twice, because a clock has stepped back; use --revision, or another time"
+        )));
+    }
     for other in catalog.iter().filter(|other| other.name() != series.name()) {
         plan.warnings.extend(compare_series(series, &plan, other).map_err(|reason| {
             Error::Failed(format!("{reason}; choose with --series={} or --series={}", other.name(), series.name()))

@@ -33,6 +33,9 @@ use actd_store::{apply::View, storage};
 /// While nothing changes, an empty object is written after this number of seconds. It shows that nothing is missing.
 pub const IDLE_SECONDS: u64 = 10;
 
+/// This number of seconds can pass before a member has confirmed them.
+pub const UNCONFIRMED_SECONDS: u64 = 2;
+
 /// The clocks of two members agree if they differ by at most this.
 pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 

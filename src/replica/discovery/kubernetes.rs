@@ -3,8 +3,8 @@
 use std::{env, fmt::Display, fs, ops::Range, time::Duration};
 
 use actd_client::tls;
-use actd_kit::go::Url;
-use actd_store::cluster::bootstrap::InitialCluster;
+use actd_kit::{go::Url, sim};
+use actd_store::cluster::{Member, bootstrap::InitialCluster};
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Full, Limited};
 use serde_json::Value;
@@ -52,7 +52,17 @@ impl Pod {
     /// Returns true if the StatefulSet was scaled down, so that this pod is not started again. Returns false if the whole
     /// StatefulSet is deleted, or scaled to 0 to stop all pods, because its data may be used again.
     pub fn is_scaled_down(&self) -> bool {
-        !self.wanted.is_empty() && self.number >= self.wanted.end
+        self.is_beyond_size(self.number)
+    }
+
+    /// Like [`Self::is_scaled_down`], for the pod with this number.
+    pub fn is_beyond_size(&self, number: u64) -> bool {
+        !self.wanted.is_empty() && number >= self.wanted.end
+    }
+
+    /// Returns the smallest size at which the StatefulSet has the pod with this number.
+    pub fn size_with(&self, number: u64) -> u64 {
+        number.saturating_add(1).saturating_sub(self.wanted.start)
     }
 
     /// Returns a member for each pod of the StatefulSet. Their peer URLs are `own_urls` with the name of their pod.
@@ -69,6 +79,17 @@ impl Pod {
     }
 }
 
+/// Returns the number of `member` if it has the name and the peer URLs of a pod in the same StatefulSet as the pod `own_name`.
+pub fn pod_number(member: &Member, own_name: &str, own_urls: &[String]) -> Option<u64> {
+    let (before, after) = own_urls.first()?.split_once(own_name)?;
+    let name = member.peer_urls.iter().find_map(|url| url.strip_prefix(before)?.strip_suffix(after))?;
+    let is_pod_url = |url: &String| own_urls.iter().any(|own| own.replacen(own_name, name, 1) == *url);
+    // A member has no name before its first start.
+    let is_pod = member.peer_urls.iter().all(is_pod_url) && (member.name == name || !member.is_started());
+    let ((set, number), (own_set, _)) = split_pod_name(name).zip(split_pod_name(own_name))?;
+    (is_pod && set == own_set).then_some(number)
+}
+
 /// Splits the name of a pod into that of its StatefulSet and the number of the pod.
 fn split_pod_name(pod: &str) -> Option<(&str, u64)> {
     let (set, number) = pod.rsplit_once('-')?;
@@ -79,6 +100,10 @@ fn split_pod_name(pod: &str) -> Option<(&str, u64)> {
 async fn get_stateful_set(set: &str) -> Result<Value, Error> {
     let failed = |e: &dyn Display| Error::Failed(e.to_string());
     let no_response = |e: &dyn Display| Error::NoResponse(e.to_string());
+    if let Some(machine) = sim::machine() {
+        let size = machine.stateful_set_size().await.ok_or_else(|| no_response(&"timeout"))?;
+        return Ok(serde_json::json!({ "spec": { "replicas": size } }));
+    }
     let variable = |name: &str| env::var(name).map_err(|_| Error::Failed(format!("{name} is not set")));
     let read = |name: &str| {
         let path = format!("{CREDENTIALS_DIR}/{name}");
@@ -138,6 +163,21 @@ mod tests {
         let deleted = json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" }, "spec": { "replicas": 1 } });
         assert!(!is_scaled_down(&deleted, 2));
         assert!(!is_scaled_down(&Value::Null, 2), "without a StatefulSet, the member stays");
+    }
+
+    #[test]
+    fn a_member_is_a_pod_only_with_its_name_and_all_its_urls() {
+        let number = |name: &str, urls: &[&str]| {
+            let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
+            let member = Member { name: name.to_owned(), peer_urls, ..Member::default() };
+            pod_number(&member, "db-1", &["https://db-1.db:2380".to_owned()])
+        };
+        let url = "https://db-12.db:2380";
+        assert_eq!([number("db-12", &[url]), number("", &[url])], [Some(12); 2]);
+        assert_eq!(number("db-3", &[url]), None);
+        assert_eq!(number("db-12", &[url, "https://10.0.0.1:2380"]), None);
+        assert_eq!(number("db-12", &["https://db-12.db.other-site:2380"]), None);
+        assert_eq!(number("other-12", &["https://other-12.db:2380"]), None);
     }
 
     #[test]

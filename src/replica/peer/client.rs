@@ -216,6 +216,12 @@ impl Client {
         Self { identity, ..self }
     }
 
+    /// Returns a client that members of other clusters do not refuse.
+    #[must_use]
+    pub fn without_identity(&self) -> Self {
+        Self { tls: self.tls.clone(), handshake_runtime: self.handshake_runtime.clone(), ..Self::default() }
+    }
+
     /// A TLS handshake reads files and takes milliseconds of CPU time, so it must not run on the thread of an actor.
     #[must_use]
     pub fn with_handshakes_on(self, runtime: Handle) -> Self {

@@ -39,7 +39,7 @@ use super::{
     dial::{TimeoutSocket, detect_dead_connection, run_on},
     identity,
     transport::Transport,
-    wire::{CLUSTER_ID_HEADER, STREAM_IO_TIMEOUT},
+    wire::{self, CLUSTER_ID_HEADER, STREAM_IO_TIMEOUT},
     without_data::WithoutData,
 };
 
@@ -224,7 +224,10 @@ async fn handle_connection(
     service: PeerPortService,
     open: OpenConnection,
 ) {
-    let Some(acceptor) = service.acceptor.clone() else { return serve_http(socket, None, service, open).await };
+    let Some(acceptor) = service.acceptor.clone() else {
+        // The simulation has no TLS, and no strangers.
+        return serve_http(socket, sim::machine().map(|_| TrustedCertificate), service, open).await;
+    };
     let handshake = async move { acceptor.accept(socket, remote_address).await };
     match run_on(&service.transport.shared.background_runtime, handshake).await {
         Ok(Ok(stream)) => {
@@ -334,6 +337,13 @@ impl PeerPortService {
             return Ok(rejection.map(Body::Complete));
         }
         let (shared, path) = (&self.transport.shared, request.uri().path());
+        if request.extensions().get::<TrustedCertificate>().is_some()
+            && let Some(sender) = wire::parse_id(wire::header_text(request.headers(), wire::SENDER_ID))
+            && !shared.events.is_listed(sender)
+            && let Some(url) = wire::peer_urls(request.headers()).next()
+        {
+            shared.events.on_trusted_stranger(url);
+        }
         // A member from before a recovery must learn whether it may return as a standby.
         let mut response = if path != REPLACEMENTS_PATH && shared.is_from_other_cluster(request.headers()) {
             let mut refusal = web::text_error(StatusCode::PRECONDITION_FAILED, identity::MISMATCH);

@@ -116,6 +116,8 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_own_copy(&self, reporter: u64);
     /// A member of another cluster with the same cluster id has called or answered.
     fn on_other_cluster(&self, _contact: identity::Contact) {}
+    /// A sender that is not in the list has shown a trusted certificate. `url` is its peer URL.
+    fn on_trusted_stranger(&self, _url: String) {}
     /// A client of another member may be waiting for a progress notification from this one.
     fn on_hint(&self, _hint: Hint) {}
     /// Returns the prefixes for which this member wants hints: sorted, and at most [`ANNOUNCED_PREFIXES_MAX`].
@@ -142,6 +144,8 @@ pub struct MemberReport {
     pub budgets_version: u64,
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
+    /// The name of the last object that the member has uploaded.
+    pub backup_newest: Option<String>,
     /// The identity of the member's cluster. It has a header of its own. `None` if the member does not know identities.
     #[serde(skip)]
     pub identity: Option<Identity>,

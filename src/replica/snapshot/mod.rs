@@ -9,7 +9,8 @@
 //! * [`transfer`] sends, receives and installs a store, if a follower is too far behind. [`records`] is its format between actd
 //!   members.
 //! * [`download`] sends the store to a client.
-//! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one.
+//! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one, and
+//!   [`restore`] begins a new cluster with one.
 
 pub mod actor;
 pub mod bbolt;
@@ -22,6 +23,7 @@ pub mod export;
 pub mod import;
 pub mod jobs;
 mod records;
+pub mod restore;
 pub mod rewrite;
 pub mod saved_index;
 #[cfg(test)]

@@ -51,6 +51,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),
         last_index: raft.last_index,
         last_term: raft.last_term,
+        cluster_id: hex(settings.cluster_id),
         identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
         ..listed_status(node, own.unwrap_or(&unlisted))
     }

@@ -15,6 +15,7 @@ use http_body_util::Full;
 
 use crate::{admin::query_values, api::Handler};
 
+const NOT_JOINED: &str = "the member has not joined its cluster yet";
 const STORE_DAMAGED: &str = "a file of the store is damaged";
 
 /// Handles `/health`: checks the alarms and the store, then the leader, then a linearizable read (M-14).
@@ -54,7 +55,7 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
         return Some("RAFT NO LEADER".to_owned());
     }
     if !node.has_joined.initialized() {
-        return Some("the member has not joined its cluster yet".to_owned());
+        return Some(NOT_JOINED.to_owned());
     }
     match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
         Ok(_) => None,
@@ -158,6 +159,7 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
         }
         "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
         "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
+            Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
             Ok(_) => Ok(()),
             Err(e) => Err(format!("etcdserver: {e}")),
         },

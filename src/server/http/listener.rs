@@ -12,6 +12,9 @@ use super::runtime::{AcceptedConnection, ClientSocket, Runtimes, ServedEndpoints
 /// Idle time before the first TCP keep-alive probe, and the time between probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A connection that was accepted during the start, and its client.
+pub(crate) type EarlyConnection = (std::net::TcpStream, SocketAddr);
+
 /// Enables TCP keep-alive probes, which detect clients that disappear without closing their connection. Errors are
 /// ignored.
 fn enable_keep_alive(socket: &tokio::net::TcpStream) {
@@ -22,7 +25,7 @@ fn enable_keep_alive(socket: &tokio::net::TcpStream) {
 /// Accepts connections until the process ends. If there are too many, closes the ones that were idle for the longest
 /// time.
 pub(crate) async fn accept(
-    listener: Listener,
+    (listener, accepted_early): (Listener, Option<flume::Receiver<EarlyConnection>>),
     runtimes: Arc<Runtimes>,
     endpoints: ServedEndpoints,
     tls: Option<Tls>,
@@ -32,7 +35,12 @@ pub(crate) async fn accept(
         let (socket, address, is_local) = accept_next(|| async {
             match &listener {
                 Listener::Tcp(l) => {
-                    let (s, address) = l.accept().await?;
+                    let early = async { accepted_early.as_ref()?.recv_async().await.ok() };
+                    let (s, address) = tokio::select! {
+                        biased;
+                        Some((s, address)) = early => (tokio::net::TcpStream::from_std(s)?, address),
+                        accepted = l.accept() => accepted?,
+                    };
                     s.set_nodelay(true)?;
                     enable_keep_alive(&s);
                     let is_local = is_local(address, s.local_addr()?);

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use actd_client::tls::Acceptor;
+use actd_client::tls::{Acceptor, Rejected, Stream};
 use actd_kit::{
     actor::{
         shell::{exit_on_panic, exit_on_thread_panic},
@@ -76,6 +76,19 @@ pub(crate) struct Tls {
     pub common_name_is_user: bool,
     /// A separate runtime for TLS handshakes, so that handshakes do not delay requests.
     pub runtime: tokio::runtime::Handle,
+}
+
+impl Tls {
+    pub(crate) async fn accept(
+        &self,
+        socket: AnySocket,
+        address: Option<SocketAddr>,
+    ) -> Result<Stream<AnySocket>, Rejected> {
+        match self.accepts_plain {
+            true => self.acceptor.accept_tls_or_plain(socket, address).await,
+            false => self.acceptor.accept(socket, address).await,
+        }
+    }
 }
 
 /// The protocols and endpoints that a listener serves.
@@ -298,15 +311,11 @@ async fn serve_socket(
         ClientSocket::Tcp(s) => Box::new(tokio::net::TcpStream::from_std(s)?),
         ClientSocket::Unix(s) => Box::new(tokio::net::UnixStream::from_std(s)?),
     };
-    let Some(Tls { acceptor, accepts_plain, common_name_is_user, runtime }) = tls else {
+    let Some(tls) = tls else {
         return serve(socket, connection, routes, endpoints, settings).await;
     };
-    let handshake = runtime.spawn(async move {
-        match accepts_plain {
-            true => acceptor.accept_tls_or_plain(socket, address).await,
-            false => acceptor.accept(socket, address).await,
-        }
-    });
+    let common_name_is_user = tls.common_name_is_user;
+    let handshake = tls.runtime.clone().spawn(async move { tls.accept(socket, address).await });
     connection.client().add_task(handshake.abort_handle());
     let stream = match handshake.await? {
         Ok(stream) => stream,
@@ -437,7 +446,7 @@ fn headers_bytes(headers: &HeaderMap) -> usize {
 
 /// Returns whether a request is about the state of this member. Such requests are answered even before the member has
 /// joined its cluster, so that operators see why it waits.
-fn is_about_state(path: &str) -> bool {
+pub(crate) fn is_about_state(path: &str) -> bool {
     let first_part = path.trim_start_matches('/').split('/').next().unwrap_or_default();
     let pages = [
         "actors",

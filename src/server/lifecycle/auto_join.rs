@@ -1,5 +1,12 @@
 //! The first start of a member with `--initial-cluster-state=auto`, or of a standby: asks the other members and the backup,
 //! and then joins the cluster or creates it. `cluster::first_start` makes the decisions.
+//!
+//! **After `member remove` or `member leave`**, a restart does not join again, because a service manager would otherwise undo
+//! the operator's decision. The member waits for one of these:
+//! - An operator adds it, or empties its data directory.
+//! - With `--discovery-kubernetes`: the StatefulSet has a place for its pod.
+//! - With `--pod-uid`: it runs in another pod than the one in which it has last served. That need not be the pod that has
+//!   learned of the removal.
 
 use std::{
     collections::BTreeMap,
@@ -10,11 +17,13 @@ use std::{
 
 use actd_config::Config;
 use actd_control::membership::json_file;
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    go::Url,
+    sim::{self, Bug},
+};
 use actd_replica::{
     discovery::kubernetes::{self, Pod},
     peer::{
-        BoundSockets,
         client::{Client, Error, JoinRequest, ask_member},
         identity,
         without_data::WithoutData,
@@ -29,14 +38,18 @@ use actd_store::{
     },
     request,
 };
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Starting,
     earlier_backup::EarlierBackup,
+    initial_snapshot,
     join::{self, InitialLog},
+    root_user::Root,
     standby::StandbyFile,
+    waiting::Waiting,
 };
 
 /// Time limit per URL for asking another member whether the cluster runs.
@@ -48,7 +61,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for joining, which changes the member list up to two times.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-const KUBERNETES_RETRY_PAUSE: Duration = Duration::from_secs(2);
+const SLOW_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// The reason for waiting is logged at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Limit on the URLs in [`FirstStartFile`]. Anybody who reaches the peer port can add one.
@@ -56,12 +69,15 @@ const KNOWN_URLS_MAX: usize = 64;
 
 /// The state that a member without data keeps across restarts. The file is beside the directory `member`, so that it
 /// stays when the data of a removed member is moved aside.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct FirstStartFile {
     /// Proves that this data directory has taken part in the creation of a cluster.
     token: u64,
     /// The peer URLs of members that had data, each with the id of its cluster.
     known: BTreeMap<String, u64>,
+    /// Whether an operator has removed the last member that had this directory.
+    pub was_removed: bool,
 }
 
 impl FirstStartFile {
@@ -71,11 +87,14 @@ impl FirstStartFile {
 
     /// Reads the file, or creates it with a new token.
     pub(crate) fn open(config: &Config) -> anyhow::Result<Self> {
-        let path = Self::path(config);
-        let file =
-            json_file::read(&path)?.unwrap_or_else(|| Self { token: identity::random(), known: BTreeMap::new() });
+        let new = || Self { token: identity::random(), ..Self::default() };
+        let file = json_file::read(&Self::path(config))?.unwrap_or_else(new);
         // An earlier process may have been killed before it had synced the file.
-        json_file::write(&path, &file).map(|()| file)
+        file.write(config).map(|()| file)
+    }
+
+    pub(crate) fn write(&self, config: &Config) -> anyhow::Result<()> {
+        json_file::write(&Self::path(config), self)
     }
 
     /// Adds the URLs of other members. Returns whether one of them was new.
@@ -92,7 +111,7 @@ impl FirstStartFile {
             }
         }
         if self.known != before {
-            json_file::write(&Self::path(config), self)?;
+            self.write(config)?;
         }
         Ok(self.known.len() > count_before)
     }
@@ -104,29 +123,54 @@ impl FirstStartFile {
     }
 }
 
+fn pod_path(config: &Config) -> PathBuf {
+    Path::new(&config.data_dir).join("pod.json")
+}
+
+/// Records the pod in which this member serves.
+pub(crate) fn record_pod(config: &Config) {
+    if is_new_pod(config)
+        && let Err(e) = json_file::write(&pod_path(config), &config.pod_uid)
+    {
+        tracing::warn!("{e:#}; after a removal, a restart of this member joins again");
+    }
+}
+
+fn is_new_pod(config: &Config) -> bool {
+    let recorded: Option<String> = json_file::read(&pod_path(config)).unwrap_or_default();
+    !config.pod_uid.is_empty() && recorded.as_ref() != Some(&config.pod_uid)
+}
+
 /// Joins the cluster of the members in `--initial-cluster`, or creates it with them. A standby never creates a cluster.
 pub(crate) async fn join_or_create(
     config: &Config,
-    client: &Client,
-    peer_port: &BoundSockets,
+    starting: &Starting,
     given: &InitialCluster,
 ) -> anyhow::Result<InitialLog> {
+    let Starting { client, peer_port, waiting, .. } = starting;
     let (mut file, mut backup) = (FirstStartFile::open(config)?, EarlierBackup::read(config)?);
     let (mut first_start, port) = (FirstStart::new(file.token), peer_port.answer_without_data()?);
     // Members with data keep trying to connect, but one attempt can take a second plus an election timeout.
     let listen_time = Duration::from_secs(1) + 2 * Duration::from_millis(config.election_timeout_ms);
     let (began, mut logged_at, mut has_consented) = (Instant::now(), Instant::now(), false);
     loop {
-        let initial = current_members(config, given).await?;
+        let initial = current_members(config, given, waiting).await?;
         let new_cluster = initial.new_cluster(&config.initial_cluster_token);
         let standby_file = StandbyFile::read(config)?;
         if let Some(standby) = &standby_file {
             file.remember(config, standby.peer_urls.iter().map(|url| (url, standby.cluster_id)))?;
         }
         let is_standby = config.standby || standby_file.is_some();
+        let may_return = is_new_pod(config) || config.discovery_kubernetes && initial.has_member(&config.name);
+        let stays_out = file.was_removed && !may_return && !sim::has(Bug::RemovedMemberRejoins);
+        let reason_to_only_join = match &standby_file {
+            Some(_) => Some(NO_CLUSTER_OF_STANDBY.to_owned()),
+            None if stays_out => Some(WAS_REMOVED.to_owned()),
+            None => initial_snapshot::find(config).err().map(|e| format!("{e:#}")),
+        };
         let mut survey = Survey {
             cluster_id: standby_file.as_ref().map_or(new_cluster.cluster_id, |file| file.cluster_id),
-            member_id: new_cluster.member_id(&config.name).filter(|_| !is_standby),
+            member_id: new_cluster.member_id(&config.name).filter(|_| !is_standby && reason_to_only_join.is_none()),
             initial: Vec::new(),
             known: Vec::new(),
             has_listened: began.elapsed() >= listen_time,
@@ -151,21 +195,24 @@ pub(crate) async fn join_or_create(
                 let own_id = survey.member_id.context("--initial-cluster does not contain this member")?;
                 return Ok(InitialLog::of_initial_member(own_id, new_cluster, identity));
             }
-            Step::Join => match join_running(config, client, &survey, standby_file.as_ref()).await? {
-                Attempt::Joined(log) => return Ok(*log),
-                Attempt::Failed(reason) => reason,
-            },
-            Step::Wait(Wait::NoCluster) if standby_file.is_some() => NO_CLUSTER_OF_STANDBY.to_owned(),
-            Step::Wait(wait) => wait.to_string(),
+            Step::Join => {
+                match join_running(config, starting, &survey, &initial, standby_file.as_ref(), stays_out).await? {
+                    Attempt::Joined(log) => return Ok(*log),
+                    Attempt::Failed(reason) => reason,
+                }
+            }
+            Step::Wait(wait) => reason_to_only_join.filter(|_| wait == Wait::NoCluster).unwrap_or(wait.to_string()),
         };
+        waiting.set(&reason);
         if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
             tracing::warn!("cannot join or create the cluster yet: {reason}");
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(if stays_out { SLOW_RETRY_PAUSE } else { RETRY_PAUSE }).await;
     }
 }
 
+const WAS_REMOVED: &str = "it was removed from its cluster; to let it join again, run `actdctl member add --learner` with its peer URL, or stop it and empty its data directory";
 const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
 
 /// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further
@@ -200,16 +247,19 @@ async fn fill_survey(
 
 /// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members that
 /// `kubectl scale` has added, and a member without data could create a second cluster beside them.
-async fn current_members(config: &Config, given: &InitialCluster) -> anyhow::Result<InitialCluster> {
+async fn current_members(config: &Config, given: &InitialCluster, waiting: &Waiting) -> anyhow::Result<InitialCluster> {
     if !config.discovery_kubernetes {
         return Ok(given.clone());
     }
     loop {
         match Pod::read(&config.name).await {
-            Err(e @ kubernetes::Error::NoResponse(_)) => tracing::warn!("{e}; trying again"),
+            Err(e @ kubernetes::Error::NoResponse(_)) => {
+                tracing::warn!("{e}; trying again");
+                waiting.set(&e.to_string());
+            }
             pod => return Ok(pod?.members(&join::advertised_peer_urls(config))?),
         }
-        tokio::time::sleep(KUBERNETES_RETRY_PAUSE).await;
+        tokio::time::sleep(SLOW_RETRY_PAUSE).await;
     }
 }
 
@@ -241,12 +291,15 @@ async fn confirmed_view(client: &Client, url: &str) -> Option<RunningCluster> {
 }
 
 /// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` already knows
-/// that it was replaced. It retries after errors, because no operator watches its start.
+/// that it was replaced. It retries after errors, because no operator watches its start. One that `stays_out` joins only
+/// if an operator has added it.
 async fn join_running(
     config: &Config,
-    client: &Client,
+    Starting { client, root, .. }: &Starting,
     survey: &Survey,
+    initial: &InitialCluster,
     standby_file: Option<&StandbyFile>,
+    stays_out: bool,
 ) -> anyhow::Result<Attempt> {
     let candidates = survey.running().filter(|view| standby_file.is_none_or(|file| file.cluster_id == view.cluster_id));
     let views = join_all(candidates.map(|view| confirmed_view(client, &view.url))).await;
@@ -268,6 +321,9 @@ async fn join_running(
         StandbyFile { cluster_id: cluster.cluster_id, peer_urls: other_urls, has_old_data: false }.write(config)?;
         was_replaced = true;
     }
+    if stays_out && own.is_empty() && !was_replaced {
+        return Ok(Attempt::Failed(WAS_REMOVED.to_owned()));
+    }
     let as_standby = config.standby || was_replaced;
     // The cluster's limit decides. But if the log entry carries no limit, this member applies it with its own, which
     // must allow one learner.
@@ -279,9 +335,20 @@ async fn join_running(
         Err(e) => Err(e),
     };
     let is_added = own.first().is_some_and(|own| first_start::is_unused_learner(own.id, cluster, &confirmed));
+    if let (Err(e), Some(root)) = (&joined, root)
+        && Root::can_help(e)
+        && !is_added
+        && !as_standby
+    {
+        let added = add_as_root(config, client, root, initial, own.first().copied(), &others).await;
+        return Ok(Attempt::Failed(added.map_or_else(
+            |e| format!("cannot join as root: {e:#}"),
+            |()| "it waits until a quorum lists it".to_owned(),
+        )));
+    }
     let joined = match joined {
         Ok(joined) => joined,
-        // The request has failed, but an operator has already added this member as a learner.
+        // The request has failed, but an operator or root has already added this member as a learner.
         Err(_) if is_added => cluster.clone(),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
             let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";
@@ -315,6 +382,34 @@ async fn join_running(
     }
     tracing::info!("joining the running cluster as {}", if as_standby { "a standby" } else { "a new member" });
     Ok(Attempt::Joined(Box::new(InitialLog::of_new_member(own_id, joined))))
+}
+
+/// Adds this member as a learner through the client port of `others`. `own` is the member that has its peer URL now.
+async fn add_as_root(
+    config: &Config,
+    client: &Client,
+    root: &Root,
+    initial: &InitialCluster,
+    own: Option<&Member>,
+    others: &[&Member],
+) -> anyhow::Result<()> {
+    if let Some(own) = own {
+        if own.is_learner && !own.is_started() {
+            return Ok(());
+        }
+        // This process may be a second one with the flags of a member that still has its data.
+        let has_no_data = matches!(ask(client, &own.peer_urls).await, Answer::NoData(_));
+        ensure!(has_no_data, "the peer URL of this member does not lead to this process");
+    }
+    // Anybody can claim to be a member, so only the hosts that the operator has named get the password.
+    let host = |url: &str| Url::parse(url).ok().map(|url| url.host().to_owned());
+    let urls = others.iter().filter(|member| !member.is_learner).flat_map(|member| member.client_urls.clone());
+    let urls: Vec<_> = urls.filter(|url| initial.urls().any(|named| host(named) == host(url))).collect();
+    ensure!(
+        !urls.is_empty(),
+        "no client URL of the others has a host of --initial-cluster; run `actdctl member add --learner`"
+    );
+    root.add(urls, own.map(|own| own.id), join::advertised_peer_urls(config)).await
 }
 
 /// Returns the first URL at which actd responds, and its records of replaced members. Otherwise returns the error of

@@ -182,6 +182,16 @@ impl Environment<Core> for Effects {
                 self.uploader.set(Some(uploader));
                 Message::Uploaded(result)
             }
+            Effect::LookUp(object) => {
+                let target = self.member.target.clone();
+                let look_up = move || match target.exists(&object).map_err(|e| e.to_string())? {
+                    true => Ok(()),
+                    false => Err(format!("it lacks the objects of the member {:x}", object.member_id)),
+                };
+                Message::LookedUp(
+                    jobs::run_on_thread("backup-lookup", look_up).await.unwrap_or_else(|e| Err(e.to_string())),
+                )
+            }
             Effect::Base(job) => {
                 let member = self.member.clone();
                 let run = move || {
@@ -217,6 +227,7 @@ impl Host for ReplicaHost {
                 connected_since,
                 runs_actd: report.release.is_some(),
                 state: report.backup,
+                newest: report.backup_newest,
             })
         };
         self.0

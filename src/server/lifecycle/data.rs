@@ -10,7 +10,7 @@ use actd_config::Config;
 use actd_control::membership::{identity_file, recovery_file};
 use actd_kit::actor::jobs;
 use actd_replica::{
-    peer::{BoundSockets, client::Client, identity::random},
+    peer::identity::random,
     raft::Recovered,
     snapshot::import,
     wal::{self, ReadLog, Wal},
@@ -29,7 +29,7 @@ use actd_store::{
 use anyhow::{Context, bail, ensure};
 use prost::Message;
 
-use super::{auto_join::FirstStartFile, etcd_files, join, standby};
+use super::{Starting, auto_join::FirstStartFile, created_alone, etcd_files, initial_snapshot, join, standby};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ids {
@@ -73,17 +73,12 @@ struct Plan {
 }
 
 /// Creates or imports the data at the first start. Then continues with [`read`], [`decide`] and [`write`].
-pub(crate) async fn open(
-    config: &Config,
-    store_options: &Options,
-    client: &Client,
-    peer_port: &BoundSockets,
-) -> anyhow::Result<OpenedData> {
+pub(crate) async fn open(config: &Config, store_options: &Options, starting: &Starting) -> anyhow::Result<OpenedData> {
     let stores = lock_directory(config)?;
     let mut options = wal::Options::new(config.wal_path());
     options.unsafe_no_fsync = config.unsafe_no_fsync;
     let log_exists = Wal::exists(&*options.disk, &options.dir)?;
-    etcd_files::import(Path::new(&config.data_dir), log_exists, &stores)?;
+    etcd_files::import(Path::new(&config.data_dir), log_exists, &stores, &starting.waiting)?;
     let had_store = stores.current_name()?.is_some();
     let mut initial_members = Vec::new();
     if !log_exists && had_store {
@@ -96,7 +91,18 @@ pub(crate) async fn open(
         );
     }
     if !log_exists {
-        let initial = join::bootstrap_member(config, client, peer_port).await?;
+        let initial = join::bootstrap_member(config, starting).await?;
+        let is_creating = !initial.entries.is_empty();
+        if is_creating && let Some(snapshot) = initial_snapshot::find(config)? {
+            tracing::info!(snapshot, "creating the cluster with the data of a snapshot");
+            starting.waiting.set("it restores --initial-snapshot");
+            initial_snapshot::restore(config, snapshot, initial, stores)
+                .with_context(|| format!("cannot restore {snapshot}"))?;
+            return Box::pin(open(config, store_options, starting)).await;
+        }
+        if is_creating && initial.initial_members.len() == 1 {
+            created_alone::record(config)?;
+        }
         identity_file::write(&config.member_path(), &initial.identity)?;
         let metadata = Metadata { node_id: Some(initial.ids.member), cluster_id: Some(initial.ids.cluster) };
         Wal::create(options.clone(), &metadata, &initial.entries, initial.hard_state.as_ref())?.close()?;
@@ -105,6 +111,7 @@ pub(crate) async fn open(
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
     FirstStartFile::delete(config)?;
+    starting.waiting.set("it opens its data");
 
     // IMPORTANT: after an error, these values are dropped before `stores`, so the store is closed while it is still locked.
     let ReadData { ids, log, storage, apply_settings, apply_core } =
@@ -112,7 +119,7 @@ pub(crate) async fn open(
     let members = apply_core.members();
     if members.is_removed(ids.member) {
         // A removed member must not start again with this data (C-17).
-        bail!(standby::after_removal(config, client, ids, members, Vec::new()).await?);
+        bail!(standby::after_removal(config, &starting.client, ids, members, Vec::new(), false).await?);
     }
     members.check_release(apply_settings.release)?;
     let stored_identity = identity_file::read(&config.member_path())?;
@@ -120,7 +127,7 @@ pub(crate) async fn open(
     let (_, last_term) = last_entry(log.recovered());
     let plan = decide(stored_identity.as_ref(), last_term, log_exists, config.force_new_cluster);
     if plan.waits_for_earlier_members {
-        join::wait_for_earlier_members(client, ids, members).await;
+        join::wait_for_earlier_members(starting, ids, members).await;
     }
 
     // The log is changed only after all checks have passed.

@@ -20,10 +20,12 @@ use actd_store::storage::StoreDir;
 use anyhow::{Context, bail};
 use rustix::fs::{FlockOperation, flock};
 
+use super::waiting::Waiting;
+
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Imports the database `member/snap/db` if this file exists and the member has no store yet.
-pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir) -> anyhow::Result<()> {
+pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir, waiting: &Waiting) -> anyhow::Result<()> {
     let path = data_dir.join("member/snap/db");
     if stores.current_name()?.is_some() || !path.try_exists()? {
         return Ok(());
@@ -41,6 +43,7 @@ pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir) -> anyho
     }
     let (began, bytes) = (Instant::now(), file.metadata()?.len());
     tracing::info!(database = %shown_path, bytes, "importing the data of etcd");
+    waiting.set("it imports the data of etcd");
     let source =
         DatabaseFile { file: file.try_clone()?, bytes, bytes_read: AtomicU64::new(0), last_report: Mutex::new(began) };
     let imported = match import::prepare_store(Box::new(source), stores, None) {

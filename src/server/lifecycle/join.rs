@@ -15,10 +15,7 @@ use actd_config::Config;
 use actd_kit::{go::Url, logs::LogRateLimiter};
 use actd_replica::{
     discovery::dns::Resolver,
-    peer::{
-        BoundSockets,
-        client::{Client, ask_all, ask_member},
-    },
+    peer::client::{Client, ask_all, ask_member},
     wal::{self, Wal},
 };
 use actd_store::cluster::{
@@ -32,7 +29,7 @@ use actd_store::cluster::{
 use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{RETRY_PAUSE, auto_join, data::Ids, discovery, srv, standby};
+use super::{RETRY_PAUSE, Starting, auto_join, data::Ids, discovery, srv, standby};
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,29 +69,28 @@ impl InitialLog {
     }
 }
 
-pub(crate) async fn bootstrap_member(
-    config: &Config,
-    client: &Client,
-    peer_port: &BoundSockets,
-) -> anyhow::Result<InitialLog> {
+pub(crate) async fn bootstrap_member(config: &Config, starting: &Starting) -> anyhow::Result<InitialLog> {
+    let client = &starting.client;
+    starting.waiting.set("it asks the other members");
     if standby::is_standby(config) {
         let initial = initial_cluster(config)?;
-        return auto_join::join_or_create(config, client, peer_port, &initial).await;
+        return auto_join::join_or_create(config, starting, &initial).await;
     }
     let cluster_exists = config.initial_cluster_state == "existing";
     if !config.discovery.endpoints.is_empty() {
+        starting.waiting.set("it waits until the discovery service lists all initial members");
         let (initial, own_id) = discover_members(config, cluster_exists).await?;
         // The discovery token is also the cluster token.
         let token = config.discovery.token.clone();
         if config.joins_by_itself() {
             let config = Config { initial_cluster_token: token, ..config.clone() };
-            return auto_join::join_or_create(&config, client, peer_port, &initial).await;
+            return auto_join::join_or_create(&config, starting, &initial).await;
         }
         return Ok(InitialLog::of_initial_member(own_id, initial.new_cluster(&token), Identity::default()));
     }
     let initial = initial_cluster(config)?;
     match &config.initial_cluster_state[..] {
-        "auto" => auto_join::join_or_create(config, client, peer_port, &initial).await,
+        "auto" => auto_join::join_or_create(config, starting, &initial).await,
         "existing" => join(config, client, &initial).await,
         _ => create_cluster(config, client, &initial).await,
     }
@@ -185,20 +181,19 @@ async fn create_cluster(config: &Config, client: &Client, initial: &InitialClust
 
 /// Waits at the first start after a restore while members from before the restore run. They have the same ids, and their
 /// leader would write its log over the restored data.
-pub(crate) async fn wait_for_earlier_members(client: &Client, ids: Ids, members: &Members) {
+pub(crate) async fn wait_for_earlier_members(Starting { client, waiting, .. }: &Starting, ids: Ids, members: &Members) {
     let others = || members.iter().filter(|member| member.id != ids.member).flat_map(|member| &member.peer_urls);
     let mut log_limiter = LogRateLimiter::default();
     loop {
         let views = ask_all(others(), |url| client.members(url, PROBE_TIMEOUT)).await.into_iter().flatten();
         let mut earlier = views.filter(|view| view.cluster_id == ids.cluster && view.has_served(ids.member));
         let Some(RunningCluster { url, .. }) = earlier.next() else { return };
-        if log_limiter.admit().is_some() {
-            tracing::warn!(
-                "cannot start with the restored data yet: the member at {url} still runs with the data from before the \
-                 restore; stop it, and restore it, too. To replace only this member, empty its data directory and add it \
-                 as a new one"
-            );
-        }
+        let reason = format!(
+            "the member at {url} still runs with the data from before the restore; stop it, and restore it, too. To replace only \
+             this member, empty its data directory and add it as a new one"
+        );
+        log_limiter.admit().inspect(|_| tracing::warn!("cannot start with the restored data yet: {reason}"));
+        waiting.set(&reason);
         tokio::time::sleep(PROBE_TIMEOUT).await;
     }
 }

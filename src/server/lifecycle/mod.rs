@@ -19,12 +19,14 @@ pub(crate) mod accounts;
 mod auto_join;
 mod backup;
 mod compactor;
+mod created_alone;
 mod data;
 mod default_host;
 mod descriptors;
 mod discovery;
 mod earlier_backup;
 mod etcd_files;
+mod initial_snapshot;
 mod join;
 mod lease_expiry;
 mod membership;
@@ -40,6 +42,7 @@ mod standby;
 mod startup;
 mod v2;
 pub(crate) mod verifier;
+mod waiting;
 mod wiring;
 
 use std::{
@@ -48,10 +51,7 @@ use std::{
 };
 
 use actd_config::Config;
-use actd_control::{
-    backup::recorder::BackupSender,
-    membership::{MembershipInbox, MembershipSender, V2Admission, identity_file::OwnIdentity},
-};
+use actd_control::{backup::recorder::BackupSender, membership::identity_file::OwnIdentity};
 use actd_kit::{
     actor::{
         self, Worker,
@@ -83,9 +83,11 @@ use futures_util::{FutureExt, future::LocalBoxFuture};
 use membership::RunningMembership;
 use monitor::RunningMonitor;
 use pipeline::{Pipeline, StartedPipeline};
+use root_user::Root;
 use rustix::fs::Mode;
 use security::Security;
 use tokio::{runtime::Handle, task::JoinHandle};
+use waiting::Waiting;
 
 use crate::{
     api::status::to_status,
@@ -110,7 +112,7 @@ pub enum End {
     /// An operator has removed this member: it stops and refuses to start again (C-17). The process exits with success.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// The program must start again with the same settings: as a standby, or for `actdctl recover`.
+    /// The program must start again with the same settings: as a standby, for `actdctl recover`, or to wait for an operator.
     #[error("the member must start again")]
     Restart,
 }
@@ -146,18 +148,24 @@ pub fn start(config: &Config) -> LocalBoxFuture<'_, anyhow::Result<RunningMember
 async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let prepared = prepare(config)?;
+    let config = &join::with_members_from_dns(config).await?;
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
     let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;
-    let client_ports = ports::bind(config).await?;
-    let config = &join::with_members_from_dns(config).await?;
+    let mut client_ports = ports::bind(config).await?;
     let security = Security::new(config)?;
-    let peer_client = Client::new(security.peer_connector.clone());
+    let starting = Starting {
+        client: Client::new(security.peer_connector.clone()),
+        peer_port: peer_port.with_tls(security.peer_acceptor.clone()),
+        waiting: Waiting::start(&mut client_ports, &security, prepared.descriptors.clients)?,
+        root: Root::read(config, &security.clients)?,
+    };
     // From here on, the server creates files only in the data directory, where other users have no access. The storage
     // engine cannot set the mode of its files. Sockets are not affected, because they exist already.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let store_options = storage::Options { open_tables: prepared.descriptors.tables, ..storage::Options::default() };
-    let peer_port = peer_port.with_tls(security.peer_acceptor.clone());
-    let opened = open_data(config, &store_options, &peer_client, &peer_port).await?;
+    let opened = open_data(config, &store_options, &starting).await?;
+    let Starting { client: peer_client, peer_port, waiting, root } = starting;
+    let must_listen = opened.initial_members.len() == 1 && config.peer_tls.verifies_clients();
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
 
     let mut actors = start_actors(config, &prepared, &security, peer_client, store_options, peer_port, opened)?;
@@ -167,20 +175,26 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // (G-14), so that operators can observe a member that cannot join.
     let limits = wiring::http_limits(config);
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
+    drop(waiting);
     let (clients, client_urls, listeners) =
         serve_clients(config, client_ports, &runtimes, &security, prepared.descriptors);
 
-    let (inbox, identity, admission) = actors.for_membership;
-    let membership = RunningMembership::start(threads, inbox, config, (&actors.handles, node), identity, admission);
+    let membership =
+        RunningMembership::start(threads, config, (&actors.handles, node), actors.for_membership, root.clone());
     tokio::select! {
         joined = async {
             startup::publish_name_and_urls(node, config).await?;
-            root_user::enable_authentication(node, config).await
+            root_user::enable_authentication(node, root.as_ref()).await;
+            if must_listen {
+                tokio::time::sleep(created_alone::LISTEN_TIME).await;
+            }
+            auto_join::record_pod(config);
+            anyhow::Ok(())
         } => joined?,
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
         end = membership.end() => match end {
-            End::Removed => bail!(after_removal(config, node, &actors.transport).await?),
+            End::Removed => bail!(after_removal(config, node, &actors.transport, &membership).await?),
             End::Restart => {
                 actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
                 bail!(end)
@@ -218,6 +232,14 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     })
 }
 
+/// What a member needs until its data is open.
+struct Starting {
+    client: Client,
+    peer_port: peer::BoundSockets,
+    waiting: Waiting,
+    root: Option<Root>,
+}
+
 /// The parts of a member that need neither its ports nor its data.
 struct Prepared {
     descriptors: Descriptors,
@@ -245,7 +267,7 @@ struct Actors {
     actor_threads: ActorThreads,
     handles: Handles,
     runtime_parts: Vec<RuntimeParts>,
-    for_membership: ((MembershipSender, MembershipInbox), OwnIdentity, Arc<V2Admission>),
+    for_membership: membership::Parts,
 }
 
 /// Starts the actors that a member needs before it serves clients, in the order of the data flow, and serves the peer port.
@@ -343,28 +365,41 @@ fn serve_clients(
     (clients, client_urls, listeners)
 }
 
-/// Opens the data directory. If it belongs to a removed member that may join again, moves the data aside first.
+/// Opens the data directory. If it belongs to a removed member that joins by itself, moves the data aside first.
 async fn open_data(
     config: &Config,
     store_options: &storage::Options,
-    client: &Client,
-    peer_port: &peer::BoundSockets,
+    starting: &Starting,
 ) -> anyhow::Result<data::OpenedData> {
+    created_alone::wait_for_decision(config, &starting.waiting).await?;
     standby::set_old_data_aside(config)?;
     if config.joins_by_itself() && join::has_log(config)? {
-        match data::open(config, store_options, client, peer_port).await {
+        match data::open(config, store_options, starting).await {
             Err(e) if e.downcast_ref() == Some(&End::Removed) => auto_join::set_data_aside(config)?,
             opened => return opened,
         }
     }
-    data::open(config, store_options, client, peer_port).await
+    data::open(config, store_options, starting).await
 }
 
 /// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
-async fn after_removal(config: &Config, node: &Node, transport: &Transport) -> anyhow::Result<End> {
+async fn after_removal(
+    config: &Config,
+    node: &Node,
+    transport: &Transport,
+    membership: &RunningMembership,
+) -> anyhow::Result<End> {
     let (replica, members) = (&node.replica, node.replica.view().load().members.clone());
     let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
-    standby::after_removal(config, replica.peer_client(), ids, &members, transport.known_urls()).await
+    standby::after_removal(
+        config,
+        replica.peer_client(),
+        ids,
+        &members,
+        transport.known_urls(),
+        membership.has_followed_recovery(),
+    )
+    .await
 }
 
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
@@ -391,7 +426,7 @@ impl RunningMember {
         // No further entry arrives here, so requests would wait in vain, and watchers would miss events.
         self.node.replica.fail_requests();
         let (end, ..) = tokio::join!(
-            after_removal(config, &self.node, &self.transport),
+            after_removal(config, &self.node, &self.transport, &self.membership),
             self.clients.drain(STOP_TIMEOUT, || false),
             async { self.node.watches.hubs.iter().for_each(|hub| hub.end_streams(to_status(request::Error::Stopped))) },
             // Wait, so that the last raft messages and the response to the client that removed this member can be sent.

@@ -331,8 +331,7 @@ fn observe(node: &Node) -> Observation {
         apply_time: turn_time("apply"),
         store_sync_time: node.snapshotter.checkpoint_time(now),
         refusals: refusals::counts(),
-        backup_rival: replica.backup().status.load().rival.map(|series| series.to_string()),
-        backup_problem: replica.backup().status.load().problem.clone(),
+        backup_problems: replica.backup().status.load().problems.clone(),
         ..Observation::default()
     }
 }

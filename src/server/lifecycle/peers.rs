@@ -119,6 +119,10 @@ impl PeerEvents for RaftForwarder {
         let _ = self.contacts.try_send(membership::Message::Contact(contact));
     }
 
+    fn on_trusted_stranger(&self, url: String) {
+        let _ = self.contacts.try_send(membership::Message::TrustedStranger(url));
+    }
+
     fn on_hint(&self, hint: Hint) {
         self.hubs.iter().for_each(|hub| hub.offer_hint(hint));
     }

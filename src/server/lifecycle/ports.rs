@@ -1,5 +1,5 @@
 //! The ports for clients and for metrics. [`bind`] opens them before the member writes any data, so that the start
-//! fails early if a port is in use. [`serve`] accepts connections later, when the member is ready.
+//! fails early if a port is in use. [`serve`] accepts connections later. Until then, `waiting` answers health checks.
 
 use std::sync::Arc;
 
@@ -17,16 +17,26 @@ use tokio::task::JoinHandle;
 use super::security::Security;
 use crate::http::{
     listener,
-    runtime::{Runtimes, ServedEndpoints},
+    runtime::{Runtimes, ServedEndpoints, Tls},
 };
 
 /// A listening socket. Until the port is served, new connections wait in the queue of the socket.
 pub(crate) struct Port {
-    listener: Listener,
+    pub listener: Listener,
+    /// The connections that `waiting` has accepted during the start, and has not read.
+    pub accepted_early: Option<flume::Receiver<listener::EarlyConnection>>,
     pub endpoints: ServedEndpoints,
     pub url: Url,
     uses_tls: bool,
     accepts_plain: bool,
+}
+
+impl Port {
+    pub(crate) fn tls(&self, security: &Security) -> Option<Tls> {
+        let tls =
+            || security.tls_for_port(self.endpoints, self.accepts_plain).expect("a URL with TLS has a certificate");
+        self.uses_tls.then(tls)
+    }
 }
 
 pub(crate) async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
@@ -48,7 +58,7 @@ pub(crate) async fn bind(config: &Config) -> anyhow::Result<Vec<Port>> {
             let uses_tls = urls.iter().filter(has_same_address).any(Url::is_secure);
             let accepts_plain = urls.iter().filter(has_same_address).any(|url| !url.is_secure());
             let listener = listen(url, config.socket_reuse_port).await?;
-            ports.push(Port { listener, endpoints, url: url.clone(), uses_tls, accepts_plain });
+            ports.push(Port { listener, accepted_early: None, endpoints, url: url.clone(), uses_tls, accepts_plain });
         }
     }
     Ok(ports)
@@ -68,10 +78,9 @@ pub(crate) fn serve(
     security: &Security,
     clients: &Clients,
 ) -> Vec<JoinHandle<()>> {
-    let serve = |Port { listener, endpoints, uses_tls, accepts_plain, .. }| {
-        let tls = uses_tls
-            .then(|| security.tls_for_port(endpoints, accepts_plain).expect("a URL with TLS has a certificate"));
-        spawn_task(listener::accept(listener, runtimes.clone(), endpoints, tls, clients.clone()))
+    let serve = |port: Port| {
+        let (tls, sockets) = (port.tls(security), (port.listener, port.accepted_early));
+        spawn_task(listener::accept(sockets, runtimes.clone(), port.endpoints, tls, clients.clone()))
     };
     ports.into_iter().map(serve).collect()
 }

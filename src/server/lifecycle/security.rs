@@ -22,6 +22,8 @@ pub(crate) struct Security {
     pub peer_acceptor: Option<Arc<Acceptor>>,
     /// TLS for connections to other members. If this is `None`, the system's CA certificates verify the other members.
     pub peer_connector: Option<Connector>,
+    /// The settings of the client ports.
+    pub clients: tls::Settings,
     /// If true, the common name in a client's certificate is the client's user name.
     common_name_is_user: bool,
 }
@@ -51,6 +53,7 @@ impl Security {
                 .then(|| Connector::new(&peers))
                 .transpose()?,
             common_name_is_user: config.client_tls.client_cert_auth,
+            clients,
         })
     }
 

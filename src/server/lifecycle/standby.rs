@@ -10,6 +10,7 @@ use actd_control::membership::json_file;
 use actd_replica::peer::client::{Client, Error, ask_all};
 use actd_store::cluster::{
     Members,
+    identity::STANDBY_FILE,
     repair::{AfterRemoval, RemovalInquiry, Replacement},
 };
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ pub(crate) struct StandbyFile {
 
 impl StandbyFile {
     fn path(config: &Config) -> PathBuf {
-        Path::new(&config.data_dir).join("standby.json")
+        Path::new(&config.data_dir).join(STANDBY_FILE)
     }
 
     pub(crate) fn read(config: &Config) -> anyhow::Result<Option<Self>> {
@@ -67,6 +68,7 @@ pub(crate) async fn after_removal(
     ids: Ids,
     members: &Members,
     mut peer_urls: Vec<String>,
+    by_recovery: bool,
 ) -> anyhow::Result<End> {
     let others = members.iter().filter(|member| member.id != ids.member);
     peer_urls.extend(others.flat_map(|member| member.peer_urls.clone()));
@@ -91,7 +93,10 @@ pub(crate) async fn after_removal(
                 if config.joins_by_itself() {
                     // Remember the other members. Otherwise a sole initial member would create a second cluster at its
                     // next start.
-                    FirstStartFile::open(config)?.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
+                    let mut file = FirstStartFile::open(config)?;
+                    file.was_removed = !by_recovery;
+                    file.remember(config, peer_urls.iter().map(|url| (url, ids.cluster)))?;
+                    file.write(config)?;
                 }
                 json_file::delete(&StandbyFile::path(config))?;
                 return Ok(End::Removed);

@@ -113,6 +113,7 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
         strict_reconfig_check: config.strict_reconfig_check,
         max_learners: config.learners_max(),
         is_standby: standby::is_standby(config),
+        pod_name: config.discovery_kubernetes.then(|| config.name.clone()),
         election_timeout: Duration::from_millis(config.election_timeout_ms),
         slow_request_threshold: config.slow_request_threshold(),
         gateway: config.enable_grpc_gateway,
@@ -235,8 +236,9 @@ pub(crate) fn transport(
             let report = MemberReport { learners_max, snapshot_bytes, accepts_records: true, ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let revisions = view.revisions.newest(view.load().applied_index);
-            let (backup, backup_settings) = (backup.status.load().state, Some(backup.settings));
-            MemberReport { is_standby, is_stopping, revisions, backup, backup_settings, speed: health.speed, ..report }
+            let (status, backup_settings) = (backup.status.load(), Some(backup.settings));
+            let report = MemberReport { backup: status.state, backup_newest: status.newest.clone(), ..report };
+            MemberReport { is_standby, is_stopping, revisions, backup_settings, speed: health.speed, ..report }
         }),
         cluster_id: handles.settings.cluster_id,
         member_id: handles.settings.member_id,

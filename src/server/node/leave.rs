@@ -86,6 +86,8 @@ impl Membership {
     /// Checks that the others keep a quorum without this member, and makes one of them the leader.
     async fn prepare_to_leave(&self) -> Result<(), Error> {
         let settings = &self.replica.settings;
+        // Otherwise several members that leave at once could each count on the others, and only dead ones would stay.
+        self.remove_dead_pods().await?;
         loop {
             // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
             self.replica.linearizable_view(&self.short_call()).await?;
@@ -118,7 +120,7 @@ impl Membership {
 
     /// Returns a caller that does not wait long, because the leader drops a removal without a response while another one is
     /// in progress. Raft drops a request at its deadline, so it cannot be proposed much later.
-    fn short_call(&self) -> Caller {
+    pub(super) fn short_call(&self) -> Caller {
         let mut caller = Caller::MEMBER;
         caller.deadline = Some(Instant::now() + 2 * self.replica.settings.election_timeout);
         caller

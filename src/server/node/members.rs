@@ -336,7 +336,7 @@ where
 }
 
 /// Returns whether a member with this report can store log entries.
-fn can_store(report: &MemberReport) -> bool {
+pub(super) fn can_store(report: &MemberReport) -> bool {
     !report.is_disk_full && !report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()))
 }
 

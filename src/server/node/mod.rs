@@ -27,6 +27,7 @@ mod maintenance;
 mod members;
 mod pending_write;
 mod permissions;
+mod pods;
 mod proposal_window;
 mod propose;
 mod read;

@@ -64,6 +64,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
             strict_reconfig_check: true,
             max_learners: 1,
             is_standby: false,
+            pod_name: None,
             election_timeout: Duration::from_secs(1),
             slow_request_threshold: Duration::from_secs(1),
             features: Vec::new(),

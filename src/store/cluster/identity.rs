@@ -15,10 +15,30 @@
 //!
 //! **After a recovery**, a member of the earlier cluster gives up its data only if the survivor had all entries that this
 //! member knows to be committed. Otherwise it keeps its data, and both sides report the split until an operator ends it.
+//!
+//! **A member whose flags name only itself** creates an empty cluster after it has lost its data. So it stops serving if all of
+//! this is true: it has [created its cluster alone](CREATED_ALONE_FILE), it has never had another member, and a caller with a
+//! trusted certificate leads to a quorum that [lists it](belongs_to). It then keeps its data, and [waits](STOPPED_FILE) until an
+//! operator chooses a side. In all other cases it only reports the split.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
+
+use super::{Members, first_start::RunningCluster};
+
+/// Exists in a data directory whose member has created an empty cluster alone. `actdctl member stay-alone` deletes it.
+pub const CREATED_ALONE_FILE: &str = "member/created-alone.json";
+/// Exists while such a member does not serve. `actdctl member rejoin` renames it to [`STANDBY_FILE`].
+pub const STOPPED_FILE: &str = "member/stopped.json";
+/// Makes a member a standby, whatever its flags are.
+pub const STANDBY_FILE: &str = "standby.json";
+
+/// Returns whether the only member that `own` has ever had is also a member of `other`, and has served there.
+pub fn belongs_to(own: &Members, other: &RunningCluster) -> bool {
+    let is_own = |member: &super::Member| own.with_any_url(&member.peer_urls).is_some() && other.has_served(member.id);
+    own.has_always_had_one() && other.members.len() > 1 && other.members.iter().any(is_own)
+}
 
 /// Number of recoveries that an identity remembers. The identity must fit into an HTTP header.
 const RECOVERIES_MAX: usize = 8;

@@ -166,6 +166,11 @@ impl Members {
         self.0.members.len()
     }
 
+    /// Returns whether the cluster has one member, and has never had another.
+    pub fn has_always_had_one(&self) -> bool {
+        self.len() == 1 && self.removed_ids().next().is_none()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.members.is_empty()
     }

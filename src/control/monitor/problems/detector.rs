@@ -15,6 +15,7 @@ use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
 use super::{IndexHistory, LeaderChanges, format_bytes, format_time, silence, slow_leader::SlowLeader};
+use crate::monitor::Found;
 
 /// Refusals of the last minute count.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
@@ -113,12 +114,9 @@ pub struct Observation {
     pub refusals: BTreeMap<String, u64>,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
-    /// Why the continuous backup is late, if this member ships it.
-    pub backup_problem: Option<String>,
-    /// The series of another cluster that writes to the same backup.
-    pub backup_rival: Option<String>,
-    /// Describes another cluster that has the id of this one.
-    pub split: Option<String>,
+    /// The problems that the actors `backup` and `membership` have found themselves.
+    pub backup_problems: Found,
+    pub membership_problems: Found,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -255,13 +253,7 @@ impl Detector {
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
         found.extend(self.slow_leader.problem(now));
-        found.extend(now.split.clone().map(|details| (&kinds::CLUSTER_SPLIT, details)));
-        found.extend(
-            now.backup_rival
-                .as_ref()
-                .map(|series| (&kinds::BACKUP_SHARED, format!("it writes to the series {series}"))),
-        );
-        found.extend(now.backup_problem.clone().map(|details| (&kinds::BACKUP_LATE, details)));
+        found.extend(now.membership_problems.iter().chain(&now.backup_problems).cloned());
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let age = silence::age_of(kind, now);

@@ -2,29 +2,34 @@
 
 use std::{
     io,
-    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use actd_client::pb::membershippb::DowngradeInfoSetRequest;
+use actd_config::Config;
 use actd_control::membership::{Core, Effect, Failure, Message, identity_file::OwnIdentity, recovery_file};
 use actd_kit::actor::{Environment, Worker, jobs};
 use actd_replica::peer::client::ask_all;
-use futures_util::future::join_all;
+use futures_util::{TryFutureExt, future::join_all};
 
-use crate::node::{Caller, Error, Node};
+use crate::{
+    lifecycle::{created_alone, root_user::Root},
+    node::{Caller, Error, Node},
+};
 
 /// Time limit for a call to a former member. It ends before the next call is due.
 const CALL_TIMEOUT: Duration = Duration::from_millis(900);
+/// Time in which a member of another cluster must reach a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Effects {
     pub node: Arc<Node>,
     pub identity: OwnIdentity,
-    /// The directory `member`.
-    pub member_dir: PathBuf,
+    pub config: Config,
+    pub root: Option<Root>,
 }
 
 impl Environment<Core> for Effects {
@@ -32,6 +37,18 @@ impl Environment<Core> for Effects {
         let Node { replica, members, v2, .. } = &*self.node;
         match effect {
             Effect::StopRaft => Message::RaftStopped(replica.stop_raft(Instant::now() + STOP_TIMEOUT).await),
+            Effect::AskStranger(url) => {
+                let client = replica.peer_client().without_identity();
+                // This is the only linearizable read on etcd's peer port.
+                let read =
+                    client.downgrade_enabled(&url, QUORUM_TIMEOUT).and_then(|_| client.members(&url, QUORUM_TIMEOUT));
+                Message::StrangerAsked(read.await.ok())
+            }
+            Effect::SaveStop(other) => {
+                let config = self.config.clone();
+                Message::StopSaved(Worker::default().run(move || created_alone::save_stop(&config, other)).await)
+            }
+            Effect::RemoveDeadPods => Message::PodsChecked(members.remove_dead_pods().await.map_err(failure)),
             Effect::CallFormerMembers { urls, caller } => {
                 let cluster_id = replica.settings().cluster_id;
                 let answers =
@@ -66,7 +83,12 @@ impl Environment<Core> for Effects {
             }
             Effect::AskForPromotion { url, request } => {
                 let answer = replica.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
-                Message::PromotionAnswered(answer.map(drop).map_err(|e| e.to_string()))
+                let leader = replica.view().load().members.with_any_url(&[url]).cloned().unwrap_or_default();
+                let answer = match (answer, self.root.as_ref().zip(request.promote)) {
+                    (Err(e), Some((root, id))) if Root::can_help(&e) => root.promote(leader.client_urls, id).await,
+                    (answer, _) => answer.map(drop).map_err(Into::into),
+                };
+                Message::PromotionAnswered(answer.map_err(|e| e.to_string()))
             }
             Effect::AskForReleases(check) => Message::Releases(check, members.reported_releases().await),
             Effect::SetVersion { term, version, oldest_release } => Message::VersionSet(
@@ -84,13 +106,13 @@ impl Environment<Core> for Effects {
 impl Effects {
     /// Returns false if there is no valid request.
     async fn accept_recovery_request(&self, last_index: u64) -> io::Result<bool> {
-        let (dir, member_id) = (self.member_dir.clone(), self.node.replica.settings().member_id);
+        let (dir, member_id) = (self.config.member_path(), self.node.replica.settings().member_id);
         // This thread must only read, because a stopping member does not wait for it.
         let read = move || recovery_file::is_requested(&dir, member_id, last_index);
         if !jobs::run_on_thread("recovery-check", read).await? {
             return Ok(false);
         }
-        let dir = self.member_dir.clone();
+        let dir = self.config.member_path();
         Worker::default().run(move || recovery_file::accept(&dir)).await.map(|()| true)
     }
 }

@@ -13,11 +13,14 @@ use actd_replica::peer::identity::random;
 use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
 use tokio::sync::SetOnce;
 
-use super::{End, join};
+use super::{End, created_alone, join, root_user::Root};
 use crate::{
     lifecycle::membership::effects::Effects,
     node::{Handles, Node},
 };
+
+/// The parts of the actor that others need before it starts.
+pub(crate) type Parts = ((MembershipSender, MembershipInbox), OwnIdentity, Arc<V2Admission>);
 
 pub(crate) struct RunningMembership {
     sender: MembershipSender,
@@ -27,11 +30,10 @@ pub(crate) struct RunningMembership {
 impl RunningMembership {
     pub(crate) fn start(
         actor_threads: &mut ActorThreads,
-        (sender, inbox): (MembershipSender, MembershipInbox),
         config: &Config,
         (handles, node): (&Handles, &Arc<Node>),
-        identity: OwnIdentity,
-        v2_admission: Arc<V2Admission>,
+        ((sender, inbox), identity, v2_admission): Parts,
+        root: Option<Root>,
     ) -> Self {
         let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
         let has_joined = config.standby || config.initial_cluster_state != "new";
@@ -41,6 +43,8 @@ impl RunningMembership {
             member_id: replica.settings().member_id,
             is_standby: replica.settings().is_standby,
             joins_by_itself: config.joins_by_itself(),
+            has_created_alone: created_alone::is_recorded(config),
+            is_pod: config.discovery_kubernetes,
             initial_urls: initial.iter().flat_map(InitialCluster::urls).map(str::to_owned).collect(),
             spare_identity: random(),
             downgrade_check_interval: config.downgrade_check_time.to_std(),
@@ -56,9 +60,9 @@ impl RunningMembership {
             is_leaving: handles.is_stopping.clone(),
             removed: node.removed.clone(),
             final_state: final_state.clone(),
-            report_split: Box::new(move |split| monitor.set_split(split)),
+            report_problems: Box::new(move |found| monitor.set_membership_problems(found)),
         };
-        let effects = Effects { node: node.clone(), identity, member_dir: config.member_path() };
+        let effects = Effects { node: node.clone(), identity, config: config.clone(), root };
         actor_threads.start(inbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
         Self { sender, final_state }
     }
@@ -69,7 +73,11 @@ impl RunningMembership {
 
     /// Waits until the member must end. After [`End::Removed`], `standby::after_removal` may still find that it was replaced.
     pub(crate) async fn end(&self) -> End {
-        if *self.final_state.wait().await == State::Removed { End::Removed } else { End::Restart }
+        if matches!(self.final_state.wait().await, State::Removed { .. }) { End::Removed } else { End::Restart }
+    }
+
+    pub(crate) fn has_followed_recovery(&self) -> bool {
+        self.final_state.get() == Some(&State::Removed { by_recovery: true })
     }
 
     /// A member that stops must no longer accept or follow a recovery.

@@ -1,0 +1,58 @@
+//! The files of a member that has created an empty cluster alone, perhaps only because it has lost its data. The rule for when
+//! it stops is in `cluster::identity`. The decision of the operator is a file, too, so it needs neither a login nor a quorum.
+
+use std::{path::Path, time::Duration};
+
+use actd_config::Config;
+use actd_control::membership::json_file;
+use actd_kit::logs::LogRateLimiter;
+use actd_store::cluster::{
+    first_start::RunningCluster,
+    identity::{CREATED_ALONE_FILE, STOPPED_FILE},
+};
+
+use super::{RETRY_PAUSE, standby::StandbyFile, waiting::Waiting};
+
+/// The members of an earlier cluster call ten times a second. With peer certificates, a member that has created a cluster alone
+/// waits this long for them before it serves clients.
+pub(crate) const LISTEN_TIME: Duration = Duration::from_millis(500);
+
+pub(crate) fn record(config: &Config) -> anyhow::Result<()> {
+    json_file::write(&Path::new(&config.data_dir).join(CREATED_ALONE_FILE), &true)
+}
+
+/// `--force-new-cluster` is an operator's word that this data counts.
+pub(crate) fn is_recorded(config: &Config) -> bool {
+    Path::new(&config.data_dir).join(CREATED_ALONE_FILE).exists() && !config.force_new_cluster
+}
+
+/// Records that this member belongs to `other`. Returns false if it stays alone.
+pub(crate) fn save_stop(config: &Config, other: RunningCluster) -> bool {
+    let own_urls = super::join::advertised_peer_urls(config);
+    let urls = other.members.into_iter().flat_map(|member| member.peer_urls).filter(|url| !own_urls.contains(url));
+    let file = StandbyFile { cluster_id: other.cluster_id, peer_urls: urls.collect(), has_old_data: true };
+    is_recorded(config)
+        && json_file::write(&Path::new(&config.data_dir).join(STOPPED_FILE), &file)
+            .inspect(|()| {
+                tracing::error!(at = other.url, "stopping: this member belongs to another cluster, which still runs")
+            })
+            .inspect_err(|e| tracing::error!("this member belongs to another cluster, but cannot stop: {e:#}"))
+            .is_ok()
+}
+
+/// Waits while this member is stopped.
+pub(crate) async fn wait_for_decision(config: &Config, waiting: &Waiting) -> anyhow::Result<()> {
+    let (dir, mut log_limiter) = (&config.data_dir, LogRateLimiter::default());
+    while let Some(other) = json_file::read::<StandbyFile>(&Path::new(dir).join(STOPPED_FILE))? {
+        let reason = format!(
+            "it has created an empty cluster, but is a member of the cluster at {}, which has a quorum. To join that one again, \
+             run `actdctl member rejoin --data-dir={dir}`. To serve its own data for good, run `actdctl member stay-alone \
+             --data-dir={dir}`",
+            other.peer_urls.join(", ")
+        );
+        log_limiter.admit().inspect(|_| tracing::error!("not serving clients: {reason}"));
+        waiting.set(&reason);
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}

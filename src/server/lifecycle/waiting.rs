@@ -1,0 +1,160 @@
+//! Answers health checks from the moment the ports are bound until the member has its actors: while it imports or opens its
+//! data, and while it waits for other members or for an operator.
+//!
+//! `/livez` succeeds, because a restart would not help. `/readyz`, `/health` and the pages of the tools fail, and say what the
+//! member waits for. Other connections are passed on unread when the member serves, so gRPC clients only wait (G-14).
+//!
+//! Each port has a thread, because opening the data blocks the main one. Unix sockets are not served.
+
+use std::{convert::Infallible, io, net::SocketAddr, os::fd::AsFd, sync::Arc, time::Duration};
+
+use actd_client::admin::problems::NOT_SERVING;
+use actd_kit::{
+    actor::jobs,
+    web::{
+        self, AnySocket, Response,
+        listen::{Listener, accept_next},
+    },
+};
+use arc_swap::ArcSwap;
+use http::{Method, Request, StatusCode, Version};
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{ports::Port, security::Security};
+use crate::http::{
+    listener::EarlyConnection,
+    runtime::{ServedEndpoints, Tls, is_about_state},
+};
+
+/// Most starts are over within this time. Their connections stay in the queue of the kernel.
+const DELAY: Duration = Duration::from_millis(250);
+/// A connection that sends nothing for this time is no health check.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on the connections of a port that are being inspected or answered.
+const CONNECTIONS_MAX: usize = 64;
+
+/// What the member waits for. Health checks are answered until this is dropped.
+pub(crate) struct Waiting {
+    reason: Arc<ArcSwap<String>>,
+    _stop: flume::Sender<()>,
+}
+
+impl Waiting {
+    /// Keeps at most `clients_max` connections for later. Beyond that, closes the oldest.
+    pub(crate) fn start(ports: &mut [Port], security: &Security, clients_max: usize) -> io::Result<Self> {
+        let (reason, (stop, stopped)) =
+            (Arc::new(ArcSwap::from_pointee("it opens its data".to_owned())), flume::bounded(0));
+        let kept_max = clients_max / ports.len().max(1);
+        for port in ports.iter_mut().filter(|port| port.endpoints != ServedEndpoints::Grpc) {
+            let Listener::Tcp(listener) = &port.listener else { continue };
+            let (listener, kept) = (listener.as_fd().try_clone_to_owned()?, flume::bounded(kept_max.max(1)));
+            port.accepted_early = Some(kept.1.clone());
+            let (early, stopped) =
+                (EarlyPort { reason: reason.clone(), tls: port.tls(security), kept }, stopped.clone());
+            jobs::start_thread("early-health", move || {
+                if stopped.recv_timeout(DELAY) == Err(flume::RecvTimeoutError::Timeout) {
+                    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                    if let Err(e) = runtime.and_then(|runtime| runtime.block_on(early.serve(listener.into(), stopped)))
+                    {
+                        tracing::warn!("cannot answer health checks during the start: {e}");
+                    }
+                }
+            })?;
+        }
+        Ok(Self { reason, _stop: stop })
+    }
+
+    pub(crate) fn set(&self, reason: &str) {
+        self.reason.store(Arc::new(reason.to_owned()));
+    }
+}
+
+#[derive(Clone)]
+struct EarlyPort {
+    reason: Arc<ArcSwap<String>>,
+    tls: Option<Tls>,
+    /// The connections that wait for the member.
+    kept: (flume::Sender<EarlyConnection>, flume::Receiver<EarlyConnection>),
+}
+
+impl EarlyPort {
+    async fn serve(self, listener: std::net::TcpListener, stopped: flume::Receiver<()>) -> io::Result<()> {
+        let (listener, mut connections) = (TcpListener::from_std(listener)?, JoinSet::new());
+        loop {
+            tokio::select! {
+                biased;
+                _ = stopped.recv_async() => break,
+                Some(_) = connections.join_next() => {}
+                (socket, address) = accept_next(|| listener.accept()), if connections.len() < CONNECTIONS_MAX => {
+                    connections.spawn(timeout(ANSWER_TIMEOUT, self.clone().handle(socket, address)));
+                }
+            }
+        }
+        connections.join_all().await;
+        Ok(())
+    }
+
+    async fn handle(self, socket: TcpStream, address: SocketAddr) -> Option<()> {
+        if timeout(FIRST_BYTES_TIMEOUT, may_be_health_check(&socket)).await != Ok(true) {
+            if self.kept.0.is_full() {
+                drop(self.kept.1.try_recv());
+            }
+            return self.kept.0.try_send((socket.into_std().ok()?, address)).ok();
+        }
+        let socket: AnySocket = match &self.tls {
+            Some(tls) => Box::new(tls.accept(Box::new(socket), Some(address)).await.ok()?),
+            None => Box::new(socket),
+        };
+        let service = service_fn(|request: Request<Incoming>| {
+            let response = respond(request.uri().path(), &self.reason.load());
+            // A gRPC client that has offered HTTP/1.1, too, must not get a status.
+            let is_grpc = request.method() == Method::POST && request.version() == Version::HTTP_2;
+            async move { if is_grpc { std::future::pending().await } else { Ok::<_, Infallible>(response) } }
+        });
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder.http1().keep_alive(false).half_close(true).serve_connection(TokioIo::new(socket), service).await.ok()
+    }
+}
+
+/// Looks at the first bytes of a connection without reading them. With TLS, they show only whether the client uses gRPC.
+async fn may_be_health_check(socket: &TcpStream) -> bool {
+    /// The extension of a TLS handshake that offers only HTTP/2, and the protocol that older gRPC libraries offer with it.
+    const GRPC_MARKS: [&[u8]; 2] = [b"\x00\x10\x00\x05\x00\x03\x02h2", b"\x08grpc-exp"];
+    let mut bytes = [0; 4096];
+    loop {
+        let len = socket.peek(&mut bytes).await.unwrap_or(0);
+        match &bytes[..len] {
+            [0x16, _, _, high, low, hello @ ..] if hello.len() >= u16::from_be_bytes([*high, *low]).into() => {
+                return !hello.windows(9).any(|part| GRPC_MARKS.contains(&part));
+            }
+            [0x16, ..] => sleep(Duration::from_millis(10)).await,
+            [b'G', b'E', b'T', b' ', rest @ ..] if rest.contains(&b' ') => {
+                return String::from_utf8_lossy(rest).split([' ', '?']).next().is_some_and(is_about_state);
+            }
+            [b'G', ..] => sleep(Duration::from_millis(10)).await,
+            _ => return false,
+        }
+    }
+}
+
+fn respond(path: &str, reason: &str) -> Response {
+    let text = format!("{NOT_SERVING}: {reason}");
+    match path {
+        "/health" => {
+            let json = serde_json::json!({ "health": "false", "reason": text });
+            web::text_error(StatusCode::SERVICE_UNAVAILABLE, &json.to_string())
+        }
+        _ if path.starts_with("/livez") => web::text_error(StatusCode::OK, "ok"),
+        _ => web::text_error(StatusCode::SERVICE_UNAVAILABLE, &text),
+    }
+}
