@@ -94,10 +94,12 @@ run() {
     unset ETCD_ROOT_PASSWORD ETCD_ROOT_PASSWORD_FILE ETCD_ON_K8S ETCD_CLUSTER_DOMAIN ETCD_START_FROM_SNAPSHOT ETCD_DISASTER_RECOVERY \
         ETCD_INIT_SNAPSHOT_FILENAME ETCD_INIT_SNAPSHOTS_DIR ETCD_SNAPSHOTS_DIR ETCD_SNAPSHOT_HISTORY_LIMIT
     [ -n "$password" ] || exec etcd "$@"
-    # The password is in no file that remains.
-    exec etcd --auth-root-password-file=/dev/fd/3 "$@" 3<<END
-$password
-END
+    # The password is in no file that remains. A pipe would be empty when the server starts itself again.
+    file=$(mktemp -p /dev/shm)
+    printf %s "$password" >"$file"
+    exec 3<"$file"
+    rm "$file"
+    exec etcd --auth-root-password-file=/dev/fd/3 "$@"
 }
 
 # Removes the members that the new version of the chart does not list.

@@ -287,7 +287,6 @@ fn after_leaving_only_a_new_pod_joins_again() {
         let list = all.member_list(MemberListRequest { linearizable: true }).await.expect("the cluster responds");
         remove(&all, list.members.iter().find(|member| member.name == "n2").expect("it is listed").id).await;
         servers[2].add_flags(&["--pod-uid=third"]);
-        assert!(servers[2].run_to_end().success());
         servers[2].restart();
         wait_for_voters(&all, &names).await;
     });
@@ -387,5 +386,23 @@ fn pruning_removes_a_member_that_is_down_first() {
         assert!(!crate::support::run(&servers[0], "member prune other=http://127.0.0.1:1").status.success());
         crate::support::run_successfully(&servers[0], "member prune n0=http://127.0.0.1:1");
         wait_for_voters(&client(&servers[..1]), &["n0"]).await;
+    });
+}
+
+/// Some charts let each pod leave when it stops.
+#[test]
+#[ignore = "slow"]
+fn a_pod_that_has_left_creates_no_empty_cluster_after_the_last_member_was_lost() {
+    run(|| async {
+        let mut servers = prepare(2, 2);
+        servers[1].add_flags(&["--pod-uid=first"]);
+        common::start_all(&mut servers);
+        leave(&servers[1]).expect("the member leaves");
+        wait_for_log(&servers[1..], "moved its data to").await;
+        wipe(&mut servers[0]);
+        servers[1].add_flags(&["--pod-uid=second"]);
+        servers.iter_mut().for_each(Server::spawn);
+        wait_for_log(&servers[1..], "no member of that cluster responds with data").await;
+        wait_for_log(&servers[..1], "no consent to a new cluster from n1").await;
     });
 }

@@ -256,11 +256,7 @@ fn pods_of_the_bitnami_chart_join_and_leave() {
     let upgrade = format!("{} /opt/bitnami/scripts/etcd/preupgrade.sh", members(2));
     eventually("the script succeeds", || pods[0].run(&upgrade).status.success());
     assert_eq!(pods[0].etcdctl("member list").lines().count(), 2);
-    // The new pod learns of the removal and ends. The kubelet starts its container again.
     pods[2].set_variable("ETCD_POD_UID", "second");
-    pods[2].start();
-    eventually("the data is moved aside", || pods[2].log().contains("moved its data to"));
-    pods[2].stop(Signal::KILL);
     pods[2].start();
     pods[2].wait_until_ready();
 

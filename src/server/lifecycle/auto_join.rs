@@ -7,6 +7,8 @@
 //! - With `--discovery-kubernetes`: the StatefulSet has a place for its pod.
 //! - With `--pod-uid`: it runs in another pod than the one in which it has last served. That need not be the pod that has
 //!   learned of the removal.
+//!
+//! It never creates a cluster with that directory, because the last member of the earlier one may have lost its data.
 
 use std::{
     collections::BTreeMap,
@@ -136,7 +138,7 @@ pub(crate) fn record_pod(config: &Config) {
     }
 }
 
-fn is_new_pod(config: &Config) -> bool {
+pub(crate) fn is_new_pod(config: &Config) -> bool {
     let recorded: Option<String> = json_file::read(&pod_path(config)).unwrap_or_default();
     !config.pod_uid.is_empty() && recorded.as_ref() != Some(&config.pod_uid)
 }
@@ -166,6 +168,7 @@ pub(crate) async fn join_or_create(
         let reason_to_only_join = match &standby_file {
             Some(_) => Some(NO_CLUSTER_OF_STANDBY.to_owned()),
             None if stays_out => Some(WAS_REMOVED.to_owned()),
+            None if file.was_removed => Some(NO_CLUSTER_AFTER_REMOVAL.to_owned()),
             None => initial_snapshot::find(config).err().map(|e| format!("{e:#}")),
         };
         let mut survey = Survey {
@@ -213,6 +216,7 @@ pub(crate) async fn join_or_create(
 }
 
 const WAS_REMOVED: &str = "it was removed from its cluster; to let it join again, run `actdctl member add --learner` with its peer URL, or stop it and empty its data directory";
+const NO_CLUSTER_AFTER_REMOVAL: &str = "it has left its cluster, and no member of that cluster responds with data; start them. To give up their data and create a new cluster, stop this member and empty its data directory";
 const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
 
 /// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further

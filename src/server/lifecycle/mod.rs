@@ -194,7 +194,14 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
         end = membership.end() => match end {
-            End::Removed => bail!(after_removal(config, node, &actors.transport, &membership).await?),
+            End::Removed => match after_removal(config, node, &actors.transport, &membership).await? {
+                // A pod that may join again does not wait for the kubelet, which delays the restart of a container.
+                End::Removed if config.joins_by_itself() && (config.discovery_kubernetes || auto_join::is_new_pod(config)) => {
+                    set_data_aside(config)?;
+                    bail!(End::Restart)
+                }
+                end => bail!(end),
+            },
             End::Restart => {
                 actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
                 bail!(end)

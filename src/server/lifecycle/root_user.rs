@@ -21,6 +21,7 @@ use actd_store::{
     request,
 };
 use anyhow::{Context, ensure};
+use futures_util::TryFutureExt;
 
 use super::RETRY_PAUSE;
 use crate::node::{Caller, Error, Invalid, Node};
@@ -83,7 +84,8 @@ impl Root {
     ) -> anyhow::Result<()> {
         let tls = self.tls.has_certificate().then(|| Connector::new(&self.tls)).transpose()?.map(Connector::for_grpc);
         let options = Options { tls, user: Some((ROOT.to_owned(), self.password.clone())), ..urls.into() };
-        let result = call(Client::new(options)?.with_timeout(Some(CALL_TIMEOUT))).await;
+        let client = Client::new(options)?.with_timeout(Some(CALL_TIMEOUT));
+        let result = client.log_in().and_then(|()| call(client.clone())).await;
         if result.is_err() {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
