@@ -236,7 +236,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdtoofewpods
           summary: "{{ $labels.instance }}: The StatefulSet was made too small for a quorum"
-          description: "All writes and linearizable reads fail. Scale it to this size or more, and do not run `actdctl recover`. When all pods are ready, it can shrink again."
+          description: "All writes and linearizable reads fail. Scale it back to this size. When all pods are ready, it can shrink again."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m

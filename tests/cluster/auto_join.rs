@@ -362,6 +362,10 @@ fn only_a_new_cluster_begins_with_the_initial_snapshot() {
         servers.iter_mut().for_each(|server| server.add_flags(&[format!("--initial-snapshot={}", file.display())]));
         servers[..2].iter_mut().for_each(Server::spawn);
         wait_for_log(&servers[..2], "no answer from n2").await;
+        servers[2].add_flags(&["--initial-snapshot="]);
+        servers[2].spawn();
+        wait_for_log(&servers[..2], "no consent to a new cluster from n2").await;
+        servers[2].add_flags(&[format!("--initial-snapshot={}", file.display())]);
         servers[2].spawn();
         wait_for_voters(&root, &names).await;
         assert_eq!(root.get("k").await.expect("a response").expect("a value").value, "old");
@@ -404,5 +408,37 @@ fn a_pod_that_has_left_creates_no_empty_cluster_after_the_last_member_was_lost()
         servers.iter_mut().for_each(Server::spawn);
         wait_for_log(&servers[1..], "no member of that cluster responds with data").await;
         wait_for_log(&servers[..1], "no consent to a new cluster from n1").await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn only_the_hosts_in_the_initial_cluster_get_the_password() {
+    run(|| async {
+        let mut servers = prepare(2, 1);
+        let root = require_password(&mut servers);
+        let stranger = std::net::TcpListener::bind("127.0.0.2:0").expect("a free port");
+        servers[0]
+            .add_flags(&[format!("--advertise-client-urls=http://{}", stranger.local_addr().expect("an address"))]);
+        servers[0].restart();
+        servers[1].spawn();
+        wait_for_log(&servers[1..], "cannot join as root: no client URL").await;
+        let peer_urls = vec![format!("http://127.0.0.1:{}", servers[1].peer_port)];
+        root.member_add(MemberAddRequest { peer_urls, is_learner: true }).await.expect("the learner is added");
+        wait_for_log(&servers[1..], "root cannot promote this member yet: no client URL").await;
+        stranger.set_nonblocking(true).expect("a listening socket");
+        assert!(stranger.accept().is_err(), "the member has called the stranger");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_standby_without_a_certificate_joins_as_root() {
+    run(|| async {
+        let mut servers = prepare(2, 1);
+        require_password(&mut servers);
+        servers[0].restart();
+        servers[1].add_flags(&["--standby"]);
+        servers[1].restart_without_health_check();
     });
 }

@@ -142,3 +142,26 @@ fn calls_without_a_certificate_stop_nothing() {
     eventually("the split is reported", || doctor(&servers[0], "").contains(SPLIT));
     run_successfully(&servers[0], "put new value");
 }
+
+#[test]
+#[ignore = "slow"]
+fn no_client_is_served_while_the_callers_elect_a_leader_and_a_forced_new_cluster_stays() {
+    let authority = authority();
+    let mut servers = start_three(Some(&authority));
+    servers.iter_mut().for_each(Server::kill);
+    wipe(&mut servers[0]);
+    servers[1].spawn();
+    eventually("the member calls", || servers[1].log().contains("Connection refused"));
+    let starts = |server: &Server| server.log().matches("ready to serve client requests").count();
+    let before = starts(&servers[0]);
+    servers[0].spawn();
+    servers[2].spawn();
+    wait_until_stopped(&servers[0], "member rejoin");
+    assert_eq!(starts(&servers[0]), before, "the empty cluster has served clients");
+
+    for flag in ["--force-new-cluster", "--force-new-cluster=false"] {
+        servers[0].add_flags(&[flag]);
+        servers[0].restart();
+        eventually("the split is reported", || doctor(&servers[0], "").contains(SPLIT));
+    }
+}

@@ -91,7 +91,7 @@ problems! {
     TOO_FEW_PODS, Critical, "too_few_pods", "actdTooFewPods",
         "The StatefulSet was made too small for a quorum",
         "All writes and linearizable reads fail.",
-        "Scale it to this size or more, and do not run `actdctl recover`. When all pods are ready, it can shrink again.";
+        "Scale it back to this size. When all pods are ready, it can shrink again.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         "No quorum: too few members are connected",
         "All writes and linearizable reads fail.",

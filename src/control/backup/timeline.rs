@@ -13,7 +13,8 @@
 //! 3. A step of the clock also begins a new period. No second is known unless a quorum has the same time. So none is known
 //!    after a start or a step, until the clocks were compared.
 //!
-//! The backup and `/revision` offer only known seconds. Both refuse a second that occurred twice, after a step back.
+//! The backup and `/revision` offer only known seconds. Both refuse a second that occurred twice after a step back, but
+//! `/revision` knows nothing of the time before the start of the process.
 
 use std::{ops::RangeInclusive, time::Duration};
 

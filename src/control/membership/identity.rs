@@ -1,7 +1,10 @@
 //! Finds the identity of the cluster, and deals with other clusters that have the same cluster id. `cluster::identity` has
 //! the rules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering::Relaxed,
+};
 
 use actd_client::admin::problems::{CLUSTER_SPLIT, TOO_FEW_PODS};
 use actd_kit::{
@@ -44,6 +47,7 @@ impl Core {
         let may_be_wrong = self.settings.has_created_alone && self.wiring.view.load().members.has_always_had_one();
         if may_be_wrong && !sim::has(Bug::EmptyClusterServes) && !std::mem::replace(&mut self.is_asking_stranger, true)
         {
+            self.wiring.has_asked_stranger.store(true, Relaxed);
             turn.run(Effect::AskStranger(url), EFFECT_TIMEOUT, Message::StrangerAsked(None));
         }
     }

@@ -65,6 +65,7 @@ impl Fixture {
             is_leaving: Arc::default(),
             removed: Arc::default(),
             final_state: Arc::default(),
+            has_asked_stranger: Arc::default(),
             report_problems: Box::new(drop),
         };
         let settings = Settings { member_id: 1, joins_by_itself: true, spare_identity: 77, ..Settings::default() };

@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::Write,
-    path::PathBuf,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -86,7 +86,7 @@ static STAY_ALONE: Command = Command::new(
 #[derive(Args)]
 struct DataDirFlag {
     /// data directory of the member
-    data_dir: PathBuf,
+    data_dir: String,
 }
 
 static ADD: Command =
@@ -261,16 +261,18 @@ async fn prune(call: Call) -> Result<(), Exit> {
     Ok(())
 }
 
-async fn rejoin(_: Arguments, DataDirFlag { data_dir }: DataDirFlag) -> Result<(), Exit> {
+async fn rejoin(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
+    let data_dir = Path::new(&flags.data_dir);
     let renamed = fs::rename(data_dir.join(STOPPED_FILE), data_dir.join(STANDBY_FILE));
-    renamed.map_err(|e| Exit::failed(format!("no member waits for this in {}: {e}", data_dir.display())))?;
+    renamed.map_err(|e| Exit::failed(format!("no member waits for this in --data-dir={}: {e}", flags.data_dir)))?;
     write(b"The member moves its data aside, and joins its earlier cluster.\n")
 }
 
-async fn stay_alone(_: Arguments, DataDirFlag { data_dir }: DataDirFlag) -> Result<(), Exit> {
+async fn stay_alone(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
+    let data_dir = Path::new(&flags.data_dir);
     // In this order, so that the member cannot stop again.
     if let [Err(e), Err(_)] = [CREATED_ALONE_FILE, STOPPED_FILE].map(|file| fs::remove_file(data_dir.join(file))) {
-        return Err(Exit::failed(format!("no member needs this in {}: {e}", data_dir.display())));
+        return Err(Exit::failed(format!("no member needs this in --data-dir={}: {e}", flags.data_dir)));
     }
     write(b"The member serves its own data for good. Stop the members of the earlier cluster.\n")
 }

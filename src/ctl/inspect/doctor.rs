@@ -19,6 +19,7 @@ use actd_client::{
             CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, NOT_SERVING, PREFIX_FULL, Problem,
             ProblemKind, STORE_FILLS, STORE_FULL,
             Severity::{self, Critical, Note, Warning},
+            TOO_FEW_PODS,
         },
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
@@ -348,8 +349,14 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
             finding.problem.advice = CUT_OFF_ADVICE.to_owned();
         }
     }
+    if found.0.iter().any(|finding| finding.problem.id == TOO_FEW_PODS.id) {
+        found.0.retain(|finding| finding.problem.id != NO_QUORUM.id);
+    }
     // Just after a member has failed, the others may not have noticed it yet.
-    let is_reported = found.0.iter().any(|known| [MEMBER_AWAY.id, NO_QUORUM.id].contains(&known.problem.id.as_str()));
+    let is_reported = found
+        .0
+        .iter()
+        .any(|known| [MEMBER_AWAY.id, NO_QUORUM.id, TOO_FEW_PODS.id].contains(&known.problem.id.as_str()));
     let silent: Vec<_> = members.iter().filter(|member| !member.answers && member.is_voter()).collect();
     if !is_reported && !silent.is_empty() {
         let voters = members.iter().filter(|member| member.is_voter()).count();

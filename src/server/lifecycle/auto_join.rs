@@ -19,10 +19,7 @@ use std::{
 
 use actd_config::Config;
 use actd_control::membership::json_file;
-use actd_kit::{
-    go::Url,
-    sim::{self, Bug},
-};
+use actd_kit::sim::{self, Bug};
 use actd_replica::{
     discovery::kubernetes::{self, Pod},
     peer::{
@@ -40,7 +37,7 @@ use actd_store::{
     },
     request,
 };
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 
@@ -157,7 +154,7 @@ pub(crate) async fn join_or_create(
     let (began, mut logged_at, mut has_consented) = (Instant::now(), Instant::now(), false);
     loop {
         let initial = current_members(config, given, waiting).await?;
-        let new_cluster = initial.new_cluster(&config.initial_cluster_token);
+        let new_cluster = initial.new_cluster(&initial_snapshot::cluster_token(config));
         let standby_file = StandbyFile::read(config)?;
         if let Some(standby) = &standby_file {
             file.remember(config, standby.peer_urls.iter().map(|url| (url, standby.cluster_id)))?;
@@ -198,12 +195,10 @@ pub(crate) async fn join_or_create(
                 let own_id = survey.member_id.context("--initial-cluster does not contain this member")?;
                 return Ok(InitialLog::of_initial_member(own_id, new_cluster, identity));
             }
-            Step::Join => {
-                match join_running(config, starting, &survey, &initial, standby_file.as_ref(), stays_out).await? {
-                    Attempt::Joined(log) => return Ok(*log),
-                    Attempt::Failed(reason) => reason,
-                }
-            }
+            Step::Join => match join_running(config, starting, &survey, standby_file.as_ref(), stays_out).await? {
+                Attempt::Joined(log) => return Ok(*log),
+                Attempt::Failed(reason) => reason,
+            },
             Step::Wait(wait) => reason_to_only_join.filter(|_| wait == Wait::NoCluster).unwrap_or(wait.to_string()),
         };
         waiting.set(&reason);
@@ -301,7 +296,6 @@ async fn join_running(
     config: &Config,
     Starting { client, root, .. }: &Starting,
     survey: &Survey,
-    initial: &InitialCluster,
     standby_file: Option<&StandbyFile>,
     stays_out: bool,
 ) -> anyhow::Result<Attempt> {
@@ -342,9 +336,10 @@ async fn join_running(
     if let (Err(e), Some(root)) = (&joined, root)
         && Root::can_help(e)
         && !is_added
-        && !as_standby
+        // After `member remove` of a voter, no standby is promoted.
+        && (!as_standby || own.iter().all(|own| own.is_learner))
     {
-        let added = add_as_root(config, client, root, initial, own.first().copied(), &others).await;
+        let added = add_as_root(client, root, &cluster.members, own.first().copied()).await;
         return Ok(Attempt::Failed(added.map_or_else(
             |e| format!("cannot join as root: {e:#}"),
             |()| "it waits until a quorum lists it".to_owned(),
@@ -364,7 +359,10 @@ async fn join_running(
         }
         Err(Error::Unsupported { url }) => {
             let remedy = match as_standby {
-                true => "run `actdctl member add --learner` for this member first",
+                true => {
+                    "run `actdctl member add --learner` for this member first. If it replaces a voter, run `member remove` before \
+                     that, and `member promote` afterwards"
+                }
                 false => {
                     "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
                      member that has never run needs --initial-cluster-state=new instead, or after a restore the same restore"
@@ -388,32 +386,16 @@ async fn join_running(
     Ok(Attempt::Joined(Box::new(InitialLog::of_new_member(own_id, joined))))
 }
 
-/// Adds this member as a learner through the client port of `others`. `own` is the member that has its peer URL now.
-async fn add_as_root(
-    config: &Config,
-    client: &Client,
-    root: &Root,
-    initial: &InitialCluster,
-    own: Option<&Member>,
-    others: &[&Member],
-) -> anyhow::Result<()> {
-    if let Some(own) = own {
-        if own.is_learner && !own.is_started() {
-            return Ok(());
-        }
+/// Adds this member as a learner through the client port. `own` is the member that has its peer URL now.
+async fn add_as_root(client: &Client, root: &Root, members: &[Member], own: Option<&Member>) -> anyhow::Result<()> {
+    match own {
+        Some(own) if own.is_learner && !own.is_started() => Ok(()),
         // This process may be a second one with the flags of a member that still has its data.
-        let has_no_data = matches!(ask(client, &own.peer_urls).await, Answer::NoData(_));
-        ensure!(has_no_data, "the peer URL of this member does not lead to this process");
+        Some(own) if !matches!(ask(client, &own.peer_urls).await, Answer::NoData(_)) => {
+            bail!("the peer URL of this member does not lead to this process")
+        }
+        _ => root.add(members, own.map(|own| own.id)).await,
     }
-    // Anybody can claim to be a member, so only the hosts that the operator has named get the password.
-    let host = |url: &str| Url::parse(url).ok().map(|url| url.host().to_owned());
-    let urls = others.iter().filter(|member| !member.is_learner).flat_map(|member| member.client_urls.clone());
-    let urls: Vec<_> = urls.filter(|url| initial.urls().any(|named| host(named) == host(url))).collect();
-    ensure!(
-        !urls.is_empty(),
-        "no client URL of the others has a host of --initial-cluster; run `actdctl member add --learner`"
-    );
-    root.add(urls, own.map(|own| own.id), join::advertised_peer_urls(config)).await
 }
 
 /// Returns the first URL at which actd responds, and its records of replaced members. Otherwise returns the error of

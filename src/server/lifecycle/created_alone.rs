@@ -1,7 +1,7 @@
 //! The files of a member that has created an empty cluster alone, perhaps only because it has lost its data. The rule for when
 //! it stops is in `cluster::identity`. The decision of the operator is a file, too, so it needs neither a login nor a quorum.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use actd_config::Config;
 use actd_control::membership::json_file;
@@ -11,19 +11,29 @@ use actd_store::cluster::{
     identity::{CREATED_ALONE_FILE, STOPPED_FILE},
 };
 
-use super::{RETRY_PAUSE, standby::StandbyFile, waiting::Waiting};
+use super::{RETRY_PAUSE, membership::RunningMembership, standby::StandbyFile, waiting::Waiting};
 
-/// The members of an earlier cluster call ten times a second. With peer certificates, a member that has created a cluster alone
-/// waits this long for them before it serves clients.
-pub(crate) const LISTEN_TIME: Duration = Duration::from_millis(500);
+/// The members of an earlier cluster call ten times a second.
+const LISTEN_TIME: Duration = Duration::from_millis(500);
+/// Time in which members that have called can elect a leader, and so show their quorum.
+const ELECTION_TIMEOUTS: u32 = 6;
+
+/// Delays the end of the start, so that a member that must stop serves no client before. `is_new` is true at its first start.
+pub(crate) async fn listen(config: &Config, is_new: bool, membership: &RunningMembership) {
+    if is_new && config.peer_tls.verifies_clients() {
+        tokio::time::sleep(LISTEN_TIME).await;
+    }
+    if membership.has_asked_stranger.load(Relaxed) {
+        tokio::time::sleep(ELECTION_TIMEOUTS * Duration::from_millis(config.election_timeout_ms)).await;
+    }
+}
 
 pub(crate) fn record(config: &Config) -> anyhow::Result<()> {
     json_file::write(&Path::new(&config.data_dir).join(CREATED_ALONE_FILE), &true)
 }
 
-/// `--force-new-cluster` is an operator's word that this data counts.
 pub(crate) fn is_recorded(config: &Config) -> bool {
-    Path::new(&config.data_dir).join(CREATED_ALONE_FILE).exists() && !config.force_new_cluster
+    Path::new(&config.data_dir).join(CREATED_ALONE_FILE).exists()
 }
 
 /// Records that this member belongs to `other`. Returns false if it stays alone.
@@ -43,6 +53,10 @@ pub(crate) fn save_stop(config: &Config, other: RunningCluster) -> bool {
 /// Waits while this member is stopped.
 pub(crate) async fn wait_for_decision(config: &Config, waiting: &Waiting) -> anyhow::Result<()> {
     let (dir, mut log_limiter) = (&config.data_dir, LogRateLimiter::default());
+    // The flag is an operator's word that this data counts.
+    for file in [CREATED_ALONE_FILE, STOPPED_FILE].iter().filter(|_| config.force_new_cluster) {
+        json_file::delete(&Path::new(dir).join(file))?;
+    }
     while let Some(other) = json_file::read::<StandbyFile>(&Path::new(dir).join(STOPPED_FILE))? {
         let reason = format!(
             "it has created an empty cluster, but is a member of the cluster at {}, which has a quorum. To join that one again, \

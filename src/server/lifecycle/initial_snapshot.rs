@@ -3,6 +3,7 @@
 
 use std::{
     fs::{self, File},
+    os::unix::fs::FileExt,
     path::Path,
 };
 
@@ -24,10 +25,21 @@ pub(crate) fn find(config: &Config) -> anyhow::Result<Option<&str>> {
     if files.any(|file| file.is_ok_and(|file| file.path().is_file())) {
         bail!(
             "no cluster responds, and there are snapshots in {path}; name one of them in --initial-snapshot (in Bitnami's chart: \
-             startFromSnapshot), or move them away to begin without data"
+             startFromSnapshot) and restart all members; or move them away to begin without data"
         );
     }
     Ok(None)
+}
+
+/// Returns the token of a new cluster. It contains the end of the snapshot's digest, so that members with another snapshot, with
+/// none, or with the data of the earlier cluster have another cluster id.
+pub(crate) fn cluster_token(config: &Config) -> String {
+    let (token, mut digest) = (&config.initial_cluster_token, [0; 8]);
+    let read = |file: File| file.read_exact_at(&mut digest, file.metadata()?.len().saturating_sub(8));
+    match File::open(&config.initial_snapshot).and_then(read) {
+        Ok(()) => format!("{token}-{:x}", u64::from_be_bytes(digest)),
+        Err(_) => token.clone(),
+    }
 }
 
 /// Replaces the empty directory `member` by one with the data of `snapshot`. If this is interrupted, the next start repeats it.

@@ -29,7 +29,7 @@ use actd_store::cluster::{
 use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{RETRY_PAUSE, Starting, auto_join, data::Ids, discovery, srv, standby};
+use super::{RETRY_PAUSE, Starting, auto_join, data::Ids, discovery, initial_snapshot, srv, standby};
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -170,7 +170,7 @@ pub(crate) async fn check_advertised_urls(config: &Config, initial: &InitialClus
 /// Creates a new cluster. Each member computes the same ids and entries from the same member list.
 async fn create_cluster(config: &Config, client: &Client, initial: &InitialCluster) -> anyhow::Result<InitialLog> {
     check_advertised_urls(config, initial).await?;
-    let cluster = initial.new_cluster(&config.initial_cluster_token);
+    let cluster = initial.new_cluster(&initial_snapshot::cluster_token(config));
     let own_id = cluster.member_id(&config.name).context("--initial-cluster does not contain this member")?;
     let running = fetch_members(client, &initial.other_urls(&config.name), PROBE_TIMEOUT, |_| true).await;
     if running.is_some_and(|running| running.has_served(own_id)) {

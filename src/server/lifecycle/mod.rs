@@ -165,7 +165,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let store_options = storage::Options { open_tables: prepared.descriptors.tables, ..storage::Options::default() };
     let opened = open_data(config, &store_options, &starting).await?;
     let Starting { client: peer_client, peer_port, waiting, root } = starting;
-    let must_listen = opened.initial_members.len() == 1 && config.peer_tls.verifies_clients();
+    let has_created_alone = opened.initial_members.len() == 1;
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
 
     let mut actors = start_actors(config, &prepared, &security, peer_client, store_options, peer_port, opened)?;
@@ -185,9 +185,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         joined = async {
             startup::publish_name_and_urls(node, config).await?;
             root_user::enable_authentication(node, root.as_ref()).await;
-            if must_listen {
-                tokio::time::sleep(created_alone::LISTEN_TIME).await;
-            }
+            created_alone::listen(config, has_created_alone, &membership).await;
             auto_join::record_pod(config);
             anyhow::Ok(())
         } => joined?,

@@ -2,7 +2,8 @@
 //!
 //! - It enables authentication at its start, so that a new cluster never serves clients without a login.
 //! - It joins through the client port of the others if their peer port refuses it, because it has no certificate or because
-//!   they run etcd. It logs in as root, and makes the calls of `member remove`, `add` and `promote`.
+//!   they run etcd. It logs in as root, and makes the calls of `member remove`, `add` and `promote`. Anybody can claim to be a member,
+//!   so only the hosts in `--initial-cluster` and the pods of its StatefulSet get the password.
 
 use std::time::Duration;
 
@@ -15,15 +16,17 @@ use actd_client::{
     tls::{self, Connector},
 };
 use actd_config::Config;
-use actd_replica::peer::client;
+use actd_kit::go::Url;
+use actd_replica::{discovery::kubernetes::pod_number, peer::client};
 use actd_store::{
     auth::{self, ROOT},
+    cluster::Member,
     request,
 };
 use anyhow::{Context, ensure};
 use futures_util::TryFutureExt;
 
-use super::RETRY_PAUSE;
+use super::{RETRY_PAUSE, join};
 use crate::node::{Caller, Error, Invalid, Node};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,6 +36,7 @@ pub(crate) struct Root {
     password: String,
     /// Other members are expected to accept this member's certificate for clients, and to have the same authority.
     tls: tls::Settings,
+    config: Config,
 }
 
 impl Root {
@@ -46,7 +50,7 @@ impl Root {
             std::fs::read_to_string(path).with_context(|| format!("cannot read the password of root in {path}"))?;
         let password = text.trim_end_matches(['\r', '\n']).to_owned();
         ensure!(!password.is_empty(), "the file {path} (--auth-root-password-file) contains no password");
-        Ok(Some(Self { password, tls: tls.clone() }))
+        Ok(Some(Self { password, tls: tls.clone(), config: config.clone() }))
     }
 
     /// Returns whether root can do what a peer port has refused with this error.
@@ -55,14 +59,10 @@ impl Root {
             || error.to_string().ends_with(&Invalid::MemberWithoutCertificate.to_string())
     }
 
-    /// Adds a learner. `lost_id` is the member that had its URLs.
-    pub(crate) async fn add(
-        &self,
-        urls: Vec<String>,
-        lost_id: Option<u64>,
-        peer_urls: Vec<String>,
-    ) -> anyhow::Result<()> {
-        self.call(urls, async |client| {
+    /// Adds this member as a learner. `lost_id` is the member that had its URLs.
+    pub(crate) async fn add(&self, members: &[Member], lost_id: Option<u64>) -> anyhow::Result<()> {
+        let peer_urls = join::advertised_peer_urls(&self.config);
+        self.call(members, async |client| {
             if let Some(id) = lost_id {
                 client.member_remove(MemberRemoveRequest { id }).await?;
                 tracing::warn!("this member has lost its data; removed its old id {id:x}");
@@ -72,16 +72,36 @@ impl Root {
         .await
     }
 
-    pub(crate) async fn promote(&self, urls: Vec<String>, id: u64) -> anyhow::Result<()> {
-        self.call(urls, async |client| client.member_promote(MemberPromoteRequest { id }).await).await
+    pub(crate) async fn promote(&self, members: &[Member], id: u64) -> anyhow::Result<()> {
+        self.call(members, async |client| client.member_promote(MemberPromoteRequest { id }).await).await
+    }
+
+    fn may_get_password(&self, url: &Url) -> bool {
+        let Config { name, discovery_kubernetes, initial_advertise_peer_urls: own, advertise_client_urls, .. } =
+            &self.config;
+        let has_host = |named: &str| Url::parse(named).is_ok_and(|named| named.host() == url.host());
+        let is_named = join::initial_cluster(&self.config).is_ok_and(|initial| initial.urls().any(has_host));
+        let peer_urls = own.iter().map(|own| own.with_host(url.host()).to_string()).collect();
+        let pod =
+            pod_number(&Member { peer_urls, ..Member::default() }, name, &join::advertised_peer_urls(&self.config));
+        (is_named || *discovery_kubernetes && pod.is_some())
+            && (url.is_secure() || !advertise_client_urls.iter().all(Url::is_secure))
     }
 
     /// Pauses after a failure, because each login costs the other member a check of the password.
     async fn call<T>(
         &self,
-        urls: Vec<String>,
+        members: &[Member],
         call: impl AsyncFnOnce(Client) -> Result<T, actd_client::Error>,
     ) -> anyhow::Result<()> {
+        let own_urls = join::advertised_peer_urls(&self.config);
+        let others = members.iter().filter(|m| !m.is_learner && !m.peer_urls.iter().any(|url| own_urls.contains(url)));
+        let urls = others.flat_map(|member| member.client_urls.clone());
+        let urls: Vec<_> = urls.filter(|url| Url::parse(url).is_ok_and(|url| self.may_get_password(&url))).collect();
+        ensure!(
+            !urls.is_empty(),
+            "no client URL of the others has a host of --initial-cluster; use `actdctl member add`"
+        );
         let tls = self.tls.has_certificate().then(|| Connector::new(&self.tls)).transpose()?.map(Connector::for_grpc);
         let options = Options { tls, user: Some((ROOT.to_owned(), self.password.clone())), ..urls.into() };
         let client = Client::new(options)?.with_timeout(Some(CALL_TIMEOUT));

@@ -3,6 +3,7 @@
 //!
 //! `/livez` succeeds, because a restart would not help. `/readyz`, `/health` and the pages of the tools fail, and say what the
 //! member waits for. Other connections are passed on unread when the member serves, so gRPC clients only wait (G-14).
+//! With TLS, the path is known only after the handshake, so other HTTPS requests get the answer of `/readyz`.
 //!
 //! Each port has a thread, because opening the data blocks the main one. Unix sockets are not served.
 
@@ -17,7 +18,7 @@ use actd_kit::{
     },
 };
 use arc_swap::ArcSwap;
-use http::{Method, Request, StatusCode, Version};
+use http::{Request, StatusCode, header::CONTENT_TYPE};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
@@ -100,7 +101,7 @@ impl EarlyPort {
                 }
             }
         }
-        connections.join_all().await;
+        let _ = timeout(2 * FIRST_BYTES_TIMEOUT, connections.join_all()).await;
         Ok(())
     }
 
@@ -118,7 +119,10 @@ impl EarlyPort {
         let service = service_fn(|request: Request<Incoming>| {
             let response = respond(request.uri().path(), &self.reason.load());
             // A gRPC client that has offered HTTP/1.1, too, must not get a status.
-            let is_grpc = request.method() == Method::POST && request.version() == Version::HTTP_2;
+            let is_grpc = request
+                .headers()
+                .get(CONTENT_TYPE)
+                .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
             async move { if is_grpc { std::future::pending().await } else { Ok::<_, Infallible>(response) } }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -15,6 +15,7 @@ use actd_store::{
     cluster::{Refusal, ids},
     request,
 };
+use futures_util::TryFutureExt;
 
 use super::{Caller, Error, Invalid, Membership};
 
@@ -76,7 +77,8 @@ impl Membership {
         self.replica.is_stopping.store(true, Relaxed);
         let is_stopping = ClearOnDrop(&self.replica.is_stopping);
         let deadline = Instant::now() + LEAVE_TIMEOUT;
-        retry_until(deadline, || self.prepare_to_leave()).await?;
+        // Dead pods go first. Otherwise several members that leave at once could each count on the others.
+        retry_until(deadline, || self.remove_dead_pods().and_then(|_| self.prepare_to_leave())).await?;
         drain_clients().await;
         retry_until(deadline, || self.remove_self()).await?;
         std::mem::forget(is_stopping);
@@ -86,8 +88,6 @@ impl Membership {
     /// Checks that the others keep a quorum without this member, and makes one of them the leader.
     async fn prepare_to_leave(&self) -> Result<(), Error> {
         let settings = &self.replica.settings;
-        // Otherwise several members that leave at once could each count on the others, and only dead ones would stay.
-        self.remove_dead_pods().await?;
         loop {
             // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
             self.replica.linearizable_view(&self.short_call()).await?;

@@ -50,9 +50,8 @@ impl Membership {
             let voters = || members.iter().filter(|member| !member.is_learner);
             if 2 * voters().filter(|member| member.id == own_id || !is_dead(member)).count() <= voters().count() {
                 let size = voters().filter_map(number).max().map_or(0, |last| pod.size_with(last));
-                return Ok(
-                    (!dead.is_learner).then(|| format!("{} still votes, so it needs the size {size}", dead.name))
-                );
+                return Ok((!dead.is_learner)
+                    .then(|| format!("{} still votes, and all voters fit into the size {size}", dead.name)));
             }
             // Without a quorum, the removal would wait in a log, and could take effect after the size has changed.
             replica.linearizable_view(&self.short_call()).await?;

@@ -105,7 +105,7 @@ pub enum Wait {
     InitialMembers(String),
     #[error(
         "no consent to a new cluster from {0}; the log there says why. All initial members need the same release, \
-         --initial-cluster and --initial-cluster-token"
+         --initial-cluster, --initial-cluster-token and --initial-snapshot"
     )]
     Consent(String),
     #[error(

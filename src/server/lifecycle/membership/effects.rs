@@ -9,7 +9,10 @@ use std::{
 use actd_client::pb::membershippb::DowngradeInfoSetRequest;
 use actd_config::Config;
 use actd_control::membership::{Core, Effect, Failure, Message, identity_file::OwnIdentity, recovery_file};
-use actd_kit::actor::{Environment, Worker, jobs};
+use actd_kit::{
+    actor::{Environment, Worker, jobs},
+    logs::PerCauseLogLimiter,
+};
 use actd_replica::peer::client::ask_all;
 use futures_util::{TryFutureExt, future::join_all};
 
@@ -24,6 +27,8 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(900);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 
 pub(crate) struct Effects {
     pub node: Arc<Node>,
@@ -83,9 +88,16 @@ impl Environment<Core> for Effects {
             }
             Effect::AskForPromotion { url, request } => {
                 let answer = replica.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
-                let leader = replica.view().load().members.with_any_url(&[url]).cloned().unwrap_or_default();
+                let all: Vec<_> = replica.view().load().members.iter().cloned().collect();
                 let answer = match (answer, self.root.as_ref().zip(request.promote)) {
-                    (Err(e), Some((root, id))) if Root::can_help(&e) => root.promote(leader.client_urls, id).await,
+                    (Err(e), Some((root, id))) if Root::can_help(&e) => {
+                        let log = |e: &_| {
+                            _ = LOG_LIMITER
+                                .admit("root")
+                                .inspect(|_| tracing::info!("root cannot promote this member yet: {e}"))
+                        };
+                        root.promote(&all, id).await.inspect_err(log)
+                    }
                     (answer, _) => answer.map(drop).map_err(Into::into),
                 };
                 Message::PromotionAnswered(answer.map_err(|e| e.to_string()))

@@ -2,7 +2,10 @@
 
 pub(crate) mod effects;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
 
 use actd_config::Config;
 use actd_control::membership::{
@@ -25,6 +28,7 @@ pub(crate) type Parts = ((MembershipSender, MembershipInbox), OwnIdentity, Arc<V
 pub(crate) struct RunningMembership {
     sender: MembershipSender,
     final_state: Arc<SetOnce<State>>,
+    pub has_asked_stranger: Arc<AtomicBool>,
 }
 
 impl RunningMembership {
@@ -60,11 +64,13 @@ impl RunningMembership {
             is_leaving: handles.is_stopping.clone(),
             removed: node.removed.clone(),
             final_state: final_state.clone(),
+            has_asked_stranger: Arc::default(),
             report_problems: Box::new(move |found| monitor.set_membership_problems(found)),
         };
+        let has_asked_stranger = wiring.has_asked_stranger.clone();
         let effects = Effects { node: node.clone(), identity, config: config.clone(), root };
         actor_threads.start(inbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
-        Self { sender, final_state }
+        Self { sender, final_state, has_asked_stranger }
     }
 
     pub(crate) fn on_joined(&self) {
