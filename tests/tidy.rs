@@ -137,6 +137,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("main.rs", 2, "the main runtime, and the thread that returns free memory while the server is idle"),
     ("server/lifecycle/earlier_backup.rs", 1, "looks for a backup before the first start, when there are no actors; the target may hang"),
     ("server/lifecycle/mod.rs", 2, "the main thread delivers its answers, and runs the watchdog, which must not hang with an actor"),
+    ("server/lifecycle/waiting.rs", 2, "answers health checks before there are actors: a thread for each port, and a task for each connection"),
     // Slow work for an actor.
     ("replica/backup/target.rs", 3, "the library for buckets needs a runtime; its tasks read ahead, and abort a dropped upload"),
     ("replica/snapshot/environment.rs", 1, "an effect of the snapshotter syncs the store on the thread for checkpoints"),
@@ -455,7 +456,7 @@ fn the_readme_shows_the_first_steps() {
     assert!(read_file("src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(&program));
 }
 
-/// Each step in the section "Five examples, step by step" of `src/ARCHITECTURE.md` contains a file and a function.
+/// Each step in the section "Four examples, step by step" of `src/ARCHITECTURE.md` contains a file and a function.
 #[test]
 fn steps_in_the_architecture_page_refer_to_existing_functions() {
     let page = read_file("src/ARCHITECTURE.md");

@@ -117,8 +117,21 @@ fn a_missing_object_is_a_gap_unless_another_member_has_its_changes() {
 
 #[test]
 fn a_member_that_was_cut_off_does_not_hide_changes() {
-    let objects = [base(5, 11), changes((5, 5), (10, 20)), changes((5, 8), (10, 12)), changes((8, 9), (12, 21))];
+    let cut_off = Object { member_id: 77, ..changes((5, 5), (10, 20)) };
+    let objects = [base(5, 11), cut_off, changes((5, 8), (10, 12)), changes((8, 9), (12, 21))];
     assert_eq!(planned(&objects, Goal::Second(20)), Ok(vec![5, 8, 9]));
+}
+
+#[test]
+fn the_seconds_over_which_a_clock_has_stepped_back_are_refused() {
+    // The step goes from 21 to 14. The shipper stays, or changes.
+    for member_id in [changes((0, 0), (0, 0)).member_id, 77] {
+        let again =
+            [changes((8, 9), (14, 15)), changes((9, 12), (15, 30))].map(|object| Object { member_id, ..object });
+        let objects = [&[base(5, 11), changes((5, 8), (10, 20))][..], &again].concat();
+        let is_refused = |second| planned(&objects, Goal::Second(second)).is_err_and(|e| e.contains("occurred twice"));
+        assert_eq!((11..=30).filter(|second| is_refused(*second)).collect::<Vec<_>>(), (15..=22).collect::<Vec<_>>());
+    }
 }
 
 #[test]

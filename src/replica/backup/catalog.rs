@@ -402,14 +402,15 @@ impl Series {
         // The last seconds before the step may not have been confirmed.
         let mut first = confirmed()
             .filter(|object| (object.from_second + 1..=object.to_second + UNCONFIRMED_SECONDS).contains(&second));
+        let goes_back = |first: &Object, again: &Object| match again.member_id == first.member_id {
+            true => again.from_second < first.to_second,
+            // Another member may be a little late, and may confirm idle seconds again.
+            false => first.from_index < first.to.index && again.to_second + CLOCK_TOLERANCE_SECONDS < first.to_second,
+        };
         first.any(|first| {
-            confirmed().filter(|again| again.from_index >= first.to.index && again.to.index > first.to.index).any(
-                |again| {
-                    // Two members can disagree about a second or two.
-                    let tolerance = if again.member_id == first.member_id { 0 } else { CLOCK_TOLERANCE_SECONDS };
-                    again.from_second + tolerance < first.to_second && again.from_second < second
-                },
-            )
+            let mut later =
+                confirmed().filter(|again| again.from_index >= first.to.index && again.to.index > first.to.index);
+            later.any(|again| again.from_second < second && goes_back(first, again))
         })
     }
 
