@@ -223,7 +223,7 @@ fn every_simulated_bug_is_found() {
     {
         let mut found = None;
         // The other seeds would only cost time.
-        let seeds = (0..setting("SIM_SEEDS").unwrap_or(1000)).filter(|seed| operator::first_action(*seed).0 == action);
+        let seeds = (0..setting("SIM_SEEDS").unwrap_or(4000)).filter(|seed| operator::first_action(*seed).0 == action);
         run_seeds(seeds, Some(bug), |report| {
             let failure = report.failure().filter(|failure| failure.contains(text));
             found = found.take().or(failure.map(|failure| (report.seed, failure.to_owned())));

@@ -568,7 +568,8 @@ impl World {
         note(format!("leave at m{machine}: {result:?}"));
         self.run_between(0, 5000);
         other.into_iter().for_each(|other| self.start(other));
-        if let Some(Ok(())) = result {
+        // The process ends before the call does.
+        if self.newest_member().zip(id).is_some_and(|(node, id)| node.replica.view().load().members.is_removed(id)) {
             self.run_for(secs(10));
             let disk = &self.machines[machine].disk;
             // A standby may have replaced it at the same time.
