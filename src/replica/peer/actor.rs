@@ -6,7 +6,10 @@
 //! messages. The tasks that dial, probe and send databases end with the actor. The tasks that post messages end later,
 //! when their queue is empty.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_kit::actor::{
@@ -247,6 +250,7 @@ impl Actor for PeerActor {
                 // This drops the queue of the previous stream, and thereby closes that stream.
                 self.has_lost_messages |= self.stream_mut(kind).replace(queue).is_some();
                 if kind == StreamKind::Message {
+                    self.metrics.has_message_stream.store(true, Relaxed);
                     self.announced = is_actd.then(Vec::new);
                     self.announce(turn);
                 }
@@ -256,6 +260,7 @@ impl Actor for PeerActor {
                 // If the queue is still connected, it belongs to a newer stream that has replaced the closed one.
                 if stream.as_ref().is_some_and(StreamQueue::is_disconnected) {
                     *stream = None;
+                    self.metrics.has_message_stream.store(self.message_stream.is_some(), Relaxed);
                     self.metrics.status.mark_disconnected();
                     self.has_lost_messages = true;
                     self.report_if_crashed();

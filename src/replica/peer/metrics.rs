@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -70,6 +70,8 @@ pub struct PeerMetrics {
     pub report: Mutex<MemberReport>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Mutex<Option<String>>,
+    /// Whether the member has opened its stream for messages.
+    pub has_message_stream: AtomicBool,
     /// Whether the member reports in its probes that its peer URLs do not lead to it.
     pub wrong_address: WrongAddress,
     /// Hints that wait to be sent to the member, so that its watchers get early progress notifications (`watch::hints`).
@@ -112,6 +114,7 @@ impl PeerMetrics {
             latency: Mutex::default(),
             report: Mutex::default(),
             process_id: Mutex::default(),
+            has_message_stream: AtomicBool::new(false),
             wrong_address: WrongAddress::default(),
             hints: HintQueue::default(),
             snapshot_steps: AtomicU64::new(0),

@@ -119,7 +119,10 @@ type IdleConnection = Option<(Url, SendRequest<Full<Bytes>>)>;
 
 impl PostTarget {
     fn record_failure(&self, reason: &str, kind: &str) {
-        self.metrics.status.mark_disconnected();
+        // A request to an old address can fail after the member has connected again. Nothing would correct the status then.
+        if !self.metrics.has_message_stream.load(Relaxed) {
+            self.metrics.status.mark_disconnected();
+        }
         self.metrics.sent_failures.increment(1);
         tracing::debug!(peer = hex(self.id), "cannot post a {kind}: {reason}");
     }

@@ -562,3 +562,28 @@ fn a_message_that_may_have_arrived_is_not_sent_again() {
         assert!(arrival_counts.iter().sum::<usize>() > 4, "{arrival_counts:?}");
     });
 }
+
+/// A pod returns with another address, and a request to the old one fails later.
+#[test]
+fn a_post_that_fails_after_the_member_has_returned_does_not_disconnect_it() {
+    run_test(async {
+        let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
+        let old_address = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer_urls = vec![format!("http://{}", old_address.local_addr().unwrap())];
+        a.transport.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..b.member() }]);
+        a.transport.send(vec![message(MessageType::MsgHeartbeat, 1, 2)]);
+        let post = loop {
+            let (mut socket, _) = old_address.accept().await.unwrap();
+            if socket.read_u8().await.is_ok_and(|first| first == b'P') {
+                break socket;
+            }
+        };
+        drop(old_address);
+        connect(&a, &b).await;
+        wait_until("both streams are open", || a.transport.signs_of_life(2).is_some()).await;
+        let since = a.transport.connected_since(2);
+        drop(post);
+        wait_until("the post has failed", || a.events.unreachable.lock().unwrap().contains(&2)).await;
+        assert!(since.is_some() && a.transport.connected_since(2) == since);
+    });
+}
