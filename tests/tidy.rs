@@ -460,7 +460,7 @@ fn the_readme_shows_the_first_steps() {
 #[test]
 fn steps_in_the_architecture_page_refer_to_existing_functions() {
     let page = read_file("src/ARCHITECTURE.md");
-    let section = page.split("\n## Five examples, step by step\n").nth(1).expect("the page has the section");
+    let section = page.split("\n## Four examples, step by step\n").nth(1).expect("the page has the section");
     let section = section.split("\n## ").next().unwrap_or_default();
     let steps: Vec<Vec<&str>> =
         section.lines().filter(|line| line.contains(". `src/")).map(|line| line.split('`').collect()).collect();
