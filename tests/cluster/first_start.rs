@@ -247,6 +247,9 @@ fn the_only_initial_member_creates_no_second_cluster() {
         site.actdctl(0, &["member", "leave"], "").expect("the member leaves");
         site.members[0].wait_until_ended().await;
         start(&mut site, &[0]);
+        expect_waiting(&mut site, 0, "it was removed from its cluster").await;
+        wipe(&mut site, &[0]);
+        start(&mut site, &[0]);
         expect_serving(&mut site, &[0, 1, 2]).await;
     });
 }
