@@ -65,7 +65,7 @@ impl Problem {
     }
 }
 
-/// Begins the answer of a member that still starts, or waits before it can start. The reason follows.
+/// The prefix of the response from a member that is starting or waiting. The reason follows it.
 pub const NOT_SERVING: &str = "the member does not serve clients yet";
 
 macro_rules! problems {

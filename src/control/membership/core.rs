@@ -84,7 +84,7 @@ pub struct Wiring {
     pub removed: Arc<SetOnce<()>>,
     /// Only this actor sets it.
     pub final_state: Arc<SetOnce<State>>,
-    /// Set by this actor when it first checks whether this member belongs to the cluster of a caller.
+    /// Becomes true when this actor first asks an unknown caller for its member list. Startup then waits for the result.
     pub has_asked_stranger: Arc<AtomicBool>,
     /// Publishes the problems that this actor has found. Never blocks.
     pub report_problems: Box<dyn Fn(Found) + Send>,

@@ -116,9 +116,9 @@ impl actor::Message for Message {
 #[derive(Debug)]
 pub enum Effect {
     StopRaft,
-    /// Reads the member list at this peer URL linearizably.
+    /// Asks the member at this peer URL for its member list, after a linearizable read.
     AskStranger(String),
-    /// Records that this member belongs to that cluster, unless an operator has decided meanwhile that it stays alone.
+    /// Writes the file that stops this member, unless an operator has run `member stay-alone` meanwhile.
     SaveStop(RunningCluster),
     RemoveDeadPods,
     /// Tells the processes at `urls` that `caller` runs, and asks for their cluster.

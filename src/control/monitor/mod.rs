@@ -58,7 +58,7 @@ use self::{load::Load, problems::DiskObservation};
 use crate::monitor::history::History;
 pub use crate::monitor::periods::Period;
 
-/// Problems with their details.
+/// A list of problems, each with the text that describes its details.
 pub type Found = Vec<(&'static ProblemKind, String)>;
 
 /// While less than this multiple of the reserve is free, space counts as short. Much can be written in a second.

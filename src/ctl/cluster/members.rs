@@ -270,7 +270,7 @@ async fn rejoin(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
 
 async fn stay_alone(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
     let data_dir = Path::new(&flags.data_dir);
-    // In this order, so that the member cannot stop again.
+    // The order matters: the member must not be able to stop again in between.
     if let [Err(e), Err(_)] = [CREATED_ALONE_FILE, STOPPED_FILE].map(|file| fs::remove_file(data_dir.join(file))) {
         return Err(Exit::failed(format!("no member needs this in --data-dir={}: {e}", flags.data_dir)));
     }

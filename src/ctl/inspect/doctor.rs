@@ -392,7 +392,7 @@ fn add_load_problems(members: &[MemberStatus], found: &mut Findings) {
 }
 
 /// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit it.
-fn running_member(error: &str) -> Option<&'static ProblemKind> {
+fn problem_of_running_member(error: &str) -> Option<&'static ProblemKind> {
     let mismatches = ["signed by unknown authority", "requires TLS", "does not look like a TLS handshake"];
     if error.contains(NOT_SERVING) {
         Some(&MEMBER_WAITS)
@@ -470,7 +470,9 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         found.add_own("all", &DIFFERENT_CLUSTERS, &format!("another one answers at {}", strangers.join(", ")));
     }
     let kind = if members.is_empty() { &NO_ANSWER } else { &ENDPOINT_AWAY };
-    errors.iter().for_each(|(endpoint, error)| found.add_own(endpoint, running_member(error).unwrap_or(kind), error));
+    errors
+        .iter()
+        .for_each(|(endpoint, error)| found.add_own(endpoint, problem_of_running_member(error).unwrap_or(kind), error));
     if members.is_empty() {
         found.0.iter_mut().filter(|f| f.problem.id == MEMBER_WAITS.id).for_each(|f| f.problem.severity = Critical);
     }
@@ -507,7 +509,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     for (endpoint, port) in endpoints.iter().zip(&ports) {
         match port {
             Ok(port) => add_port_problems(endpoint, port, admin::uses_tls(&prober.target, endpoint), &mut outside),
-            Err(error) => outside.add_own(endpoint, running_member(error).unwrap_or(&ENDPOINT_AWAY), error),
+            Err(error) => outside.add_own(endpoint, problem_of_running_member(error).unwrap_or(&ENDPOINT_AWAY), error),
         }
     }
     let omits_keys = |Finding { problem, .. }: &Finding| {
@@ -552,7 +554,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     }
 }
 
-/// Compares the result of [`Answer::cluster`] with what is `known` of the first cluster, and completes that.
+/// Compares the result of [`Answer::cluster`] with the values `known` from earlier answers, and fills in those that are unknown.
 fn is_same_cluster(known: &mut [String; 2], new: [String; 2]) -> bool {
     let is_same = known.iter().zip(&new).all(|(known, new)| known.is_empty() || new.is_empty() || known == new);
     known.iter_mut().zip(new).filter(|(known, _)| is_same && known.is_empty()).for_each(|(known, new)| *known = new);

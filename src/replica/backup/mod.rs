@@ -33,7 +33,7 @@ use actd_store::{apply::View, storage};
 /// While nothing changes, an empty object is written after this number of seconds. It shows that nothing is missing.
 pub const IDLE_SECONDS: u64 = 10;
 
-/// This number of seconds can pass before a member has confirmed them.
+/// How many seconds a member can be late in confirming the revision of a second.
 pub const UNCONFIRMED_SECONDS: u64 = 2;
 
 /// The clocks of two members agree if they differ by at most this.

@@ -12,7 +12,7 @@ use super::runtime::{AcceptedConnection, ClientSocket, Runtimes, ServedEndpoints
 /// Idle time before the first TCP keep-alive probe, and the time between probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A connection that was accepted during the start, and its client.
+/// A connection that was accepted during startup, with the address of its client.
 pub(crate) type EarlyConnection = (std::net::TcpStream, SocketAddr);
 
 /// Enables TCP keep-alive probes, which detect clients that disappear without closing their connection. Errors are

@@ -75,7 +75,7 @@ pub(crate) struct FirstStartFile {
     token: u64,
     /// The peer URLs of members that had data, each with the id of its cluster.
     known: BTreeMap<String, u64>,
-    /// Whether an operator has removed the last member that had this directory.
+    /// Whether an operator removed the member that last used this directory.
     pub was_removed: bool,
 }
 
@@ -347,7 +347,7 @@ async fn join_running(
     }
     let joined = match joined {
         Ok(joined) => joined,
-        // The request has failed, but an operator or root has already added this member as a learner.
+        // The failure does not matter: `member add` has already made this member a learner.
         Err(_) if is_added => cluster.clone(),
         Err(Error::Refused(request::Error::Member(Refusal::TooManyLearners))) => {
             let reason = "the cluster has as many learners and standbys as --max-learners allows; raise it on all members, or remove a lost learner with `actdctl member remove`";

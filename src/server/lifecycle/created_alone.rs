@@ -18,7 +18,7 @@ const LISTEN_TIME: Duration = Duration::from_millis(500);
 /// Time in which members that have called can elect a leader, and so show their quorum.
 const ELECTION_TIMEOUTS: u32 = 6;
 
-/// Delays the end of the start, so that a member that must stop serves no client before. `is_new` is true at its first start.
+/// Gives an earlier cluster time to call before this member serves clients. `is_new` is true at the member's first start.
 pub(crate) async fn listen(config: &Config, is_new: bool, membership: &RunningMembership) {
     if is_new && config.peer_tls.verifies_clients() {
         tokio::time::sleep(LISTEN_TIME).await;
@@ -36,7 +36,7 @@ pub(crate) fn is_recorded(config: &Config) -> bool {
     Path::new(&config.data_dir).join(CREATED_ALONE_FILE).exists()
 }
 
-/// Records that this member belongs to `other`. Returns false if it stays alone.
+/// Writes the file that stops this member. Returns false after `member stay-alone`, or if the write fails.
 pub(crate) fn save_stop(config: &Config, other: RunningCluster) -> bool {
     let own_urls = super::join::advertised_peer_urls(config);
     let urls = other.members.into_iter().flat_map(|member| member.peer_urls).filter(|url| !own_urls.contains(url));
@@ -53,7 +53,7 @@ pub(crate) fn save_stop(config: &Config, other: RunningCluster) -> bool {
 /// Waits while this member is stopped.
 pub(crate) async fn wait_for_decision(config: &Config, waiting: &Waiting) -> anyhow::Result<()> {
     let (dir, mut log_limiter) = (&config.data_dir, LogRateLimiter::default());
-    // The flag is an operator's word that this data counts.
+    // With --force-new-cluster, the operator has chosen this member's data.
     for file in [CREATED_ALONE_FILE, STOPPED_FILE].iter().filter(|_| config.force_new_cluster) {
         json_file::delete(&Path::new(dir).join(file))?;
     }

@@ -370,7 +370,7 @@ fn serve_clients(
     (clients, client_urls, listeners)
 }
 
-/// Opens the data directory. If it belongs to a removed member that joins by itself, moves the data aside first.
+/// Opens the data directory. If the member was removed and can join automatically, moves its old data aside first.
 async fn open_data(
     config: &Config,
     store_options: &storage::Options,

@@ -23,7 +23,7 @@ use crate::http::{
 /// A listening socket. Until the port is served, new connections wait in the queue of the socket.
 pub(crate) struct Port {
     pub listener: Listener,
-    /// The connections that `waiting` has accepted during the start, and has not read.
+    /// Connections that arrived during startup and are still unread.
     pub accepted_early: Option<flume::Receiver<listener::EarlyConnection>>,
     pub endpoints: ServedEndpoints,
     pub url: Url,

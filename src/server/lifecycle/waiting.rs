@@ -38,7 +38,7 @@ use crate::http::{
 
 /// Most starts are over within this time. Their connections stay in the queue of the kernel.
 const DELAY: Duration = Duration::from_millis(250);
-/// A connection that sends nothing for this time is no health check.
+/// Timeout for the first bytes. A connection that stays silent longer is not treated as a health check.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on the connections of a port that are being inspected or answered.

@@ -1,5 +1,5 @@
-//! With `--discovery-kubernetes`, the size of the StatefulSet is the operator's word: the cluster removes a member that does
-//! not answer, if it is a pod beyond that size. The hook of a pod is not enough, because it runs only while the pod does.
+//! With `--discovery-kubernetes`, the size of the StatefulSet decides which pods are members. The cluster removes a pod beyond
+//! that size if it does not answer. The preStop hook is not enough, because Kubernetes calls it only in a running pod.
 //!
 //! Every member does this while another one is not connected (`membership`), and before it leaves. Two members that remove the
 //! same one do no harm.

@@ -54,7 +54,7 @@ pub struct Settings {
     pub max_learners: usize,
     /// Whether this member is a standby, ready to replace a lost voter. Has no meaning while it is a voter itself.
     pub is_standby: bool,
-    /// Set with `--discovery-kubernetes`.
+    /// The name of this member's pod. `None` without `--discovery-kubernetes`.
     pub pod_name: Option<String>,
     pub election_timeout: Duration,
     /// Calls with a single response are logged if they take longer than this. Zero disables this log.

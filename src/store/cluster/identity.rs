@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Members, first_start::RunningCluster};
 
-/// Exists in a data directory whose member has created an empty cluster alone. `actdctl member stay-alone` deletes it.
+/// This file shows that the member started as an empty cluster of one. `actdctl member stay-alone` deletes it.
 pub const CREATED_ALONE_FILE: &str = "member/created-alone.json";
 /// Exists while such a member does not serve. `actdctl member rejoin` renames it to [`STANDBY_FILE`].
 pub const STOPPED_FILE: &str = "member/stopped.json";
-/// Makes a member a standby, whatever its flags are.
+/// While this file exists, the member joins as a standby, even without `--standby`.
 pub const STANDBY_FILE: &str = "standby.json";
 
 /// Returns whether the only member that `own` has ever had is also a member of `other`, and has served there.
