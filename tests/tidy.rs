@@ -376,7 +376,7 @@ const FORBIDDEN_IN_CORES: [&str; 12] = [
 
 #[test]
 fn cores_depend_only_on_their_arguments() {
-    // Excludes shells (the code that runs a core), because the simulation replaces them. Also excludes files that only
+    // Excludes shells (the code that runs a core). Also excludes files that only
     // measure times or read a file for a core.
     let excluded_files = [
         "accounts/authors.rs",
@@ -415,18 +415,6 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
     ];
     let found = find_words(CORES, &["HashMap", "HashSet"], &checked_files);
     assert!(found.is_empty(), "hash maps whose order may affect results: {found:#?}");
-    // Cores must use the hash maps of the module `sim`, whose order is the same each time a simulated run is repeated.
-    let mut found = Vec::new();
-    for (path, text) in
-        CORES.iter().flat_map(|dir| read_sources(dir)).filter(|(path, _)| !path.ends_with("watch/shell.rs"))
-    {
-        let code = strip_comments_and_tests(&text);
-        let imports = code.split("use std").skip(1).filter_map(|rest| rest.split(';').next());
-        if !is_test(&path) && imports.into_iter().any(|names| names.contains("HashMap") || names.contains("HashSet")) {
-            found.push(path);
-        }
-    }
-    assert!(found.is_empty(), "hash maps of std in cores: {found:#?}");
 }
 
 #[test]

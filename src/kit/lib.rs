@@ -2,7 +2,7 @@
 //!
 //! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here. A new actor
 //!   needs a row in [`actor::placement`].
-//! - [`disk`]: the file system behind a trait, a simulated disk, and the atomic replacement of a file.
+//! - [`disk`]: the file system behind a trait, a disk for tests, and the atomic replacement of a file.
 //! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.
 //! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
 //!   metrics, but those of the log writer are in the server's `telemetry::metrics`.

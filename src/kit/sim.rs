@@ -1,14 +1,11 @@
-//! Support for the simulation tests. The simulation can enable known bugs in the cores of the actors, to check that the
-//! tests detect these bugs. The simulation also counts how often rare branches run.
+//! The switches and hooks for the simulation (`tests/simulation`): the [`Machine`] around a member, known bugs that the
+//! simulation must detect, and counters of rare branches.
 //!
-//! The simulated bugs and the counters exist only in builds with debug assertions. In a release, [`has`] always returns
-//! false and [`count_branch`] does nothing. The state of this module is separate for each thread, because each
-//! simulated cluster runs in one thread.
-//!
-//! The simulation of whole servers (`tests/operator`) also sets a [`Machine`], for all threads of its process.
+//! They work only in builds with debug assertions. In a release, [`machine`] returns `None`, [`has`] returns false, and
+//! [`count_branch`] does nothing.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     collections::BTreeMap,
     io,
     sync::{
@@ -19,11 +16,14 @@ use std::{
     time::Duration,
 };
 
+use actd_client::pb::raftpb::Message;
 use futures_util::future::BoxFuture;
 use object_store::ObjectStore;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Replaces the threads, the peer network and the backup's target of the member that runs at the moment.
+use crate::disk::Space;
+
+/// The surroundings of the member that runs at the moment: threads, the peer network, the disk and the backup's target.
 pub trait Machine: Sync {
     /// Starts a thread that runs only while all others wait.
     fn start_thread(&self, job: Box<dyn FnOnce() + Send>);
@@ -38,6 +38,15 @@ pub trait Machine: Sync {
     fn bucket(&self) -> Arc<dyn ObjectStore>;
     /// Asks Kubernetes for the size of the StatefulSet. Returns `None` if there is no answer.
     fn stateful_set_size(&self) -> BoxFuture<'static, Option<u64>>;
+    fn disk_space(&self) -> Space;
+    /// Returns the value that replaces a constant in this run.
+    fn constant(&self, name: &str) -> Option<u64>;
+    /// Returns how long the next turn of an actor must wait.
+    fn turn_delay(&self, actor: &str) -> Option<Duration>;
+    /// Passes the messages of raft to `send`. It may lose, delay or repeat them.
+    fn send_messages(&self, messages: Vec<Message>, send: Arc<dyn Fn(Vec<Message>)>);
+    fn on_proposal(&self, id: u64, is_conf_change: bool, data: &[u8]);
+    fn on_applied(&self, index: u64, term: u64, is_conf_change: bool, data: &[u8]);
 }
 
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -51,6 +60,11 @@ pub fn set_machine(machine: &'static dyn Machine) {
 /// Returns `None` on a real server.
 pub fn machine() -> Option<&'static dyn Machine> {
     if cfg!(debug_assertions) { MACHINE.get().copied() } else { None }
+}
+
+/// Returns `real`, unless the simulation has chosen another value, so that little data reaches a limit.
+pub fn constant<T: TryFrom<u64>>(name: &str, real: T) -> T {
+    machine().and_then(|machine| machine.constant(name)?.try_into().ok()).unwrap_or(real)
 }
 
 /// A bug that the simulation tests must detect. Codes such as H-1 name past bugs of etcd in
@@ -90,7 +104,7 @@ pub enum Bug {
     /// H-15: a watcher that starts at a future revision receives older events after the member has installed a
     /// snapshot.
     EarlyEvents,
-    /// H-16: after a member has installed a snapshot, it still writes to the old store.
+    /// H-16: after a member has installed a snapshot, readers still use the old store.
     InstallKeepsOldStore,
     /// H-17: a read round that is retried also answers newer reads, and an outdated answer to the first try is accepted.
     ReusedReadRoundId,
@@ -127,8 +141,16 @@ pub enum Bug {
     RevocationRepeated,
     /// A new leader extends leases by only one election timeout, although it may have been elected early.
     ShortLeaseExtension,
-
-    // The following bugs need an operator, so `tests/operator` looks for them.
+    /// A snapshot for another member does not say up to which revision the store is compacted.
+    SnapshotLacksCompaction,
+    /// A leader renews a lease although no quorum has confirmed recently that it still leads.
+    RenewalWithoutQuorum,
+    /// A follower forwards the renewal of a lease without checking the permission.
+    UncheckedForwardedRenewal,
+    /// A watch hub whose inbox was full waits for the next write before it reads the changes that it has missed.
+    HubIgnoresDroppedViews,
+    /// A start does not complete the installation of a snapshot.
+    StartForgetsSnapshot,
     /// A member without data takes its initial id in a restored cluster.
     EmptyMemberJoinsRestore,
     /// A member without data takes its initial id if a member says that it has never run.
@@ -161,72 +183,19 @@ pub enum Bug {
     RemovedMemberRejoins,
 }
 
-impl Bug {
-    /// The bugs that `tests/simulation` must find.
-    pub const ALL: [Bug; 34] = [
-        Bug::AppliedIndexBeforeData,
-        Bug::AckBeforeSync,
-        Bug::SnapshotKeepsOldUsers,
-        Bug::DataWithoutAppliedIndex,
-        Bug::ProgressOvertakesEvents,
-        Bug::HintOvertakesEvents,
-        Bug::WatchGoesBack,
-        Bug::EventTwice,
-        Bug::SlowWatcherLosesEvents,
-        Bug::RevisionGoesDown,
-        Bug::CompactionRemovesTombstone,
-        Bug::EntriesAppliedTwice,
-        Bug::UncheckedTxnRevisions,
-        Bug::ResumedCompactionLosesRows,
-        Bug::EarlyProgress,
-        Bug::EarlyEvents,
-        Bug::InstallKeepsOldStore,
-        Bug::ReusedReadRoundId,
-        Bug::LogDroppedTooEarly,
-        Bug::DifferentDeletionOrder,
-        Bug::MemberChangeAnsweredTooEarly,
-        Bug::IgnoredLeaseCheckpoint,
-        Bug::RenewalKeepsCheckpoint,
-        Bug::RevocationByFormerLeader,
-        Bug::LockWithoutLease,
-        Bug::FailedReadRefusesWrite,
-        Bug::NoSync,
-        Bug::ReplacementWithoutQuorum,
-        Bug::ReturnedMemberVotes,
-        Bug::ProposalRepeatedTooEarly,
-        Bug::FormerLeaderPassesOn,
-        Bug::DuplicateAppended,
-        Bug::RevocationRepeated,
-        Bug::ShortLeaseExtension,
-    ];
-}
-
-/// The hasher for all hash maps in the cores of actors. The results of a core must not depend on the order of a hash
-/// map. To find code that breaks this rule, the simulation gives each map a different order. A repeated run uses the
-/// same orders.
-#[cfg(debug_assertions)]
-type Hasher = seeded::SeededHasher;
-#[cfg(not(debug_assertions))]
-type Hasher = std::hash::RandomState;
-
-pub type HashMap<K, V> = std::collections::HashMap<K, V, Hasher>;
-pub type HashSet<T> = std::collections::HashSet<T, Hasher>;
+static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();
 
 thread_local! {
-    static ENABLED_BUG: Cell<Option<Bug>> = const { Cell::new(None) };
-    static CREATED_MAP_COUNT: Cell<u64> = const { Cell::new(0) };
     static BRANCH_COUNTS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Starts a simulation run in which the cores have the given bug. `None` means no bug.
-pub fn start_run(bug: Option<Bug>) {
-    ENABLED_BUG.set(bug);
-    CREATED_MAP_COUNT.set(0);
+pub fn enable(bug: Bug) {
+    ENABLED_BUG.get_or_init(|| bug);
 }
 
 /// Returns whether the simulation has enabled this bug.
 pub fn has(bug: Bug) -> bool {
-    cfg!(debug_assertions) && ENABLED_BUG.get() == Some(bug)
+    cfg!(debug_assertions) && ENABLED_BUG.get() == Some(&bug)
 }
 
 /// Panics once if the environment variable `SIM_PANIC_IN_ACTOR` names the kind of `actor`.
@@ -250,36 +219,9 @@ pub fn take_branch_counts() -> BTreeMap<&'static str, u64> {
     BRANCH_COUNTS.take()
 }
 
-#[cfg(debug_assertions)]
-mod seeded {
-    use std::hash::{BuildHasher, DefaultHasher, Hasher};
-
-    use super::CREATED_MAP_COUNT;
-
-    /// The hasher of one map. Its number is different for each map that a run creates.
-    #[derive(Clone, Debug)]
-    pub struct SeededHasher(u64);
-
-    impl Default for SeededHasher {
-        fn default() -> Self {
-            Self(CREATED_MAP_COUNT.replace(CREATED_MAP_COUNT.get() + 1))
-        }
-    }
-
-    impl BuildHasher for SeededHasher {
-        type Hasher = DefaultHasher;
-
-        fn build_hasher(&self) -> DefaultHasher {
-            let mut hasher = DefaultHasher::new();
-            hasher.write_u64(self.0);
-            hasher
-        }
-    }
-}
-
 static HAS_SMALL_LIMITS: AtomicBool = AtomicBool::new(false);
 
-/// Returns whether this process runs unit tests. See [`limit`](crate::limit).
+/// Returns whether this process runs unit tests, or a simulation with small limits. See [`limit`](crate::limit).
 pub fn has_small_limits() -> bool {
     HAS_SMALL_LIMITS.load(Relaxed)
 }

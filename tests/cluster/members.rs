@@ -363,6 +363,12 @@ impl Cluster {
 
     /// Adds a new member through the member `via`, and starts the new member. Returns its position in `members`.
     pub async fn add(&mut self, via: usize, is_learner: bool) -> usize {
+        let new = self.add_without_start(via, is_learner).await;
+        self.members[new].start();
+        new
+    }
+
+    pub async fn add_without_start(&mut self, via: usize, is_learner: bool) -> usize {
         let new = self.add_stopped_member();
         let request = MemberAddRequest { peer_urls: vec![self.members[new].peer_url()], is_learner };
         // Connections count as healthy only after some seconds, so the request is repeated.
@@ -373,7 +379,6 @@ impl Cluster {
         member.set_id(added.member.expect("the member").id);
         member.initial_cluster = urls.join(",");
         member.initial_cluster_state = "existing";
-        member.start();
         new
     }
 

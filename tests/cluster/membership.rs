@@ -321,6 +321,27 @@ fn learners_refuse_most_requests_until_they_are_promoted() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_member_that_restarts_before_it_has_the_member_list_learns_of_its_removal() {
+    run(|| async {
+        let mut cluster = Cluster::start(2, &["--strict-reconfig-check=false"]).await;
+        let leader = cluster.wait_for_leader().await;
+        let new = cluster.add_without_start(leader, true).await;
+        // Without a leader, the new member gets no log.
+        cluster.members[1 - leader].kill();
+        eventually_async(async || cluster.members[leader].status().await.is_some_and(|status| status.leader == 0))
+            .await;
+        cluster.members[new].start();
+        eventually_async(async || cluster.members[new].log().contains("serving peers")).await;
+        cluster.members[new].kill();
+        cluster.members[1 - leader].start();
+        let mut removed = cluster.remove(cluster.wait_for_leader().await, new).await;
+        removed.start();
+        assert_eq!(removed.wait_until_ended().await, Some(0));
+    });
+}
+
+#[test]
 fn removed_members_exit_and_cannot_be_restarted() {
     // Reference: semantics.md C-16, C-17
     run(|| async {

@@ -12,12 +12,10 @@ mod disaster;
 mod disk_errors;
 mod failover;
 mod first_start;
-mod five_members;
 mod history;
 mod kubernetes;
 mod leases;
 mod load;
-mod locks;
 mod members;
 mod membership;
 mod mixed_clusters;
@@ -96,27 +94,6 @@ fn killed_leaders_lose_no_writes() {
         println!("longest pause of writes after a leader was killed: {longest_pause:?}");
         assert!(longest_pause < WRITE_PAUSE_MAX, "writes paused for {longest_pause:?}");
         println!("{:?}", load.finish(&cluster).await);
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn killed_followers_do_not_affect_the_leader() {
-    run(|| async {
-        let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
-        let load = Load::start(&cluster, WRITERS, 2);
-        let leader = cluster.wait_for_leader().await;
-        let term = cluster.term().await;
-        for round in 0..rounds() {
-            let follower = (leader + 1 + round % 2) % 3;
-            load.wait_for_writes(WRITES_PER_STEP).await;
-            cluster.members[follower].kill();
-            load.wait_for_writes(3 * WRITES_PER_STEP).await;
-            cluster.restart(follower);
-            load.wait_for_writes(WRITES_PER_STEP).await;
-        }
-        println!("{:?}", load.finish(&cluster).await);
-        assert_eq!(cluster.term().await, term, "an election without a failed leader");
     });
 }
 
@@ -308,36 +285,33 @@ fn slow_and_lossy_links_cause_no_errors() {
     });
 }
 
-/// Starts a cluster of `n` members, and restarts each of them in turn while clients send requests.
-async fn restart_members_under_load(n: usize, seed: u64) {
-    let mut cluster = Cluster::start(n, &SHORT_LOG_FLAGS).await;
-    let load = Load::start(&cluster, WRITERS, seed);
-    let mut longest_pause = Duration::ZERO;
-    for round in 0..rounds() * n {
-        let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
-        let term = cluster.term().await;
-        // Restarts the leader first, because this is the most difficult case.
-        let restarted = if round % n == 0 { leader } else { round % n };
-        load.reset_longest_write_pause();
-        cluster.members[restarted].terminate().await;
-        load.wait_for_writes(WRITES_PER_STEP).await;
-        longest_pause = longest_pause.max(load.longest_write_pause());
-        if restarted != leader {
-            assert_eq!(cluster.term().await, term, "an election without a failed leader");
-        }
-        cluster.restart(restarted);
-    }
-    run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
-    println!("longest pause of writes when a member was stopped: {longest_pause:?}");
-    assert!(longest_pause < Duration::from_secs(5), "writes paused for {longest_pause:?}");
-    println!("{:?}", load.finish(&cluster).await);
-}
-
 #[test]
 #[ignore = "slow"]
 fn a_rolling_restart_transfers_leadership() {
     // Reference: semantics.md C-44
-    run(|| restart_members_under_load(3, 8));
+    run(|| async {
+        let mut cluster = Cluster::start(3, &SHORT_LOG_FLAGS).await;
+        let load = Load::start(&cluster, WRITERS, 8);
+        let mut longest_pause = Duration::ZERO;
+        for round in 0..rounds() * 3 {
+            let leader = run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
+            let term = cluster.term().await;
+            // Restarts the leader first, because this is the most difficult case.
+            let restarted = if round % 3 == 0 { leader } else { round % 3 };
+            load.reset_longest_write_pause();
+            cluster.members[restarted].terminate().await;
+            load.wait_for_writes(WRITES_PER_STEP).await;
+            longest_pause = longest_pause.max(load.longest_write_pause());
+            if restarted != leader {
+                assert_eq!(cluster.term().await, term, "an election without a failed leader");
+            }
+            cluster.restart(restarted);
+        }
+        run_without_fault(&cluster, &load, WRITES_PER_STEP).await;
+        println!("longest pause of writes when a member was stopped: {longest_pause:?}");
+        assert!(longest_pause < Duration::from_secs(5), "writes paused for {longest_pause:?}");
+        println!("{:?}", load.finish(&cluster).await);
+    });
 }
 
 #[test]

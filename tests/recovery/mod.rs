@@ -2,7 +2,6 @@
 
 mod damaged_data;
 mod kill;
-mod power_loss;
 mod real_power_loss;
 mod space;
 mod store_files;

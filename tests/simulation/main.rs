@@ -1,390 +1,301 @@
-//! Simulates whole clusters, each in one thread. A seed determines everything that happens, also in the network, on the
-//! disks and on the clocks. `README.md` in this directory explains how to reproduce a failure.
+//! Runs whole servers in simulated time, with clients, faults and an operator. See `README.md`.
+#![cfg(all(debug_assertions, target_os = "linux"))]
 
-// Only builds with debug assertions contain the simulated bugs and the repeatable hash maps of `src/kit/sim.rs`.
-#![cfg(debug_assertions)]
-
+mod admin;
+mod bucket;
+mod bugs;
 mod checker;
-mod client;
-mod data_check;
-mod failover;
+mod checks;
+mod clients;
+mod delays;
+mod disk;
+mod ending;
 mod faults;
-mod lock_client;
-mod member;
+mod history;
+mod leases;
+mod locks;
+mod log;
+mod machine;
+mod mix;
 mod model;
-mod plan;
+mod network;
+mod operator;
+mod pods;
+mod process;
 mod requests;
-mod run;
-mod standbys;
-mod turns;
+mod short_faults;
+mod system_calls;
 mod users;
 mod watcher;
-mod watching;
 mod world;
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
+    hash::{DefaultHasher, Hash, Hasher},
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
+    process::Command,
+    sync::Mutex,
+    thread,
 };
 
-use actd_kit::sim::Bug;
-use plan::{Focus, Plan, SECOND};
-use run::{MISSED_REMOVAL, Report, RunMinimums, run, simplify_failing_plan};
+use actd_kit::sim::{self, Bug};
+use rand::{SeedableRng, rngs::StdRng};
 
-fn read_env_number(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+use crate::{
+    bugs::BUGS,
+    faults::Fault,
+    mix::{Focus, Mix},
+    process::lock,
+    world::World,
+};
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Texts in the logs of members that must occur in a long run, besides each action of the operator.
+const REQUIRED_LOG_TEXTS: &[&str] = &[
+    "a member has lost its data",
+    "promoted the standby",
+    "starting again as a standby",
+    "recovered the cluster with this member only",
+    "this data directory is a copy",
+    "has a backup of an earlier cluster",
+    "has no quorum, so it cannot add this member",
+    "another member ships the backup",
+    "changes are missing in the backup",
+    "which the StatefulSet no longer has",
+    "it was removed from its cluster",
+];
+/// From this number of seeds on, a run counts as long.
+const LONG_RUN_SEEDS: u64 = 200;
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|e| panic!("{name}: {e}")))
 }
-
-/// Default number of seeds.
-const SEEDS: u64 = 12;
-const SEEDS_IN_FULL_RUN: u64 = 2_000;
 
 fn is_full_run() -> bool {
     std::env::var_os("SIM_FULL").is_some()
 }
 
-/// The test stops after this many failed seeds.
-const FAILURES_MAX: usize = 5;
+/// The output of one run.
+struct Report {
+    seed: u64,
+    text: String,
+}
 
-/// Simulates seeds on all CPU cores, beginning with `first_seed`. Stops after `seconds_max` or, if this is `None`,
-/// after `seed_count` seeds. If `focus` is `None`, each seed chooses its own.
-fn run_seeds(focus: Option<Focus>, first_seed: u64, seed_count: u64, seconds_max: Option<u64>) -> (Report, Duration) {
-    let began = Instant::now();
-    let next = AtomicU64::new(first_seed);
-    let failures = Mutex::new(BTreeMap::new());
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+impl Report {
+    fn values(&self, prefix: &str) -> impl Iterator<Item = &str> {
+        self.text.lines().filter_map(move |line| line.strip_prefix(prefix))
+    }
+
+    fn failure(&self) -> Option<&str> {
+        let is_passed = self.values("PASSED ").next().is_some();
+        (!is_passed).then(|| self.values("FAILED ").next().unwrap_or("the simulation has crashed or hangs"))
+    }
+}
+
+fn run_seed(seed: u64, bug: Option<Bug>) -> Report {
+    run_without_faults(seed, bug, &std::env::var("SIM_SKIP").unwrap_or_default())
+}
+
+/// `skipped` has the numbers of the faults to leave out, separated by commas.
+fn run_without_faults(seed: u64, bug: Option<Bug>, skipped: &str) -> Report {
+    // Files in memory are several times as fast.
+    let dir = tempfile::tempdir_in(common::memory_dir_for(4 << 30)).unwrap();
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", "run_in_this_process", "--ignored", "--nocapture"]);
+    child.env("SIM_SEED", seed.to_string()).env("SIM_BUG", format!("{bug:?}")).env("SIM_DIR", dir.path());
+    let output = child.env("SIM_SKIP", skipped).output().unwrap();
+    Report { seed, text: String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned() }
+}
+
+/// Leaves out each fault that the failure does not need. Returns the last run that has failed, and how to repeat it.
+fn reduce(mut failed: Report, bug: Option<Bug>) -> String {
+    let kind = |report: &Report| {
+        Some(report.failure()?.chars().filter(char::is_ascii_alphabetic).take(20).collect::<String>())
+    };
+    let (mut skipped, count) =
+        (String::new(), failed.values("FAULTS ").next().map_or(0, |count| count.parse().unwrap()));
+    // Later faults first, because they change less of the run.
+    for number in (1..=count).rev() {
+        let report = run_without_faults(failed.seed, bug, &format!("{skipped}{number},"));
+        if kind(&report) == kind(&failed) {
+            (failed, skipped) = (report, format!("{skipped}{number},"));
+        }
+    }
+    let needed: Vec<_> = failed.values("FAULT ").collect();
+    format!("{}\nSIM_SEED={} SIM_SKIP={skipped} fails with these faults: {needed:#?}", failed.text, failed.seed)
+}
+
+/// Runs seeds on all cores, until `on_report` returns false.
+fn run_seeds(seeds: impl Iterator<Item = u64> + Send, bug: Option<Bug>, on_report: impl FnMut(Report) -> bool + Send) {
+    let (seeds, on_report) = (Mutex::new(seeds), Mutex::new(on_report));
+    let next_seed = || lock(&seeds).next();
     let work = || {
-        let mut total = Report::default();
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            let is_over = match seconds_max {
-                Some(seconds) => began.elapsed() >= Duration::from_secs(seconds),
-                None => seed >= first_seed + seed_count,
-            };
-            let failed = failures.lock().expect("no panic while locked").len();
-            if is_over || failed >= FAILURES_MAX {
-                return total;
-            }
-            if seed > first_seed && (seed - first_seed).is_multiple_of(10_000) {
-                println!("{} seeds in {:?}, {failed} failed", seed - first_seed, began.elapsed());
-            }
-            match run(&Plan::with_focus(seed, focus), None) {
-                Ok(report) => total.add(&report),
-                Err(failure) => {
-                    println!("seed {seed}: {failure}");
-                    failures.lock().expect("no panic while locked").insert(seed, failure);
-                }
+        while let Some(report) = next_seed().map(|seed| run_seed(seed, bug)) {
+            if !lock(&on_report)(report) {
+                lock(&seeds).by_ref().for_each(drop);
             }
         }
     };
-    let mut total = Report::default();
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().for_each(|thread| total.add(&thread.join().expect("runs do not panic")));
+    thread::scope(|scope| (0..thread::available_parallelism().unwrap().get()).for_each(|_| _ = scope.spawn(work)));
+}
+
+#[test]
+#[ignore = "the other tests start this one, in a new process for each seed"]
+fn run_in_this_process() {
+    let (Some(seed), Some(dir)) = (setting("SIM_SEED"), std::env::var_os("SIM_DIR")) else { return };
+    let bug = BUGS.iter().map(|(bug, ..)| *bug).find(|bug| std::env::var("SIM_BUG") == Ok(format!("{:?}", Some(bug))));
+    bug.into_iter().for_each(sim::enable);
+    // SAFETY: this only asks the kernel to end the process if it hangs.
+    unsafe { libc::alarm(setting("SIM_TIMEOUT").unwrap_or(180) as u32) };
+    system_calls::simulate(seed);
+    // The library for metrics compares the processor's clock with this one once, until enough time has passed.
+    system_calls::with_running_clock(|| drop(actd_server::telemetry::Metrics::new(false)));
+    sim::set_machine(&process::CurrentMachine);
+    log::start();
+    // A new thread, because this one has real random numbers already.
+    let _ = thread::spawn(move || run_and_exit(seed, dir.into())).join();
+}
+
+fn run_and_exit(seed: u64, dir: PathBuf) {
+    let (focus, is_short_fault) = (Focus::of(seed), seed >= short_faults::LEASE_BESIDE_PAUSES);
+    let mix =
+        if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, &mut StdRng::seed_from_u64(!seed)) };
+    let mut world = World::new(seed, mix, dir);
+    let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
+        (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),
+        _ if is_short_fault => world.run_lease_beside_faults(seed),
+        (_, Some(action)) => world.run_with_operator(action),
+        (_, None) => world.run_without_operator(),
+    }));
+    println!();
+    if result.is_err() || setting("SIM_LINES").is_some() {
+        log::print_last(setting("SIM_LINES").unwrap_or(300) as usize);
+    }
+    let lines = lock(&log::LINES);
+    let logged = REQUIRED_LOG_TEXTS.iter().filter(|text| lines.iter().any(|line| line.text.contains(**text)));
+    logged.chain(sim::take_branch_counts().keys()).for_each(|text| println!("SEEN {text}"));
+    lines
+        .iter()
+        .filter(|line| line.text.starts_with("FAULT "))
+        .for_each(|line| println!("{} (at {:?})", line.text, line.time));
+    let calls = clients::clients().answered_calls;
+    println!("FAULTS {}\nCALLS {calls}\nSECONDS {}", world.faults.count, system_calls::now().as_secs());
+    let mut digest = DefaultHasher::new();
+    (&world.history.acknowledged, calls, system_calls::now()).hash(&mut digest);
+    match result.map_err(|panic| panic.downcast::<String>().map_err(|panic| panic.downcast::<&str>())) {
+        Ok(()) => println!("PASSED {:x}", digest.finish()),
+        Err(Ok(text)) => println!("FAILED {}", text.replace('\n', " ")),
+        Err(Err(text)) => println!("FAILED {}", text.map_or("unknown panic", |text| *text)),
+    }
+    std::process::exit(0);
+}
+
+#[test]
+fn no_seed_breaks_a_guarantee() {
+    let first = setting("SIM_SEED").or(setting("SIM_FIRST")).unwrap_or(0);
+    let default_count = if is_full_run() { LONG_RUN_SEEDS } else { 4 };
+    let count = setting("SIM_SEED").map(|_| 1).or(setting("SIM_SEEDS")).unwrap_or(default_count);
+    let (mut seen, mut failures, mut first_failure) = (BTreeMap::<String, u64>::new(), Vec::new(), None);
+    let mut totals = BTreeMap::<_, u64>::new();
+    let bug = wanted_bug();
+    run_seeds(first..first + count, bug, |report| {
+        report.values("SEEN ").for_each(|text| *seen.entry(text.to_owned()).or_default() += 1);
+        for name in ["FAULTS ", "CALLS ", "SECONDS "] {
+            *totals.entry(name.trim()).or_default() +=
+                report.values(name).next().map_or(0, |number| number.parse().unwrap());
+        }
+        if count == 1 {
+            println!("{}", report.text);
+        }
+        if let Some(failure) = report.failure() {
+            failures.push(format!("seed {} ({:?}): {failure:.600}", report.seed, Focus::of(report.seed)));
+            println!("{}", failures[failures.len() - 1]);
+            first_failure.get_or_insert(report);
+        }
+        failures.len() < 20
     });
-    let failures = failures.into_inner().expect("no panic while locked");
-    if let Some((seed, failure)) = failures.first_key_value() {
-        println!("{total}");
-        panic!("seed {seed}: {failure}\n{}", simplify_failing_plan(&Plan::with_focus(*seed, focus), None));
+    println!("{count} seeds, {totals:?}; the number of seeds with each event: {seen:#?}");
+    if let Some(report) = first_failure.filter(|_| std::env::var_os("SIM_NO_REDUCE").is_none()) {
+        println!("{}", reduce(report, bug));
     }
-    (total, began.elapsed())
+    assert!(failures.is_empty(), "{failures:#?}");
+    let required = operator::ACTIONS.iter().map(|(name, _)| name).chain(REQUIRED_LOG_TEXTS);
+    let required = required.copied().chain([checks::SNAPSHOT_CONTINUED]).chain(Fault::ALL.map(Fault::name));
+    let missing: Vec<_> = required.filter(|text| !seen.contains_key(*text)).collect();
+    assert!(count < LONG_RUN_SEEDS || missing.is_empty(), "this has never happened: {missing:?}");
 }
 
 #[test]
-fn no_seed_violates_a_guarantee() {
-    run::suppress_panic_output();
-    if let Some(seed) = read_env_number("SIM_SEED") {
-        match run(&Plan::new(seed), None) {
-            Ok(report) => println!("seed {seed}: {report}"),
-            Err(failure) => panic!("seed {seed}: {failure}\n{}", simplify_failing_plan(&Plan::new(seed), None)),
-        }
-        return;
-    }
-    let first = read_env_number("SIM_FIRST").unwrap_or(0);
-    let seeds = read_env_number("SIM_SEEDS").unwrap_or(if is_full_run() { SEEDS_IN_FULL_RUN } else { SEEDS });
-    let (total, took) = run_seeds(None, first, seeds, read_env_number("SIM_SECONDS"));
-    let simulated_time = total.simulated_time / SECOND;
-    println!("{total}");
-    println!(
-        "{simulated_time} s simulated in {:.1} s: {:.0} times real time",
-        took.as_secs_f64(),
-        simulated_time as f64 / took.as_secs_f64()
-    );
-    if read_env_number("SIM_SECONDS").is_none() && first == 0 && seeds >= 100 {
-        let RunMinimums(simulated_time, calls, faults) = total.minimums;
-        let text = format!("smallest numbers of a run: {simulated_time} µs simulated, {calls} calls, {faults} faults");
-        println!("{text}");
-        assert!(simulated_time >= 20 * SECOND && calls >= 300 && faults >= 3, "a run did too little; {text}");
-        let is_missed = |effect: &&str| !total.branch_counts.contains_key(effect);
-        let missed: Vec<&str> = REQUIRED_EFFECTS.into_iter().filter(is_missed).collect();
-        assert!(missed.is_empty(), "faults without effect: {missed:#?}");
-        // These situations are rare, so the test requires them only if it simulates enough seeds.
-        for branch in RARE_BRANCHES.iter().filter(|_| seeds >= SEEDS_IN_FULL_RUN) {
-            assert!(
-                total.branch_counts.get(*branch).is_some_and(|count| *count > 0),
-                "no seed reached this branch: {branch}"
-            );
-        }
-        // The simulation of a seed can end early if a removed leader exits before the remaining member learns of the
-        // removal. This must be rare.
-        let missed_removals = total.branch_counts.get(MISSED_REMOVAL).copied().unwrap_or(0);
-        assert!(
-            seeds < SEEDS_IN_FULL_RUN || missed_removals * 500 <= seeds,
-            "too often: {MISSED_REMOVAL}, {missed_removals} of {seeds} seeds"
-        );
-    }
-}
-
-/// Effects that the injected faults must have if the test simulates at least 100 seeds. Each effect is recorded where
-/// it happens, so the test detects faults that have no effect.
-const REQUIRED_EFFECTS: [&str; 35] = [
-    "the leader refuses connections",
-    "the leader is silent",
-    "a lost proposal is repeated",
-    "a call outlasts a failover",
-    "a member compares its data with others",
-    "a client repeats a request",
-    "a partition blocks a message",
-    "a partition in one direction blocks a message",
-    "a message is lost",
-    "a message is lost in a lossy time",
-    "a message is delayed",
-    "a message arrives twice",
-    "a message arrives after a later one",
-    "an event waits for a paused member",
-    "a write waits for a slow disk",
-    "a batch waits for a slow applier",
-    "raft waited for the log writer",
-    "a leader sends its commit index without entries",
-    "raft waited for the applier",
-    "a follower drops entries that it has no room for",
-    "a write of the log fails",
-    "a write fails on a full disk",
-    "a commit of the store fails",
-    "a read of the applier fails",
-    "a power loss removes unsynced data of a file",
-    "a power loss removes unsynced data of a store",
-    "all members are down",
-    "a member starts with a changed clock",
-    "a transfer moves leadership",
-    "a defragmentation waits for a compaction",
-    "a bit of the log flipped",
-    "a log loses synced data",
-    "learner added",
-    "learner promoted",
-    "a removed member exits",
-];
-
-/// Rare situations that must occur at least once if the test simulates [`SEEDS_IN_FULL_RUN`] seeds or more.
-const RARE_BRANCHES: [&str; 47] = [
-    "the leader was removed",
-    "an election was needless",
-    "a partition blocks a snapshot",
-    "a sync of the log fails",
-    "the log's disk is full",
-    "a start fails because of the disk",
-    "a sync of the store fails",
-    "a stopping leader transfers its leadership",
-    "snapshot installed",
-    "snapshot during an election",
-    "snapshot send interrupted",
-    "a second snapshot arrives during the first",
-    "compaction goes on after a restart",
-    "a torn end of the log is truncated",
-    "the log's disk failed",
-    "damaged data is refused at start",
-    "a member learns from the leader that its log lost data",
-    "a flipped bit has no effect",
-    "a lost member is replaced",
-    "slow watcher falls behind",
-    "a watch hub saw the revision jump",
-    "lease expired",
-    "lease checkpoint",
-    "pieces are rewritten",
-    "leadership is transferred",
-    "a renewal waits for a read round",
-    "a rejected append is repeated",
-    "a watch is resumed",
-    "a watch is cancelled by a compaction",
-    "a watch is resumed after a compaction",
-    "a part of a snapshot is refused",
-    "a snapshot with a flipped bit is refused",
-    "a crash hits a completed write before it is reported",
-    "the store's disk failed",
-    "stopped in order",
-    "a start completes the installation of a snapshot",
-    "a snapshot covers entries that wait for the applier",
-    "one voter is left",
-    "a call without permission is refused",
-    "a write without permission is refused",
-    "a watch without permission is refused",
-    "a client logs in",
-    "a lock passes to a waiting client",
-    "a client stops waiting for a lock",
-    "a client that holds a lock dies",
-    "the lease of a waiting client ends",
-    "a leader proclaims a value",
-];
-
-/// Default number of seeds with standbys.
-const STANDBY_SEEDS: u64 = 5;
-const STANDBY_SEEDS_IN_FULL_RUN: u64 = 200;
-
-/// Situations that must occur if the test simulates [`STANDBY_SEEDS_IN_FULL_RUN`] seeds with standbys.
-const STANDBY_BRANCHES: [&str; 5] = [
-    "a leader removes a voter that is gone",
-    "a leader promotes a standby",
-    "another leader completes a replacement",
-    "a replaced member returns",
-    "a voter loses its disk",
-];
-
-#[test]
-fn standbys_replace_voters_safely() {
-    run::suppress_panic_output();
-    let only_seed = read_env_number("SIM_SEED");
-    let first = only_seed.or(read_env_number("SIM_FIRST")).unwrap_or(0);
-    let default_seeds = if is_full_run() { STANDBY_SEEDS_IN_FULL_RUN } else { STANDBY_SEEDS };
-    let seeds = only_seed.map(|_| 1).or(read_env_number("SIM_SEEDS")).unwrap_or(default_seeds);
-    let (total, took) = run_seeds(Some(Focus::Standbys), first, seeds, read_env_number("SIM_SECONDS"));
-    println!("{total}\nin {:.1} s", took.as_secs_f64());
-    assert!(!total.branch_counts.contains_key(MISSED_REMOVAL), "a replacement has left the cluster without a quorum");
-    let missed: Vec<_> = STANDBY_BRANCHES.iter().filter(|branch| !total.branch_counts.contains_key(*branch)).collect();
-    assert!(
-        total.seeds < STANDBY_SEEDS_IN_FULL_RUN || missed.is_empty(),
-        "no seed reached these branches: {missed:#?}"
-    );
+fn writes_go_on_soon_after_a_fault_of_any_length() {
+    use short_faults::{FIRST_SEED, SEED_COUNT};
+    // In a short run, the step visits each kind of fault.
+    let (count, step) = if is_full_run() { (setting("SIM_SEEDS").unwrap_or(SEED_COUNT), 1) } else { (9, 37) };
+    let mut failures = Vec::new();
+    run_seeds((0..count).map(|n| FIRST_SEED + n * step), None, |report| {
+        failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
+        true
+    });
+    assert!(failures.is_empty(), "{} of {count} seeds have failed: {failures:#?}", failures.len());
 }
 
 #[test]
-fn a_seed_always_gives_the_same_run() {
-    run::suppress_panic_output();
-    let seeds: &[u64] = if is_full_run() { &[1, 7, 33, 64, 99] } else { &[1, 7] };
-    for &seed in seeds {
-        let digests: Vec<u64> = (0..2)
-            .map(|_| match run(&Plan::new(seed), None) {
-                Ok(report) => report.digest,
-                Err(failure) => panic!("seed {seed}: {failure}"),
-            })
-            .collect();
-        println!("seed {seed}: digest {:016x}", digests[0]);
-        assert_eq!(digests[0], digests[1], "two runs of seed {seed} differ");
+fn short_faults_do_not_keep_a_lease_alive() {
+    let seeds = [short_faults::LEASE_BESIDE_RESETS, short_faults::LEASE_BESIDE_PAUSES];
+    // The second one simulates more than an hour.
+    for seed in &seeds[..if is_full_run() { 2 } else { 1 }] {
+        let report = run_seed(*seed, None);
+        report.values("a lease of ").for_each(|text| println!("a lease of {text}"));
+        assert_eq!(report.failure(), None, "seed {seed}");
     }
 }
 
-/// The simulation must find each known bug within this number of seeds.
-const SEEDS_PER_BUG_MAX: u64 = 1_500;
-
-/// Known bugs that appear only in rare situations, each with the focus that makes its situation more likely. Builds
-/// without optimisation skip these bugs, because finding them takes too long.
-const RARE_BUGS: [(Bug, Focus); 16] = [
-    (Bug::DuplicateAppended, Focus::Balanced),
-    (Bug::ProposalRepeatedTooEarly, Focus::Failover),
-    (Bug::FormerLeaderPassesOn, Focus::Failover),
-    (Bug::RevocationRepeated, Focus::Leases),
-    (Bug::ReusedReadRoundId, Focus::Reads),
-    (Bug::EntriesAppliedTwice, Focus::Snapshots),
-    (Bug::LogDroppedTooEarly, Focus::Balanced),
-    (Bug::ResumedCompactionLosesRows, Focus::Compaction),
-    (Bug::RevisionGoesDown, Focus::Compaction),
-    (Bug::RevocationByFormerLeader, Focus::Leases),
-    (Bug::IgnoredLeaseCheckpoint, Focus::Leases),
-    (Bug::RenewalKeepsCheckpoint, Focus::Leases),
-    (Bug::LockWithoutLease, Focus::Leases),
-    (Bug::SnapshotKeepsOldUsers, Focus::Snapshots),
-    (Bug::ReplacementWithoutQuorum, Focus::Standbys),
-    (Bug::ReturnedMemberVotes, Focus::Standbys),
-];
-
-/// Returns the symptoms of a bug. A run has found the bug if its failure message contains one of these texts.
-fn failure_texts(bug: Bug) -> &'static [&'static str] {
-    match bug {
-        Bug::AckBeforeSync => &["the log ends at", "is not in the log", "differs from the applied entry"],
-        Bug::AppliedIndexBeforeData | Bug::DataWithoutAppliedIndex => &["differ in state", "starts at revision"],
-        Bug::SnapshotKeepsOldUsers => &["has wrong users", "decides wrongly"],
-        Bug::ProgressOvertakesEvents => &["reported before event"],
-        Bug::HintOvertakesEvents => &["reported before event", "before the start", "reported after events"],
-        Bug::EarlyProgress => &["before the start"],
-        Bug::WatchGoesBack
-        | Bug::EventTwice
-        | Bug::SlowWatcherLosesEvents
-        | Bug::EarlyEvents
-        | Bug::CompactionRemovesTombstone => &["a watch of"],
-        Bug::RevisionGoesDown => &["starts at revision"],
-        Bug::EntriesAppliedTwice => &["out of range", "gap in the committed log"],
-        Bug::UncheckedTxnRevisions => &["request "],
-        Bug::ResumedCompactionLosesRows => &["was not compacted", "differ in"],
-        Bug::InstallKeepsOldStore => &["is missing", "ViewOutdated", "differ in state", "has different keys"],
-        Bug::ReusedReadRoundId => &["when the read began"],
-        Bug::LogDroppedTooEarly => &["the log begins after"],
-        Bug::DifferentDeletionOrder => &["differ in state", "a watch of", "the order of deletions"],
-        Bug::MemberChangeAnsweredTooEarly => &["before it is in force"],
-        Bug::IgnoredLeaseCheckpoint => &["but its time was over"],
-        Bug::RenewalKeepsCheckpoint | Bug::RevocationByFormerLeader | Bug::RevocationRepeated => &["ran out at"],
-        Bug::ProposalRepeatedTooEarly | Bug::FormerLeaderPassesOn | Bug::DuplicateAppended => &["is in the log twice"],
-        Bug::ShortLeaseExtension => &["ran out at", "but it must live until"],
-        Bug::LockWithoutLease => &["but has no key"],
-        Bug::FailedReadRefusesWrite => &["differ in", "which differs from", "request ", "a watch of"],
-        Bug::NoSync => &["log is damaged", "the log ends at"],
-        Bug::ReplacementWithoutQuorum => &["without a live quorum"],
-        Bug::ReturnedMemberVotes => &["votes although no voter was missing"],
-        _ => unreachable!("`tests/operator` looks for {bug:?}"),
+#[test]
+fn a_seed_determines_the_run() {
+    for seed in 1000..if is_full_run() { 1010 } else { 1001 } {
+        let [first, second] = [(); 2].map(|()| run_seed(seed, None).values("PASSED ").collect::<String>());
+        assert!(!first.is_empty() && first == second, "seed {seed}: {first:?} and {second:?}");
     }
+}
+
+/// Returns the bug that `SIM_BUG` names.
+fn wanted_bug() -> Option<Bug> {
+    let name = std::env::var("SIM_BUG").ok()?;
+    Some(BUGS.iter().map(|(bug, ..)| *bug).find(|bug| name == format!("{bug:?}")).expect("`bugs.rs` lists the names"))
 }
 
 #[test]
 fn every_simulated_bug_is_found() {
-    run::suppress_panic_output();
-    let selected = std::env::var("SIM_BUG").ok();
-    let mut found = BTreeMap::new();
-    if let Some(selected) = &selected {
-        let names: Vec<String> = Bug::ALL.iter().map(|bug| format!("{bug:?}")).collect();
-        assert!(names.contains(selected), "SIM_BUG={selected} is unknown; choose one of {}", names.join(", "));
-    }
-    let is_wanted = |bug: &Bug| match &selected {
-        Some(selected) => *selected == format!("{bug:?}"),
-        None => is_full_run() || !RARE_BUGS.iter().any(|(rare, _)| rare == bug),
-    };
-    let bugs: Vec<Bug> = Bug::ALL.into_iter().filter(is_wanted).collect();
-    // If SIM_BUG selects a single bug, SIM_SEEDS is the number of seeds within which this bug must be found.
-    let seeds_max = selected.as_ref().and_then(|_| read_env_number("SIM_SEEDS")).unwrap_or(SEEDS_PER_BUG_MAX);
-    let next = AtomicU64::new(0);
-    let work = || {
-        let mut found = Vec::new();
-        while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-            let focus = RARE_BUGS.iter().find(|(rare, _)| rare == bug).map(|(_, focus)| *focus);
-            let try_seed = |seed| {
-                let plan = Plan::with_focus(seed, focus);
-                let text = run(&plan, Some(*bug)).err()?.to_string();
-                let is_found = failure_texts(*bug).iter().any(|symptom| text.contains(symptom));
-                if is_found && let Err(failure) = run(&plan, None) {
-                    panic!("seed {seed} with {focus:?} also fails without the bug: {failure}");
-                }
-                is_found.then_some((seed, text))
-            };
-            let hit = (0..seeds_max).find_map(try_seed);
-            found.push((format!("{bug:?}"), hit));
-        }
-        found
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        for thread in threads {
-            found.extend(thread.join().expect("runs do not panic"));
-        }
-    });
+    // Without optimisation, the search takes hours.
+    let wanted = wanted_bug().or((!is_full_run()).then_some(Bug::CallersIgnored));
     let mut missed = Vec::new();
-    for (bug, hit) in &found {
-        match hit {
-            Some((seed, text)) => println!("{bug:<26} after {:>3} seeds: {text}", seed + 1),
-            None => missed.push(bug),
+    for &(bug, focus, symptoms) in BUGS.iter().filter(|(bug, ..)| wanted.is_none_or(|wanted| wanted == *bug)) {
+        let (mut found, mut runs) = (None, 0);
+        // The other seeds would only cost time.
+        let seeds = (setting("SIM_FIRST").unwrap_or(0)..).filter(|seed| Focus::of(*seed) == focus);
+        run_seeds(seeds.take(setting("SIM_SEEDS").unwrap_or(300) as usize), Some(bug), |report| {
+            runs += 1;
+            match report.failure() {
+                Some(failure) if symptoms.iter().any(|symptom| failure.contains(symptom)) => {
+                    found.get_or_insert((report.seed, failure.to_owned()));
+                }
+                Some(failure) => println!("{bug:?}: seed {} has another symptom: {failure:.200}", report.seed),
+                None => {}
+            }
+            found.is_none()
+        });
+        match found {
+            Some((seed, failure)) => {
+                println!("{bug:?}: found in {runs} runs, by seed {seed}: {failure:.200}");
+                assert_eq!(run_seed(seed, None).failure(), None, "seed {seed} also fails without {bug:?}")
+            }
+            None => {
+                println!("{bug:?}: not found in {runs} runs");
+                missed.push(bug);
+            }
         }
     }
-    assert!(missed.is_empty(), "not found within {seeds_max} seeds: {missed:?}");
+    assert_eq!(missed, [], "these bugs were not found");
 }

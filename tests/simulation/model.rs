@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use actd_client::pb::{
     etcdserverpb::{
-        CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse, LeaseRevokeResponse,
-        PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
-        TxnResponse,
+        AlarmResponse, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantResponse,
+        LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
+        ResponseOp, TxnRequest, TxnResponse,
         compare::TargetUnion,
         range_request::{SortOrder, SortTarget},
         request_op, response_op,
@@ -22,7 +22,7 @@ use actd_store::{
 };
 use bytes::Bytes;
 
-use super::users::Users;
+use crate::users::Users;
 
 /// One change of a key: a put or a deletion.
 #[derive(Clone, Debug, PartialEq)]
@@ -99,6 +99,13 @@ impl Model {
         found.filter_map(|(key, _)| self.record_at(key, revision).cloned()).collect()
     }
 
+    /// Returns how many rows a store needs: the older ones that are visible at the compacted revision, and all newer ones.
+    pub fn rows_after_compaction(&self) -> usize {
+        let older =
+            self.records_at(b"\0", b"\0", self.compacted).into_iter().filter(|kv| kv.mod_revision < self.compacted);
+        older.count() + self.changes_in_range(b"\0", b"\0", self.compacted, self.revision).count()
+    }
+
     /// Returns the changes in a key range, from `first_revision` up to and including `last_revision`.
     pub fn changes_in_range<'a>(
         &'a self,
@@ -137,9 +144,9 @@ impl Model {
             found.retain(|kv| is_wanted(kv.create_revision));
             if req.sort_target == SortTarget::Create as i32 {
                 found.sort_by_key(|kv| kv.create_revision);
-                if req.sort_order == SortOrder::Descend as i32 {
-                    found.reverse();
-                }
+            }
+            if req.sort_order == SortOrder::Descend as i32 {
+                found.reverse();
             }
             if req.limit > 0 && !req.range_end.is_empty() && found.len() as i64 > req.limit {
                 found.truncate(req.limit as usize);
@@ -196,6 +203,14 @@ impl Model {
                 Response::LeaseRevoke(LeaseRevokeResponse { header: response_header(write.revision()) })
             }
             Request::LeaseCheckpoint(_) => Response::LeaseCheckpoint(()),
+            Request::ClusterMemberAttrSet(_) => Response::ClusterMemberAttrSet(()),
+            Request::ClusterVersionSet(_) => Response::ClusterVersionSet(()),
+            // `admin.rs` checks these keys.
+            Request::V2(_) => Response::V2(None),
+            Request::Alarm(alarm) => {
+                assert_eq!(alarm.action, 0, "a member raises an alarm: {alarm:?}");
+                Response::Alarm(AlarmResponse { header: response_header(self.revision), alarms: Vec::new() })
+            }
             request => self.users.execute(request, index)?,
         };
         self.revision = write.revision();

@@ -1,679 +1,565 @@
-//! Handles requests on the members: proposals, reads and lease renewals. Also checks how long leases live.
+//! The client that sends random requests, and the checks of their answers.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use actd_client::pb::etcdserverpb::{
-    LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest, RangeRequest, RequestHeader,
+    AlarmRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest, AuthenticateRequest, CompactionRequest,
+    Compare, DefragmentRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, StatusRequest,
+    TxnRequest, compare::TargetUnion, range_request::SortOrder, request_op,
 };
-use actd_replica::raft::{Input, Proposal, ReadRequest};
-use actd_server::node;
+use actd_kit::sim::count_branch;
+use actd_server::node::{self, Caller, Node};
 use actd_store::{
-    apply::{Error, Outcome, ReplySender, Ticket},
-    auth::{self, User},
-    cluster::{Change, Members, Version},
-    lease::actor::{Control, LeaseMessage, RenewalAnswer, elapsed_ms_rounded_up},
-    mvcc::range,
-    request::{LoggedRequest, Request},
+    apply::{Error, Response},
+    auth,
+    cluster::Refusal,
+    mvcc::hash::HashKv,
+    request::Request,
 };
 use bytes::Bytes;
-use prost::Message as _;
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
-use super::{
-    client::Operation,
-    member::{LeaseProposal, Process, Renewal, RenewalStep, Waiter},
-    plan::{ELECTION_TIMEOUT, LATE_MESSAGE_DELAY, MS, REQUEST_TIMEOUT, SECOND},
-    users::{Caller, RequiredPermission, changes_users, root},
-    world::{Answer, Event, OpId, World},
+use crate::{
+    clients::{
+        Answer, Clients, LONG_TIMEOUT, call, chance, choose_member, clients, is_ending, sleep, time_between, timeout,
+    },
+    leases::renew,
+    log::detail,
+    system_calls::now,
+    users::{PASSWORDS, RequiredPermission, User, changes_users},
+    world::{ms, secs},
 };
 
-/// Maximum delay between the promised end of a lease and its revocation while there are no faults. The expirer checks
-/// the leases every 50 ms, then a read round confirms the leader, and the revocation must be committed.
-const LEASE_OVERDUE_MAX: u64 = 2 * SECOND;
-
-/// Maximum delay until the lease expirer requests the revocation of a lease that has ended, if the process was not
-/// paused.
-const EXPIRER_DELAY_MAX: u64 = 200 * MS;
-
-/// A period in which all voters follow the same leader and the member list does not change.
-pub struct QuietPeriod {
-    term: u64,
-    members: Members,
-    since: u64,
-    /// For each lease, the latest time at which its time to live may have started.
-    renewed_at: BTreeMap<i64, u64>,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Put,
+    Get,
+    Delete,
+    Txn,
+    Compact,
+    Lease,
+    /// A change of users or permissions. Without these, authentication is never enabled.
+    Users,
+    /// A question about leases, users, members or hashes.
+    Inspect,
 }
 
-/// The result of a step of a lease renewal: another step, a wait, or the end of the renewal with the new time to live.
-enum RenewalProgress {
-    Continue(RenewalStep),
-    Wait(RenewalStep),
-    Done(i64),
+#[derive(Default)]
+struct Client {
+    number: usize,
+    user: User,
+    /// A lease that the client renews, and the time at which it stops doing so.
+    lease: Option<(i64, Duration)>,
+    /// The newest revision that a response has contained.
+    revision: i64,
+    values_written: u64,
 }
 
-impl World {
-    /// Notes when this member has become leader and has applied all entries of earlier terms, and when its leases must end.
-    pub fn follow_leadership(&mut self, m: usize) {
-        let (id, now) = (self.members[m].id, self.now);
-        let process = self.process(m);
-        let state = process.raft_state();
-        if let Some((term, _)) = process.leadership
-            && (!state.is_leader || state.term != term)
-        {
-            process.leadership = None;
-            self.add_to_timeline(|| format!("m{m} is no longer leader"));
+pub async fn run_client(number: usize) {
+    let (mut client, mut machine) = (Client { number, revision: 1, ..Client::default() }, choose_member());
+    while !is_ending() {
+        let think_time = clients().mix.think_time;
+        sleep(time_between(Duration::ZERO, think_time)).await;
+        let has_succeeded = client.send_request(machine, timeout(ms(800), LONG_TIMEOUT)).await;
+        if chance(if has_succeeded { 3 } else { 50 }) {
+            machine = choose_member();
         }
-        if state.is_leader {
-            let process = self.process(m);
-            let applied_term = process.view.load().applied_term;
-            let (term, has_applied) = *process.leadership.get_or_insert((state.term, false));
-            if !has_applied && applied_term >= term {
-                process.leadership = Some((term, true));
-                // Reference: semantics.md L-25, L-31
-                let leases = process.view.load().leases.clone();
-                let timeouts = if process.members().conf_state().voters.len() > 1 { 2 } else { 1 };
-                let ends = leases.iter().map(|(lease, ttl, remaining)| {
-                    let left = if remaining > 0 { remaining } else { ttl };
-                    (lease, now + left as u64 * SECOND + timeouts * ELECTION_TIMEOUT)
-                });
-                process.inherited_leases = ends.collect();
-                process.led_since = now;
-                // Some lease renewals may already be in the inbox of the expirer, which handles them now. They restart
-                // the time to live of their leases, so the expected ends above do not apply to these leases.
-                let is_sent = |renewal: &&Renewal| matches!(renewal.step, RenewalStep::WaitForExpirer { .. });
-                let renewed: Vec<OpId> = process.renewals.iter().filter(is_sent).map(|renewal| renewal.op).collect();
-                for op in renewed {
-                    if let Operation::Renew(lease) = self.ops[op].kind {
-                        self.process(m).inherited_leases.remove(&lease);
-                    }
-                }
-                self.add_to_timeline(|| format!("m{m} is leader in term {term}"));
-            }
-            self.checker.check_leader(id, state.term);
-        }
-    }
-
-    /// Checks that no lease lives too long.
-    pub fn lease_tick(&mut self, m: usize, epoch: u64) {
-        self.check_overdue_leases(m);
-        self.schedule_after(50 * MS, Event::LeaseTick(m, epoch));
-    }
-
-    /// Proposes the log entry that the lease expirer has requested.
-    pub fn propose_for_lease(&mut self, m: usize, proposal: LeaseProposal) {
-        match proposal {
-            LeaseProposal::Revoke { id, term } => {
-                self.check_inherited_lease(m, id);
-                let (answer, _) = self.propose(m, LeaseRevokeRequest { id }, Some(term), &root());
-                self.add_to_timeline(|| format!("m{m} revokes expired lease {id}"));
-                self.revocation_requested_at.insert(id, self.now);
-                if let Some(answer) = answer {
-                    self.process(m).revocations.push((id, answer));
-                }
-            }
-            LeaseProposal::Checkpoint { checkpoints, term } => {
-                self.propose(m, LeaseCheckpointRequest { checkpoints }, Some(term), &root());
-                self.count_branch("lease checkpoint");
+        if !has_succeeded && clients().checker.model.users.is_enabled && chance(40) {
+            client.user = User::choose(&mut clients().rng);
+            if chance(50) {
+                client.user.token = log_in(machine, client.user.name).await;
             }
         }
     }
+}
 
-    /// Checks the time at which a new leader ends a lease that was not renewed after the change of leader. The lease
-    /// must live for the time that remained under the previous leader, plus two election timeouts (one for the only voter).
-    fn check_inherited_lease(&mut self, m: usize, lease: i64) {
-        let now = self.now;
-        let Some(end) = self.process(m).inherited_leases.remove(&lease) else { return };
-        // The expirer counts in milliseconds, so it can be up to one millisecond early.
-        assert!(now + MS >= end, "a new leader ends lease {lease} at {now} µs, but it must live until {end} µs");
-        let was_paused = self.members[m].last_pause_end >= self.process(m).led_since;
-        assert!(
-            was_paused || now <= end + EXPIRER_DELAY_MAX,
-            "a new leader ends lease {lease} at {now} µs, but its time was over at {end} µs"
-        );
-    }
-
-    /// Checks the revocations that are new in the log. An expired lease must not be revoked before its promised end.
-    pub fn check_revocations(&mut self) {
-        while let Some(&(lease, request, term)) = self.checker.revoked.get(self.revocations_seen) {
-            self.revocations_seen += 1;
-            if self.requests.contains_key(&request) {
-                continue; // a client has requested this revocation, so the lease had not expired
-            }
-            self.expired_leases.insert(lease, (self.now, term));
-            self.count_branch("lease expired");
-            for (promise_term, until) in self.promised_until.get(&lease).cloned().unwrap_or_default() {
-                self.check_lease_promise(lease, until, promise_term);
-            }
+impl Client {
+    /// Returns whether the request has succeeded.
+    async fn send_request(&mut self, machine: usize, timeout: Duration) -> bool {
+        self.lease.take_if(|(_, until)| now() >= *until);
+        if let Some((id, _)) = self.lease.filter(|_| chance(30)) {
+            let exists = renew(machine, &self.user, timeout, id).await;
+            self.lease.take_if(|_| exists == Some(false));
+            return exists.is_some();
         }
-    }
-
-    /// Checks that a lease was not revoked before the time `until`, which a leader has promised in the term
-    /// `promise_term`. If another leader has revoked the lease, a slightly earlier end is allowed.
-    fn check_lease_promise(&self, lease: i64, until: u64, promise_term: u64) {
-        if let Some(&(at, term)) = self.expired_leases.get(&lease) {
-            let allowed_early_end = if promise_term == term { 0 } else { self.allowed_early_end() };
-            assert!(
-                at + allowed_early_end >= until,
-                "lease {lease} ran out at {at} µs in term {term}, but was promised until {until} µs in term {promise_term}"
-            );
-        }
-    }
-
-    /// Returns how much earlier a lease may end under a new leader. A replaced leader renews leases while it hears from a
-    /// quorum, and the new leader's extension covers the time until it stops. So only responses that the network delays for
-    /// about an election timeout can make a lease end early, as in etcd.
-    fn allowed_early_end(&self) -> u64 {
-        if self.plan.config.late_messages > 0.0 { LATE_MESSAGE_DELAY.1 } else { 0 }
-    }
-
-    /// Checks that no lease lives longer than promised. This is only checked in periods in which all voters follow the
-    /// same leader. If a lease already existed at the beginning of the period, it may live up to two election timeouts
-    /// longer, because a new leader adds this time to the deadlines of all leases.
-    fn check_overdue_leases(&mut self, m: usize) {
-        // Reference: semantics.md L-17, L-25
-        let Some((term, true)) = self.process(m).leadership else { return };
-        let (id, now) = (self.members[m].id, self.now);
-        let (members, leases) = (self.process(m).members(), self.process(m).view.load().leases.clone());
-        let follows = |id: u64, leader: u64| {
-            let Some(m) = self.member_index(id).filter(|m| self.is_awake(*m)) else { return false };
-            let current_state = self.members[m].process.as_ref().expect("the member is running").raft_state();
-            current_state.leader == leader && current_state.term == term
+        let kind = {
+            let Clients { mix, rng, .. } = &mut *clients();
+            mix.requests.choose_weighted(rng, |(_, weight)| *weight).unwrap().0
         };
-        // Three seconds after the last fault, delayed messages, slow writes and transfers of leadership are complete.
-        let is_settled = self.is_after_faults && now >= self.plan.faults_end + 3 * SECOND;
-        let is_quiet = is_settled && members.iter().all(|member| member.is_learner || follows(member.id, id));
-        let quiet_period = self
-            .quiet_period
-            .take_if(|quiet_period| quiet_period.term == term && quiet_period.members.is_same(&members));
-        if !is_quiet {
-            return;
-        }
-        let mut quiet_period = quiet_period.unwrap_or_else(|| {
-            let renewed_at = leases.ids().map(|lease| (lease, now + 2 * ELECTION_TIMEOUT)).collect();
-            QuietPeriod { term, members, since: now, renewed_at }
-        });
-        quiet_period.renewed_at.retain(|lease, _| leases.contains(*lease));
-        for (lease, ttl, _) in leases.iter() {
-            let mut end = *quiet_period.renewed_at.entry(lease).or_insert(now) + ttl as u64 * SECOND;
-            // If a revocation was requested earlier and then lost, the expirer requests it again after a timeout. The
-            // same happens if the revocation was refused because authentication had been enabled after the request.
-            if let Some(requested_at) = self.revocation_requested_at.get(&lease)
-                && (*requested_at <= quiet_period.since || self.refused_revocations.contains(&lease))
-            {
-                end = end.max(requested_at + REQUEST_TIMEOUT);
+        let request = match kind {
+            Kind::Get => {
+                let mut request = random_range(&mut clients(), self.revision);
+                request.serializable = chance(30);
+                let revision = read(machine, &self.user, timeout, request).await;
+                self.revision = self.revision.max(revision.unwrap_or(0));
+                return revision.is_some();
             }
-            let late = now.saturating_sub(end);
-            assert!(
-                late <= LEASE_OVERDUE_MAX,
-                "lease {lease} should have ended at {end} µs, but still exists {late} µs later"
-            );
+            Kind::Inspect => return inspect(machine, &self.user, self.lease.map_or(1, |(id, _)| id)).await,
+            _ => self.random_write(kind, &mut clients()),
+        };
+        let is_for_root = matches!(kind, Kind::Compact | Kind::Users) && chance(90);
+        let outcome = write(machine, if is_for_root { &User::ROOT } else { &self.user }, timeout, request).await;
+        let Some(Ok(mut response)) = outcome else { return false };
+        if let Response::LeaseGrant(granted) = &response {
+            self.lease = Some((granted.id, now() + time_between(Duration::ZERO, secs(10))));
         }
-        self.quiet_period = Some(quiet_period);
+        self.revision = self.revision.max(response.header_mut().and_then(|header| *header).map_or(0, |h| h.revision));
+        true
     }
 
-    /// Records that a leader has promised a time to live of `ttl` seconds to a client whose call began at `start`.
-    pub fn record_lease_promise(&mut self, lease: i64, start: u64, ttl: i64, term: u64) {
-        let until = start + ttl as u64 * SECOND;
-        self.check_lease_promise(lease, until, term);
-        let promised_until = self.promised_until.entry(lease).or_default().entry(term).or_default();
-        *promised_until = (*promised_until).max(until);
-    }
-
-    /// Starts a lease renewal at the client's member, or at the leader to which that member has forwarded it.
-    pub fn start_renewal(&mut self, m: usize, op: OpId) {
-        let deadline = self.now + REQUEST_TIMEOUT;
-        let process = self.process(m);
-        if !process.renewals.iter().any(|renewal| renewal.op == op) {
-            process.renewals.push(Renewal { op, deadline, step: RenewalStep::StartAt(0) });
-        }
-    }
-
-    /// Continues all lease renewals of this member until each of them ends or must wait.
-    fn continue_renewals(&mut self, m: usize) {
-        for renewal in std::mem::take(&mut self.process(m).renewals) {
-            let Renewal { op, deadline, mut step } = renewal;
-            if self.ops[op].done {
-                continue;
+    fn random_write(&mut self, kind: Kind, all: &mut Clients) -> Request {
+        match kind {
+            Kind::Delete => {
+                let (key, range_end) = random_key_range(all);
+                let range_end = if all.rng.random_bool(0.3) { range_end } else { Bytes::new() };
+                // The keys of locks and of `history.rs` begin with a capital letter.
+                DeleteRangeRequest { key: key.max("a".into()), range_end, prev_kv: all.rng.random_bool(0.3) }.into()
             }
-            loop {
-                step = match self.continue_renewal(m, op, deadline, step) {
-                    Ok(RenewalProgress::Continue(next)) => next,
-                    Ok(RenewalProgress::Wait(step)) => {
-                        break self.process(m).renewals.push(Renewal { op, deadline, step });
-                    }
-                    Ok(RenewalProgress::Done(ttl)) => break self.respond(op, Answer::Renewed(Ok(ttl))),
-                    // The client's member repeats a renewal that has failed at the leader.
-                    Err(_) if self.ops[op].member != m => break,
-                    Err(e) => break self.respond(op, Answer::Renewed(Err(e))),
+            Kind::Txn => self.random_txn(all.rng.random_range(1..=3), &mut Vec::new(), all).into(),
+            Kind::Compact => {
+                let age_max = *[0, 3, 30].choose(&mut all.rng).unwrap();
+                let revision = all.rng.random_range((self.revision - age_max).max(1)..=self.revision);
+                // `history.rs` must have seen each revision before it is compacted.
+                let revision = if all.rng.random_bool(0.05) { revision + 1_000_000 } else { revision };
+                CompactionRequest { revision, physical: all.rng.random_bool(0.3) }.into()
+            }
+            Kind::Users => all.checker.model.users.choose_change(&mut all.rng, all.mix.keys),
+            Kind::Lease => match self.lease.filter(|_| all.rng.random_bool(0.4)) {
+                Some((id, _)) => {
+                    // Otherwise the client goes on to renew it.
+                    self.lease.take_if(|_| all.rng.random());
+                    LeaseRevokeRequest { id }.into()
                 }
-            }
+                None => LeaseGrantRequest { ttl: all.rng.random_range(1..=4), id: all.leases.new_id() }.into(),
+            },
+            Kind::Put | Kind::Get | Kind::Inspect => self.random_put(all).into(),
         }
     }
 
-    /// Executes the next step of a lease renewal, like `Leases::renew_lease`.
-    fn continue_renewal(
-        &mut self,
-        m: usize,
-        op: OpId,
-        deadline: u64,
-        step: RenewalStep,
-    ) -> Result<RenewalProgress, node::Error> {
-        // Reference: semantics.md L-11
-        let (now, instant) = (self.now, self.instant());
-        let retry = || Ok(RenewalProgress::Wait(RenewalStep::StartAt(now + 50 * MS)));
-        let Operation::Renew(lease) = self.ops[op].kind else { unreachable!("the operation is a renewal") };
-        let process = self.process(m);
-        let raft = process.raft_state();
-        if now >= deadline {
-            return Err(if raft.leader == 0 { node::Error::NoLeader } else { Error::Timeout.into() });
+    fn random_put(&mut self, all: &mut Clients) -> PutRequest {
+        let rng = &mut all.rng;
+        let special = rng.random_range(0..12);
+        let mut put =
+            PutRequest { key: random_key(rng, all.mix.keys), prev_kv: rng.random_bool(0.2), ..Default::default() };
+        (put.ignore_value, put.ignore_lease) = (special == 0, special == 1);
+        if !put.ignore_value {
+            self.values_written += 1;
+            let width = rng.random_range(0..=all.mix.value_bytes);
+            put.value = format!("{:.<width$}", format!("{}.{}", self.number, self.values_written)).into();
         }
-        let gate = process.read_gate.clone();
-        // Returns `ttl`, or 0 if the lease does not exist.
-        let ttl_if_exists = |process: &Process, ttl| if process.view.load().leases.contains(lease) { ttl } else { 0 };
-        // Completes the renewal after the leadership was confirmed.
-        let complete = |world: &mut World, renewed, is_applied: bool| {
-            let RenewalAnswer::Ttl { ttl, clear_checkpoint } = renewed else {
-                return match renewed {
-                    RenewalAnswer::Unknown if ttl_if_exists(world.process(m), 1) == 1 => retry(),
-                    RenewalAnswer::Unknown if !is_applied => Err(node::Error::TimeoutAppliedIndex),
-                    _ => Ok(RenewalProgress::Done(0)),
-                };
+        if !put.ignore_lease && rng.random_bool(0.4) {
+            put.lease = match self.lease {
+                Some((lease, _)) => lease,
+                None if rng.random_bool(0.2) => rng.random_range(0..=all.leases.last_id),
+                None => 0,
             };
-            if !clear_checkpoint {
-                return Ok(RenewalProgress::Done(ttl_if_exists(world.process(m), ttl)));
-            }
-            let checkpoints = vec![LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
-            let request = LeaseCheckpointRequest { checkpoints };
-            let term = world.ops[op].renewal_term;
-            match world.propose(m, request, Some(term), &root()).0 {
-                Some(answer) => Ok(RenewalProgress::Continue(RenewalStep::ClearCheckpoint { answer, ttl })),
-                None => retry(),
-            }
-        };
-        match step {
-            RenewalStep::StartAt(at) if now < at => Ok(RenewalProgress::Wait(RenewalStep::StartAt(at))),
-            RenewalStep::StartAt(_) if raft.is_leader => {
-                Ok(RenewalProgress::Continue(RenewalStep::WaitForApply { commit: raft.commit, until: now + SECOND }))
-            }
-            RenewalStep::StartAt(_) => {
-                let Some(leader) = self.member_index(raft.leader).filter(|_| self.ops[op].member == m) else {
-                    return retry();
+        }
+        put
+    }
+
+    /// Returns a valid transaction: it writes each key only once.
+    fn random_txn(&mut self, depth: u32, used_keys: &mut Vec<Bytes>, all: &mut Clients) -> TxnRequest {
+        use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
+        let compare = (0..all.rng.random_range(0..=2)).map(|_| random_compare(all, self.revision)).collect();
+        let [success, failure] = [(); 2].map(|()| {
+            let mut ops = Vec::new();
+            for _ in 0..all.rng.random_range(1..=3) {
+                let (kind, put) = (all.rng.random_range(0..10), self.random_put(all));
+                let request = match kind {
+                    0..4 => RequestRange(random_range(all, self.revision)),
+                    9 if depth > 1 => RequestTxn(self.random_txn(depth - 1, used_keys, all)),
+                    _ if used_keys.contains(&put.key) => continue,
+                    _ => {
+                        used_keys.push(put.key.clone());
+                        let delete =
+                            DeleteRangeRequest { key: put.key.clone(), prev_kv: put.prev_kv, range_end: Bytes::new() };
+                        if kind == 8 { RequestDeleteRange(delete) } else { RequestPut(put) }
+                    }
                 };
-                self.check_renewal_permission(m, op, lease)?;
-                if !self.is_link_blocked(m, leader) && !self.is_link_blocked(leader, m) {
-                    let latency = self.random_number(self.plan.config.latency);
-                    self.schedule_after(latency, Event::Forwarded(leader, op));
-                }
-                Ok(RenewalProgress::Wait(RenewalStep::StartAt(now + 500 * MS)))
+                ops.push(RequestOp { request: Some(request) });
             }
-            RenewalStep::WaitForApply { commit, until } => {
-                let is_applied = process.applied_index() >= commit;
-                if !is_applied && now < until {
-                    return Ok(RenewalProgress::Wait(RenewalStep::WaitForApply { commit, until }));
-                }
-                self.check_renewal_permission(m, op, lease)?;
-                let process = self.process(m);
-                process.inherited_leases.remove(&lease);
-                let (answer, renewed) = oneshot::channel();
-                let at = elapsed_ms_rounded_up(process.started, instant);
-                let direct = process.view.load().leases.renew(lease, at);
-                if let Some(ttl) = direct {
-                    let _ = answer.send(RenewalAnswer::Ttl { ttl, clear_checkpoint: false });
-                } else if process.lease_tx.try_send(LeaseMessage::Renew { id: lease, answer }).is_err() {
-                    return retry();
-                }
-                // The time to live of the lease may start again now, even if the client does not get the response.
-                if let Some(quiet_period) = &mut self.quiet_period {
-                    let renewed_at = quiet_period.renewed_at.entry(lease).or_default();
-                    *renewed_at = now.max(*renewed_at);
-                }
-                Ok(RenewalProgress::Continue(RenewalStep::WaitForExpirer { answer: renewed, is_applied }))
+            ops
+        });
+        TxnRequest { compare, success, failure }
+    }
+}
+
+pub fn random_key(rng: &mut StdRng, keys: usize) -> Bytes {
+    let number = rng.random_range(0..keys);
+    // Hints apply only to watches of a prefix that ends with a slash.
+    Bytes::from(format!("k{number:02}{}", ["", "/a"][number % 2]))
+}
+
+fn random_key_range(all: &mut Clients) -> (Bytes, Bytes) {
+    let [a, b] = [(); 2].map(|()| random_key(&mut all.rng, all.mix.keys));
+    match all.rng.random_range(0..6) {
+        0 => ("\0".into(), "\0".into()),
+        1 => (a, "\0".into()),
+        2 if a < b => (a, b),
+        _ => (a, Bytes::new()),
+    }
+}
+
+fn random_range(all: &mut Clients, newest: i64) -> RangeRequest {
+    let ((key, range_end), rng) = (random_key_range(all), &mut all.rng);
+    let revision = match rng.random_range(0..8) {
+        0 => rng.random_range(1..=newest),
+        1 => (newest + 2 - rng.random_range(0..20)).max(1),
+        _ => 0,
+    };
+    let limit = if rng.random_bool(0.2) { rng.random_range(1..5) } else { 0 };
+    let (keys_only, count_only) = (rng.random_bool(0.1), rng.random_bool(0.1));
+    let mut request = RangeRequest { key, range_end, revision, limit, keys_only, count_only, ..Default::default() };
+    match rng.random_range(0..20) {
+        0 => request.min_create_revision = rng.random_range(1..=newest),
+        1 => request.max_create_revision = rng.random_range(1..=newest),
+        2 => request.sort_order = SortOrder::Descend as i32,
+        _ => {}
+    }
+    request
+}
+
+fn random_compare(all: &mut Clients, newest: i64) -> Compare {
+    let ((key, range_end), rng) = (random_key_range(all), &mut all.rng);
+    let revision = if rng.random_bool(0.3) { 0 } else { rng.random_range(0..=newest) };
+    let (target, union) = match rng.random_range(0..5) {
+        0 => (0, TargetUnion::Version(rng.random_range(0..4))),
+        1 => (1, TargetUnion::CreateRevision(revision)),
+        2 => (2, TargetUnion::ModRevision(revision)),
+        3 => (3, TargetUnion::Value("1.".into())),
+        _ => (4, TargetUnion::Lease(rng.random_range(0..5))),
+    };
+    Compare { result: rng.random_range(0..4), target, key, range_end, target_union: Some(union) }
+}
+
+async fn execute(node: &Node, caller: &Caller, request: Request) -> Result<Response, node::Error> {
+    macro_rules! dispatch {
+        ($($kind:ident => $part:ident.$operation:ident,)* ; $($change:ident => $method:ident,)*) => {
+            match request {
+                $(Request::$kind(request) => Response::$kind(node.$part.$operation(caller, request).await?),)*
+                $(Request::$change(request) => node.users.$method(caller, request).await.map(|_| Response::$change(()))?,)*
+                other => unreachable!("clients do not send {other:?}"),
             }
-            RenewalStep::WaitForExpirer { mut answer, is_applied } => match answer.try_recv() {
-                Ok(RenewalAnswer::NotLeader) | Err(TryRecvError::Closed) => retry(),
-                Ok(_) if !raft.is_leader => retry(),
-                Ok(renewed) => {
-                    self.ops[op].renewal_term = raft.term;
-                    let process = self.process(m);
-                    let is_unknown = renewed == RenewalAnswer::Unknown && ttl_if_exists(process, 1) == 0;
-                    if !is_applied && matches!(renewed, RenewalAnswer::Ttl { .. }) {
-                        // As in etcd, the leader renews leases even if it has not applied all entries.
-                        self.ops[op].leader_is_behind = true;
-                    }
-                    let process = self.process(m);
-                    if raft.is_only_member || !is_unknown && process.status.is_leadership_confirmed(instant) {
-                        return complete(self, renewed, is_applied);
-                    }
-                    let Some(permit) = gate.try_enter(1) else { return retry() };
-                    let (reply, answer) = ReplySender::new(0, permit);
-                    let deadline = instant + Duration::from_micros(REQUEST_TIMEOUT);
-                    let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline }));
-                    assert!(sent.is_ok(), "raft is running");
-                    self.count_branch("a renewal waits for a read round");
-                    Ok(RenewalProgress::Continue(RenewalStep::ConfirmLeadership {
-                        answer,
-                        term: raft.term,
-                        renewed,
-                        is_applied,
-                    }))
-                }
-                Err(TryRecvError::Empty) => {
-                    Ok(RenewalProgress::Wait(RenewalStep::WaitForExpirer { answer, is_applied }))
-                }
-            },
-            RenewalStep::ConfirmLeadership { mut answer, term, renewed, is_applied } => match answer.try_recv() {
-                Ok(Ok(index)) => {
-                    Ok(RenewalProgress::Continue(RenewalStep::WaitForReadIndex { index, term, renewed, is_applied }))
-                }
-                Ok(_) | Err(TryRecvError::Closed) => Err(node::Error::NotPrimaryLessor),
-                Err(TryRecvError::Empty) => {
-                    Ok(RenewalProgress::Wait(RenewalStep::ConfirmLeadership { answer, term, renewed, is_applied }))
-                }
-            },
-            RenewalStep::WaitForReadIndex { index, term, renewed, is_applied } => {
-                if renewed == RenewalAnswer::Unknown && process.applied_index() < index {
-                    return Ok(RenewalProgress::Wait(RenewalStep::WaitForReadIndex {
-                        index,
-                        term,
-                        renewed,
-                        is_applied,
-                    }));
-                }
-                // If this member does not lead in the same term any more, the read index may come from another leader.
-                // Then the renewal starts again.
-                if !raft.is_leader || raft.term != term {
-                    return retry();
-                }
-                complete(self, renewed, is_applied)
+        };
+    }
+    let mut response = dispatch! {
+        Put => keys.put, DeleteRange => keys.delete_range, Txn => keys.txn, Compaction => keys.compact,
+        LeaseGrant => leases.lease_grant, LeaseRevoke => leases.lease_revoke, Alarm => maintenance.alarm,;
+        AuthEnable => auth_enable, AuthDisable => auth_disable, AuthUserAdd => user_add, AuthUserDelete => user_delete,
+        AuthUserChangePassword => user_change_password, AuthUserGrantRole => user_grant_role,
+        AuthUserRevokeRole => user_revoke_role, AuthRoleAdd => role_add, AuthRoleDelete => role_delete,
+        AuthRoleGrantPermission => role_grant_permission, AuthRoleRevokePermission => role_revoke_permission,
+    };
+    response.header_mut().into_iter().for_each(keep_only_revision);
+    Ok(response)
+}
+
+fn keep_only_revision(header: &mut Option<ResponseHeader>) {
+    *header = header.map(|header| ResponseHeader { revision: header.revision, ..Default::default() });
+}
+
+impl Clients {
+    /// Checks a call that has failed because of a fault.
+    fn check_unavailable<T>(&self, answer: &Answer<T>, error: Option<&node::Error>) {
+        use node::Error::*;
+        let is_expected = match error {
+            Some(Storage(_)) => self.members[answer.machine].had_disk_fault,
+            Some(PrefixFull { .. } | RateLimit { .. }) => self.had_budget,
+            Some(Request(Error::NoSpace)) => self.members.iter().any(|member| member.had_disk_fault),
+            Some(Request(e)) => matches!(
+                e,
+                Error::Timeout
+                    | Error::DeadlineExceeded
+                    | Error::Stopped
+                    | Error::NotLeader
+                    | Error::LeaderChanged
+                    | Error::ProposalDropped
+                    | Error::TooManyRequests
+            ),
+            Some(e) => {
+                matches!(e, TimeoutLeaderFailed | TimeoutConnectionLost | TimeoutAppliedIndex | NoLeader | Learner)
             }
-            RenewalStep::ClearCheckpoint { mut answer, ttl } => match answer.try_recv() {
-                Ok(Ok(_)) => Ok(RenewalProgress::Done(ttl_if_exists(process, ttl))),
-                Ok(Err(Error::NotLeader)) => retry(),
-                Ok(Err(e)) => Err(e.into()),
-                Err(TryRecvError::Closed) => Err(Error::Stopped.into()),
-                Err(TryRecvError::Empty) => Ok(RenewalProgress::Wait(RenewalStep::ClearCheckpoint { answer, ttl })),
-            },
-        }
+            None => true,
+        };
+        assert!(is_expected, "m{} returns an unexpected error: {error:?}", answer.machine);
+        self.check_failure(answer, || format!("{error:?}"));
     }
 
-    /// Checks whether the user may renew the lease. Only the member to which the client is connected checks this.
-    fn check_renewal_permission(&mut self, m: usize, op: OpId, lease: i64) -> Result<(), node::Error> {
-        let user = if self.ops[op].member == m { self.ops[op].user.clone() } else { User::Member };
-        if user != User::Member {
-            self.check_permission(m, &user, &RequiredPermission::Lease(lease)).map_err(Error::from)?;
-        }
-        Ok(())
-    }
-
-    /// Proposes a request at this member. Returns the receiver for the result, and the request id. The receiver is
-    /// `None` if the member has refused the proposal.
-    pub fn propose(
-        &mut self,
-        m: usize,
-        request: impl Into<Request>,
-        required_leader_term: Option<u64>,
+    /// Checks the permission for a call that does not pass through the log. Returns the response, if there is one.
+    fn check_query<'a, T>(
+        &self,
+        answer: &'a Answer<Result<T, node::Error>>,
         user: &User,
-    ) -> (Option<oneshot::Receiver<Outcome>>, u64) {
-        let deadline = self.instant() + Duration::from_micros(REQUEST_TIMEOUT);
-        let process = self.process(m);
-        let id = process.next_request_id();
-        let (username, auth_revision) = {
-            let view = process.view.load();
-            let (name, revision) = user.header_fields(&view.auth);
-            (name.to_owned(), revision)
-        };
-        let header = RequestHeader { id, username, auth_revision };
-        let logged = LoggedRequest { header, request: request.into(), mark: None };
-        let data = Bytes::from(logged.encode(Version::own()));
-        let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
-        let (reply, answer) = ReplySender::new(0, permit);
-        let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
-        let proposal = Proposal { data, is_conf_change: false, id, required_leader_term, ticket };
-        (process.raft_tx.send_unlimited(Input::Propose(proposal)).is_ok().then_some(answer), id)
+        need: &RequiredPermission,
+    ) -> Option<&'a T> {
+        let (result, applied) = (answer.value.as_ref().map(Result::as_ref), answer.applied.clone());
+        match result {
+            Some(Ok(_)) => self.checker.check_decision(user, need, applied, Ok(())),
+            Some(Err(node::Error::Request(Error::Auth(e)))) => self.checker.check_decision(user, need, applied, Err(e)),
+            _ => self.check_unavailable(answer, result.and_then(Result::err)),
+        }
+        result?.ok()
     }
+}
 
-    /// Proposes a membership change at this member. Returns the same values as [`Self::propose`].
-    pub fn propose_membership_change(
-        &mut self,
-        m: usize,
-        change: &Change,
-        required_leader_term: Option<u64>,
-    ) -> (Option<oneshot::Receiver<Outcome>>, u64) {
-        let deadline = self.instant() + Duration::from_micros(REQUEST_TIMEOUT);
-        let process = self.process(m);
-        let id = process.next_request_id();
-        let data = Bytes::from(change.encode(id).encode_to_vec());
-        let Some(permit) = process.proposal_gate.try_enter(data.len()) else { return (None, id) };
-        let (reply, answer) = ReplySender::new(0, permit);
-        let ticket = Ticket { request: None, reply, deadline };
-        let proposal = Proposal { data, is_conf_change: true, id, required_leader_term, ticket };
-        (process.raft_tx.send_unlimited(Input::Propose(proposal)).is_ok().then_some(answer), id)
-    }
-
-    pub fn receive_request(&mut self, op: OpId) {
-        let m = self.ops[op].member;
-        if self.ops[op].done {
-            return;
-        }
-        if !self.is_up(m) {
-            return self.respond(op, Answer::Broken);
-        }
-        if self.members[m].paused_until > self.now {
-            let until = self.members[m].paused_until;
-            return self.schedule_at(until, Event::Request(op));
-        }
-        self.ops[op].arrived = true;
-        self.add_to_digest(&[op as u64]);
-        match self.ops[op].kind.clone() {
-            Operation::Write(request) => {
-                let user = self.ops[op].user.clone();
-                let need = permission_for_proposal(&request);
-                if let Some(Err(e)) = need.map(|need| self.check_permission(m, &user, &need)) {
-                    return self.respond(op, Answer::Outcome(Err(e.into())));
-                }
-                let (answer, id) = self.propose(m, request, None, &user);
-                self.ops[op].request_id = Some(id);
-                self.requests.insert(id, op);
-                match answer {
-                    Some(answer) => self.process(m).waiters.push(Waiter { answer, op }),
-                    None => return self.respond(op, Answer::Broken),
-                }
-            }
-            Operation::Read(req) if req.serializable => self.answer_read(m, op, &req),
-            Operation::Read(req) => {
-                let instant = self.instant();
-                let process = self.process(m);
-                let raft = process.raft_state();
-                if raft.is_learner {
-                    return self.respond(op, Answer::Range(Err(Error::NotLeader)));
-                }
-                let view = process.view.load_full();
-                if process.status.can_skip_read_round(view.applied_term, view.applied_index) {
-                    return self.answer_read(m, op, &req);
-                }
-                let Some(permit) = process.read_gate.try_enter(1) else { return self.respond(op, Answer::Broken) };
-                let (reply, answer) = ReplySender::new(0, permit);
-                let deadline = instant + Duration::from_micros(REQUEST_TIMEOUT);
-                let sent = process.raft_tx.send_unlimited(Input::Read(ReadRequest { reply, deadline }));
-                assert!(sent.is_ok(), "raft is running");
-                process.index_waiters.push((answer, op));
-            }
-            Operation::Renew(_) => self.start_renewal(m, op),
-            Operation::MembershipChange(change) => {
-                let (answer, id) = self.propose_membership_change(m, &change, None);
-                self.ops[op].request_id = Some(id);
-                match answer {
-                    Some(answer) => self.process(m).waiters.push(Waiter { answer, op }),
-                    None => return self.respond(op, Answer::Broken),
-                }
-            }
-        }
-        self.process_effects(m);
-    }
-
-    pub fn answer_read(&mut self, m: usize, op: OpId, req: &RangeRequest) {
-        let user = self.ops[op].user.clone();
-        if let Err(e) =
-            self.check_permission(m, &user, &RequiredPermission::Read(req.key.clone(), req.range_end.clone()))
-        {
-            return self.respond(op, Answer::Range(Err(e.into())));
-        }
-        let process = self.process(m);
-        let view = process.view.load_full();
-        let answer = match range::range(&view.kv, &*process.current_store, req) {
-            // The server would retry with a newer view, but here the view is always the newest.
-            Err(actd_store::mvcc::Error::ViewOutdated) => panic!("the newest view refers to deleted rows"),
-            answer => answer.map_err(|e| Error::try_from(e).expect("no injected error")),
-        };
-        self.respond(op, Answer::Range(answer));
-    }
-
-    /// Checks a permission that the member itself must check, because the applier does not check it. The result must be
-    /// equal to that of the model at the member's applied index.
-    pub fn check_permission(&mut self, m: usize, user: &User, need: &RequiredPermission) -> Result<(), auth::Error> {
-        let view = self.process(m).view.load_full();
-        let access = view.auth.access(user, &view.leases);
-        let actual = match need {
-            RequiredPermission::Read(key, end) => access.check_read(key, end),
-            RequiredPermission::Lease(lease) => access.check_renewal(*lease),
-            RequiredPermission::AnyUser => access.check_logged_in(),
-            RequiredPermission::Root => access.check_root(),
-            RequiredPermission::Write(..) => unreachable!("writes are checked when they are applied"),
-        };
-        let users = self.checker.users_at(view.applied_index);
-        let caller = match user {
-            User::Named { name, revision } => Caller { name, revision: revision.unwrap_or(users.revision) },
-            _ => Caller { name: "", revision: 0 },
-        };
-        let keys_of = |lease: i64| view.leases.keys(lease).map(Bytes::copy_from_slice).collect();
-        let mut expected = users.check_permission(caller, need, &keys_of);
-        if matches!(need, RequiredPermission::Lease(_)) {
-            expected = users.check_permission(caller, &RequiredPermission::AnyUser, &keys_of).and(expected);
-        }
-        assert_eq!(actual, expected, "m{m} decides wrongly whether {user:?} has the permission {need:?}");
-        if actual.is_err() {
-            self.count_branch("a call without permission is refused");
-        }
-        actual
-    }
-
-    /// Sends the results that are ready at this member to the clients, and continues pending reads and lease renewals.
-    pub fn handle_results(&mut self, m: usize) {
-        let process = self.process(m);
-        let applied = process.applied_index();
-        let mut ready = Vec::new();
-        let mut at = 0;
-        while at < process.waiters.len() {
-            match process.waiters[at].answer.try_recv() {
-                Ok(outcome) => {
-                    let waiter = process.waiters.remove(at);
-                    ready.push((waiter.op, outcome));
-                }
-                Err(TryRecvError::Closed) => {
-                    panic!("operation {} will never get a response", process.waiters[at].op)
-                }
-                Err(_) => at += 1,
-            }
-        }
-        let mut failed_reads = Vec::new();
-        for (mut answer, op) in std::mem::take(&mut process.index_waiters) {
-            match answer.try_recv() {
-                Ok(Ok(index)) => process.readers.push((index, op)),
-                Ok(Err(e)) => failed_reads.push((op, e)),
-                Err(TryRecvError::Closed) => panic!("read {op} will never get an index"),
-                Err(TryRecvError::Empty) => process.index_waiters.push((answer, op)),
-            }
-        }
-        let mut refused = Vec::new();
-        for (id, mut answer) in std::mem::take(&mut process.revocations) {
-            match answer.try_recv() {
-                // The lease was already deleted. In this case, the applier does not notify the lease expirer, so the
-                // simulation does.
-                Ok(Err(Error::LeaseNotFound)) => {
-                    process.lease_tx.control(Control::Notices(vec![actd_store::lease::LeaseNotice::Revoked { id }]));
-                }
-                Ok(Err(Error::Auth(_))) => refused.push(id),
-                Err(TryRecvError::Empty) => process.revocations.push((id, answer)),
-                _ => {}
-            }
-        }
-        self.refused_revocations.extend(refused);
-        for (op, outcome) in ready {
-            if let (Operation::MembershipChange(change), Ok(_)) = (&self.ops[op].kind, &outcome) {
-                self.check_change_is_active(m, change);
-            }
-            let (now, timeout) = (self.instant(), Duration::from_micros(ELECTION_TIMEOUT));
-            if let (Operation::Write(Request::LeaseRevoke(_)), Ok(_)) = (&self.ops[op].kind, &outcome)
-                && let Some(delay) = node::Leases::revocation_delay(&self.process(m).status, timeout, now)
+/// Returns the result of the request, or `None` if it is unknown.
+pub async fn write(
+    machine: usize,
+    user: &User,
+    timeout: Duration,
+    request: Request,
+) -> Option<Result<Response, Error>> {
+    let sent = request.clone();
+    let answer = call(machine, user, timeout, async |node, caller| execute(node, caller, sent).await).await;
+    detail(|| {
+        format!(
+            "{user:?} at m{machine} since {:?}: {request:?} as {:x?}: {:?}",
+            answer.began_at, answer.proposed, answer.value
+        )
+    });
+    let (clients, id) = (&mut *clients(), answer.proposed.first().copied());
+    // The applier checks all other permissions.
+    let need = match &request {
+        Request::Compaction(_) => RequiredPermission::Root,
+        Request::AuthUserAdd(_) | Request::AuthUserChangePassword(_) if id.is_none() => RequiredPermission::Root,
+        Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::Alarm(_) => RequiredPermission::AnyUser,
+        _ => RequiredPermission::None,
+    };
+    let Some(id) = id else {
+        assert!(clients.check_query(&answer, user, &need).is_none(), "{request:?} has succeeded without a proposal");
+        return None;
+    };
+    let mut outcome = match &answer.value {
+        Some(Ok(response)) => Ok(response.clone()),
+        Some(Err(node::Error::Request(
+            e @ (Error::Compacted
+            | Error::FutureRev
+            | Error::KeyNotFound
+            | Error::LeaseNotFound
+            | Error::LeaseExists
+            | Error::Auth(_)),
+        ))) => Err(e.clone()),
+        other => {
+            let error = other.as_ref().and_then(|result| result.as_ref().err());
+            if let Some(
+                node::Error::RateLimit { .. }
+                | node::Error::Request(
+                    Error::DeadlineExceeded | Error::NotLeader | Error::ProposalDropped | Error::TooManyRequests,
+                ),
+            ) = error
             {
-                self.schedule_after(delay.as_micros() as u64, Event::Answer(op, Answer::Outcome(outcome)));
-            } else {
-                self.respond(op, Answer::Outcome(outcome));
+                clients.checker.on_refused(id);
             }
-        }
-        for (op, error) in failed_reads {
-            self.respond(op, Answer::Range(Err(error)));
-        }
-        let process = self.process(m);
-        let (due, later): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut process.readers).into_iter().partition(|(index, _)| *index <= applied);
-        process.readers = later;
-        for (_, op) in due {
-            if let Operation::Read(req) = self.ops[op].kind.clone() {
-                self.answer_read(m, op, &req);
+            // The deletion of rows has no timeout.
+            if !matches!(&request, Request::Compaction(compaction) if compaction.physical) {
+                clients.check_unavailable(&answer, error);
             }
+            return None;
         }
-        self.continue_renewals(m);
+    };
+    clients.checker.check_decision(user, &need, answer.applied.clone(), Ok(()));
+    // Shortly before its deadline, a physical compaction gets a response with the member's newest revision.
+    if let (Ok(Response::Compaction(response)), true) = (&mut outcome, now() + ms(600) >= answer.began_at + timeout) {
+        response.header = None;
+        return Some(outcome);
     }
+    clients.checker.check_write(id, user, answer.completed_before, &outcome);
+    match (&request, &outcome) {
+        (_, Ok(Response::LeaseGrant(granted))) => clients.leases.promise(granted.id, answer.began_at, granted.ttl),
+        (Request::LeaseRevoke(revoke), Ok(_)) => clients.leases.on_revoked(revoke.id),
+        (_, Err(Error::Auth(auth::Error::PermissionDenied))) if !changes_users(&request) => {
+            count_branch("a write without permission is refused")
+        }
+        _ => {}
+    }
+    Some(outcome)
+}
 
-    /// Checks that a membership change is active in the member's raft configuration before the member confirms it.
-    fn check_change_is_active(&self, m: usize, change: &Change) {
+/// Returns the revision in the response, if the read has succeeded.
+pub async fn read(machine: usize, user: &User, timeout: Duration, request: RangeRequest) -> Option<i64> {
+    let sent = request.clone();
+    let answer = call(machine, user, timeout, async |node, caller| {
+        let hinted_key = (!sent.serializable && sent.range_end.is_empty()).then(|| sent.key.clone());
+        let mut response = node.keys.range(caller, sent).await?;
+        hinted_key.inspect(|key| node.watches.on_get(key, response.header.unwrap().revision));
+        keep_only_revision(&mut response.header);
+        Ok(response)
+    })
+    .await;
+    detail(|| format!("{user:?} at m{machine} since {:?}: {request:?}: {:?}", answer.began_at, answer.value));
+    let clients = &mut *clients();
+    if let Some(Err(node::Error::Request(e @ (Error::Compacted | Error::FutureRev)))) = &answer.value {
+        clients.checker.check_read_error(&request, answer.completed_before, e);
+        return None;
+    }
+    let response = clients.check_query(
+        &answer,
+        user,
+        &RequiredPermission::Read(request.key.clone(), request.range_end.clone()),
+    )?;
+    clients.checker.check_read(&request, answer.completed_before, response);
+    Some(response.header?.revision)
+}
+
+/// Returns the token.
+async fn log_in(machine: usize, name: &'static str) -> Option<String> {
+    let password = PASSWORDS[usize::from(chance(50))];
+    let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
+    let answer = call(machine, &User::default(), LONG_TIMEOUT, async |node, caller| {
+        node.users.authenticate(caller, request).await
+    })
+    .await;
+    let is_accepted = match &answer.value {
+        Some(Ok(_)) => true,
+        Some(Err(node::Error::Request(Error::Auth(_)))) => false,
+        _ => return None,
+    };
+    clients().checker.check_login(name, password, answer.completed_before..=*answer.applied.end(), is_accepted);
+    Some(answer.value?.ok()?.token).inspect(|_| count_branch("a client logs in"))
+}
+
+/// Asks a random question. Returns whether it was answered.
+async fn inspect(machine: usize, user: &User, lease: i64) -> bool {
+    use RequiredPermission as Need;
+    // Checks that the response is true at some index that the member has had during the call.
+    macro_rules! ask {
+        ($part:ident.$operation:ident($request:expr), $user:expr, $need:expr, |$response:ident, $state:ident| $is_true:expr) => {{
+            let request = $request;
+            let answer = call(machine, $user, LONG_TIMEOUT, async move |node, caller| {
+                node.$part.$operation(caller, request).await
+            })
+            .await;
+            let clients = clients();
+            let Some($response) = clients.check_query(&answer, $user, &$need) else { return false };
+            let is_true = clients.checker.states(answer.applied.clone()).iter().any(|$state| $is_true);
+            assert!(is_true, "wrong response of m{machine} to {}: {:?}", stringify!($operation), $response);
+        }};
+    }
+    let (question, root) = (clients().rng.random_range(0..10), &User::ROOT);
+    match question {
+        0 => ask!(users.auth_status(AuthStatusRequest {}), user, Need::None, |response, state| {
+            (response.enabled, response.auth_revision) == (state.users.is_enabled, state.users.revision)
+        }),
+        1 => ask!(users.user_list(AuthUserListRequest {}), user, Need::Root, |response, state| response
+            .users
+            .iter()
+            .eq(state.users.accounts.keys())),
+        2 => ask!(users.role_list(AuthRoleListRequest {}), user, Need::Root, |response, state| response
+            .roles
+            .iter()
+            .eq(state.users.roles.keys())),
+        3 | 4 => ask!(
+            members.member_list(MemberListRequest { linearizable: true }),
+            user,
+            Need::AnyUser,
+            |response, state| {
+                response.members.iter().map(|member| member.id).eq(state.members.by_id.keys().copied())
+            }
+        ),
+        5 => ask!(leases.lease_leases(LeaseLeasesRequest {}), root, Need::Root, |response, state| {
+            response.leases.iter().all(|lease| state.leases.contains_key(&lease.id))
+        }),
+        6 => ask!(maintenance.status(StatusRequest {}), root, Need::Root, |response, state| response
+            .header
+            .unwrap()
+            .revision
+            == state.revision),
+        7 => return write(machine, user, LONG_TIMEOUT, AlarmRequest::default().into()).await.is_some(),
+        8 => {
+            let answer = call(machine, root, LONG_TIMEOUT, async |node, caller| {
+                node.maintenance.hash_kv(caller, HashKvRequest { revision: 0 }).await
+            })
+            .await;
+            let mut clients = clients();
+            let Some(found) = clients.check_query(&answer, root, &Need::Root) else { return false };
+            let (hash, hash_revision, compact_revision) = (found.hash, found.hash_revision, found.compact_revision);
+            clients.checker.check_hash(machine, HashKv { hash, hash_revision, compact_revision });
+        }
+        _ => {
+            let request = LeaseTimeToLiveRequest { id: lease, keys: true };
+            let answer = call(machine, root, LONG_TIMEOUT, async move |node, caller| {
+                node.leases.lease_time_to_live(caller, request).await
+            })
+            .await;
+            let Some(Ok(response)) = answer.value else { return false };
+            // The leader answers, and a former one may be behind.
+            let granted = Some(response.granted_ttl).filter(|ttl| *ttl > 0);
+            let is_true =
+                clients().checker.states(0..=u64::MAX).iter().any(|state| state.leases.get(&lease).copied() == granted);
+            assert!(
+                is_true && response.ttl <= response.granted_ttl + 2,
+                "wrong time to live of lease {lease}: {response:?}"
+            );
+        }
+    }
+    true
+}
+
+/// Checks that a defragmentation waits until the compactions before it have deleted their rows.
+pub async fn defragment(machine: usize) {
+    let answer = call(machine, &User::ROOT, LONG_TIMEOUT, async |node, caller| {
+        let before = node.replica.view().load().kv.clone();
+        node.maintenance.defragment(caller, DefragmentRequest {}).await.ok()?;
+        let after = node.replica.view().load().kv.clone();
+        Some((before.is_cleaning, after.is_cleaning && after.compact_revision == before.compact_revision))
+    });
+    let (had_to_wait, has_rows_left) = answer.await.value.flatten().unwrap_or_default();
+    assert!(!has_rows_left, "a defragmentation of m{machine} has completed, but obsolete rows are left");
+    had_to_wait.then(|| count_branch("a defragmentation waits for a compaction"));
+}
+
+/// Adds a learner that never starts, changes it, and removes it at `end`.
+pub async fn add_and_remove_learner(machine: usize, number: usize, end: Duration) {
+    let url = move |port: u16| vec![format!("http://10.1.0.{}:{port}", number % 250)];
+    let added = call(machine, &User::ROOT, LONG_TIMEOUT, async move |node, caller| {
+        let response =
+            node.members.member_add(caller, MemberAddRequest { peer_urls: url(2380), is_learner: true }).await?;
         // Reference: semantics.md H-33
-        let active = self.members[m].process.as_ref().expect("the member is running").raft_conf_state();
-        let is_voter = |id| active.voters.contains(&id);
-        let is_learner = |id| active.learners.contains(&id);
-        let is_active = match change {
-            Change::Add(member) | Change::AddWithLimit { learner: member, .. } => {
-                let id = member.id;
-                // After it was added, the member may already have been promoted or removed.
-                is_voter(id) || member.is_learner && is_learner(id) || self.checker.is_removed(id)
-            }
-            Change::Promote(id) => is_voter(*id) || self.checker.is_removed(*id),
-            Change::Remove(_) | Change::Replace(_) => !is_voter(change.member_id()) && !is_learner(change.member_id()),
-            Change::Update { .. } => true,
+        Ok::<_, node::Error>((response, node.replica.raft_status().read().is_only_member))
+    })
+    .await;
+    if let Some(Ok((response, is_only_member))) = &added.value {
+        assert!(!is_only_member, "m{machine} confirms a membership change before it is in force");
+        clients().checker.check_membership_change(
+            *added.proposed.last().unwrap(),
+            added.completed_before,
+            &response.members,
+        );
+        count_branch("a learner is added");
+        let id = response.member.as_ref().unwrap().id;
+        let promoted = call(choose_member(), &User::ROOT, LONG_TIMEOUT, async move |node, caller| {
+            node.members.member_update(caller, MemberUpdateRequest { id, peer_urls: url(2381) }).await?;
+            node.members.member_promote(caller, MemberPromoteRequest { id }).await
+        });
+        assert!(!matches!(promoted.await.value, Some(Ok(_))), "a learner that has never started was promoted");
+    }
+    // After a timeout, the learner may still be added.
+    let is_unknown =
+        !added.proposed.is_empty() && !matches!(added.value, Some(Ok(_) | Err(node::Error::Request(Error::Member(_)))));
+    sleep(end.saturating_sub(now())).await;
+    while is_unknown && !is_ending() {
+        sleep(secs(1)).await;
+    }
+    sleep(if is_unknown { secs(3) } else { Duration::ZERO }).await;
+    loop {
+        let learner = clients().checker.members().with_url(&[url(2380), url(2381)].concat());
+        let Some(id) = learner else { return };
+        let remove = async move |node: &Node, caller: &Caller| {
+            node.members.member_remove(caller, MemberRemoveRequest { id }).await
         };
-        assert!(is_active, "m{m} confirms {change:?} before it is in force: {active:?}");
-    }
-
-    pub fn respond(&mut self, op: OpId, answer: Answer) {
-        let latency = self.random_number((50, 2 * MS));
-        self.schedule_after(latency, Event::Answer(op, answer));
-    }
-
-    /// Closes the connection of an operation. The client does not learn the result.
-    pub fn close_connection(&mut self, op: OpId) {
-        if !self.ops[op].done {
-            self.on_answer(op, Answer::Broken);
+        let removed = call(choose_member(), &User::ROOT, LONG_TIMEOUT, remove).await;
+        match &removed.value {
+            Some(Ok(response)) => clients().checker.check_membership_change(
+                *removed.proposed.last().unwrap(),
+                removed.completed_before,
+                &response.members,
+            ),
+            Some(Err(node::Error::Request(Error::Member(refusal)))) => {
+                assert!(matches!(refusal, Refusal::Removed | Refusal::NotFound))
+            }
+            _ => sleep(ms(500)).await,
         }
     }
-
-    /// Records that a request was refused. This request must never appear in the log.
-    pub fn record_refusal(&mut self, id: u64) {
-        self.checker.check_not_in_log(id);
-        self.refused_requests.push(id);
-    }
-}
-
-/// Returns the permission that the client's member checks before it proposes the request.
-fn permission_for_proposal(request: &Request) -> Option<RequiredPermission> {
-    match request {
-        Request::Compaction(_) => Some(RequiredPermission::Root),
-        Request::LeaseGrant(_) | Request::LeaseRevoke(_) => Some(RequiredPermission::AnyUser),
-        _ => None,
-    }
-}
-
-/// Returns whether clients make this request as the administrator.
-pub fn is_administrative(request: &Request) -> bool {
-    matches!(request, Request::Compaction(_)) || changes_users(request)
 }

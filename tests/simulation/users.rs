@@ -13,25 +13,51 @@ use actd_client::pb::{
         InternalAuthenticateRequest, PutRequest, TxnRequest, request_op,
     },
 };
+use actd_server::node::{Caller, Node};
 use actd_store::{
     apply::{Error, Response},
-    auth::{self, Auth, User},
+    auth::{self, Auth},
     request::{LoggedRequest, NewToken, Request},
 };
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
-use super::world::random_key;
+use crate::requests::random_key;
 
 const ROOT: &str = "root";
 const USER_NAMES: [&str; 3] = ["alice", "bob", "carol"];
 const ROLE_NAMES: [&str; 2] = ["reader", "writer"];
-/// Each pair contains a password hash in the form that requests use, and in the form that the server stores. The server
-/// accepts any text as a hash, so the simulation does not have to hash passwords.
-const PASSWORD_HASHES: [(&str, &str); 3] = [("", ""), ("Zmlyc3Q=", "first"), ("c2Vjb25k", "second")];
+pub const PASSWORDS: [&str; 2] = ["first", "second"];
+
+/// Who makes a call. Without a token, the name is that in the client's certificate.
+#[derive(Clone, Debug, Default)]
+pub struct User {
+    /// Empty for an anonymous client.
+    pub name: &'static str,
+    pub token: Option<String>,
+}
+
+impl User {
+    /// While authentication is enabled, this user exists and has all permissions.
+    pub const ROOT: User = User { name: ROOT, token: None };
+
+    pub fn choose(rng: &mut StdRng) -> Self {
+        Self { name: if rng.random_bool(0.3) { ROOT } else { USER_NAMES.choose(rng).unwrap() }, token: None }
+    }
+
+    pub fn caller(&self, node: &Node) -> Caller {
+        let mut caller = Caller::client(1);
+        caller.certificate_name = (self.token.is_none() && !self.name.is_empty()).then(|| self.name.into());
+        caller.token = self.token.clone();
+        let connection = node.replica.accounts().owners.of_connection(None, caller.certificate_name.as_deref());
+        caller.owner = Some(connection.owner_without_token().clone());
+        caller
+    }
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Account {
+pub struct Account {
     password_hash: Bytes,
     has_no_password: bool,
     roles: BTreeSet<String>,
@@ -47,24 +73,20 @@ pub struct Users {
     pub is_enabled: bool,
     /// The auth revision, which increases when users or roles change. Requests with an older revision are refused.
     pub revision: u64,
-    accounts: BTreeMap<String, Account>,
-    roles: BTreeMap<String, Permissions>,
-}
-
-/// The user name and the auth revision in the header of a request.
-#[derive(Clone, Copy, Debug)]
-pub struct Caller<'a> {
-    pub name: &'a str,
-    pub revision: u64,
+    pub accounts: BTreeMap<String, Account>,
+    pub roles: BTreeMap<String, Permissions>,
 }
 
 /// The permission that a request needs. Ranges consist of the first key and the end, as in requests.
 #[derive(Clone, Debug)]
 pub enum RequiredPermission {
+    None,
     Read(Bytes, Bytes),
     Write(Bytes, Bytes),
     /// Permission to write all keys of this lease, because they are deleted when the lease ends.
     Lease(i64),
+    /// The same, and the caller must be logged in.
+    Renewal(i64),
     /// The caller must be logged in. The roles of the user do not matter.
     AnyUser,
     /// The role `root`.
@@ -186,17 +208,23 @@ impl Users {
         logged: &LoggedRequest,
         keys_of_lease: &dyn Fn(i64) -> Vec<Bytes>,
     ) -> Result<(), auth::Error> {
-        let caller = Caller { name: &logged.header.username, revision: logged.header.auth_revision };
+        let (name, revision) = (&logged.header.username, logged.header.auth_revision);
         required_permissions(&logged.request)
             .iter()
-            .try_for_each(|need| self.check_permission(caller, need, keys_of_lease))
+            .try_for_each(|need| self.check_permission(name, revision, need, keys_of_lease))
     }
 
-    /// Checks whether `caller` has the permission `need`. `keys_of_lease` returns the keys that are attached to a
-    /// lease.
+    /// Returns the hash of the password with which a user can log in now.
+    pub fn password_of(&self, name: &str) -> Option<Bytes> {
+        let account = self.accounts.get(name).filter(|account| self.is_enabled && !account.has_no_password);
+        account.map(|account| account.password_hash.clone())
+    }
+
+    /// `revision` is the auth revision at which the user was identified.
     pub fn check_permission(
         &self,
-        caller: Caller,
+        name: &str,
+        revision: u64,
         need: &RequiredPermission,
         keys_of_lease: &dyn Fn(i64) -> Vec<Bytes>,
     ) -> Result<(), auth::Error> {
@@ -204,30 +232,39 @@ impl Users {
             return Ok(());
         }
         match need {
-            RequiredPermission::Read(key, end) => self.check_keys(caller, Type::Read, key, end),
-            RequiredPermission::Write(key, end) => self.check_keys(caller, Type::Write, key, end),
-            RequiredPermission::Lease(_) if self.is_root(caller.name) => Ok(()),
+            RequiredPermission::None => Ok(()),
+            RequiredPermission::Renewal(lease) => [RequiredPermission::AnyUser, RequiredPermission::Lease(*lease)]
+                .iter()
+                .try_for_each(|need| self.check_permission(name, revision, need, keys_of_lease)),
+            RequiredPermission::Read(key, end) => self.check_keys(name, revision, Type::Read, key, end),
+            RequiredPermission::Write(key, end) => self.check_keys(name, revision, Type::Write, key, end),
+            RequiredPermission::Lease(_) if self.is_root(name) => Ok(()),
             RequiredPermission::Lease(lease) => {
-                keys_of_lease(*lease).iter().try_for_each(|key| self.check_keys(caller, Type::Write, key, b""))
+                keys_of_lease(*lease).iter().try_for_each(|key| self.check_keys(name, revision, Type::Write, key, b""))
             }
-            RequiredPermission::AnyUser | RequiredPermission::Root if caller.name.is_empty() => {
-                Err(auth::Error::UserEmpty)
-            }
-            RequiredPermission::Root if !self.accounts.contains_key(caller.name) => Err(auth::Error::UserNotFound),
-            RequiredPermission::Root if !self.is_root(caller.name) => Err(auth::Error::PermissionDenied),
+            RequiredPermission::AnyUser | RequiredPermission::Root if name.is_empty() => Err(auth::Error::UserEmpty),
+            RequiredPermission::Root if !self.accounts.contains_key(name) => Err(auth::Error::UserNotFound),
+            RequiredPermission::Root if !self.is_root(name) => Err(auth::Error::PermissionDenied),
             RequiredPermission::AnyUser | RequiredPermission::Root => Ok(()),
         }
     }
 
     /// Checks whether the caller may access all keys of a range. Reference
-    fn check_keys(&self, caller: Caller, required_type: Type, key: &[u8], end: &[u8]) -> Result<(), auth::Error> {
-        if caller.revision == 0 {
+    fn check_keys(
+        &self,
+        name: &str,
+        revision: u64,
+        required_type: Type,
+        key: &[u8],
+        end: &[u8],
+    ) -> Result<(), auth::Error> {
+        if revision == 0 {
             return Err(auth::Error::UserEmpty);
         }
-        if caller.revision < self.revision {
+        if revision < self.revision {
             return Err(auth::Error::OldRevision);
         }
-        let account = self.accounts.get(caller.name).ok_or(auth::Error::PermissionDenied)?;
+        let account = self.accounts.get(name).ok_or(auth::Error::PermissionDenied)?;
         if account.roles.contains(ROOT) {
             return Ok(());
         }
@@ -279,11 +316,7 @@ impl Users {
             InvalidManagement, PermissionNotGranted, RoleExists, RoleNotFound, RoleNotGranted, RootRoleMissing,
             RootUserMissing, UserExists, UserNotFound,
         };
-        let hash_of = |sent: &str| {
-            let (_, stored) =
-                PASSWORD_HASHES.iter().find(|(password_hash, _)| *password_hash == sent).expect("a known hash");
-            Bytes::from_static(stored.as_bytes())
-        };
+        let hash_of = |sent: &str| Bytes::from(BASE64_STANDARD.decode(sent).unwrap());
         let response = match request {
             Request::AuthEnable(_) => {
                 if !self.is_enabled {
@@ -365,11 +398,11 @@ impl Users {
     /// Chooses a random change of users or roles. The user `root` is created first, so that authentication can be
     /// enabled soon.
     pub fn choose_change(&self, rng: &mut StdRng, keys: usize) -> Request {
-        let name = |rng: &mut StdRng| (*USER_NAMES.choose(rng).expect("the list is not empty")).to_owned();
-        let role = |rng: &mut StdRng| (*ROLE_NAMES.choose(rng).expect("the list is not empty")).to_owned();
-        let password_hash = |rng: &mut StdRng| PASSWORD_HASHES.choose(rng).expect("the list is not empty").0.to_owned();
+        let name = |rng: &mut StdRng| (*USER_NAMES.choose(rng).unwrap()).to_owned();
+        let role = |rng: &mut StdRng| (*ROLE_NAMES.choose(rng).unwrap()).to_owned();
+        let password = |rng: &mut StdRng| (*PASSWORDS.choose(rng).unwrap()).to_owned();
         if !self.accounts.contains_key(ROOT) {
-            return AuthUserAddRequest { name: ROOT.to_owned(), ..Default::default() }.into();
+            return AuthUserAddRequest { name: ROOT.to_owned(), password: password(rng), ..Default::default() }.into();
         }
         if !self.is_root(ROOT) {
             return AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() }.into();
@@ -380,9 +413,7 @@ impl Users {
         match rng.random_range(0..20) {
             0..4 => {
                 let options = Some(UserAddOptions { no_password: rng.random_bool(0.2) });
-                let (name, hashed_password) = (name(rng), password_hash(rng));
-                let add = AuthUserAddRequest { name, hashed_password, options, ..Default::default() };
-                add.into()
+                AuthUserAddRequest { name: name(rng), password: password(rng), options, ..Default::default() }.into()
             }
             4..6 => AuthRoleAddRequest { name: role(rng) }.into(),
             6..10 => {
@@ -392,7 +423,7 @@ impl Users {
             10..14 => {
                 let (key, range_end) = random_permission_range(rng, keys);
                 let kinds = [Type::Readwrite, Type::Readwrite, Type::Read, Type::Write];
-                let perm_type = *kinds.choose(rng).expect("the list is not empty") as i32;
+                let perm_type = *kinds.choose(rng).unwrap() as i32;
                 let perm = Some(Permission { perm_type, key, range_end });
                 AuthRoleGrantPermissionRequest { name: role(rng), perm }.into()
             }
@@ -412,9 +443,7 @@ impl Users {
             }
             17 => AuthRoleDeleteRequest { role: role(rng) }.into(),
             18 => {
-                let (name, hashed_password) = (name(rng), password_hash(rng));
-                let change = AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
-                change.into()
+                AuthUserChangePasswordRequest { name: name(rng), password: password(rng), ..Default::default() }.into()
             }
             _ => AuthDisableRequest {}.into(),
         }
@@ -438,17 +467,4 @@ fn random_permission_range(rng: &mut StdRng, keys: usize) -> (Bytes, Bytes) {
         _ => [&from[..], &[0]].concat().into(),
     };
     (from, end)
-}
-
-pub fn user_named(name: &str) -> User {
-    User::Named { name: name.into(), revision: None }
-}
-
-/// The administrator. While authentication is enabled, it has all permissions.
-pub fn root() -> User {
-    user_named(ROOT)
-}
-
-pub fn choose_user(rng: &mut StdRng) -> User {
-    if rng.random_bool(0.3) { root() } else { user_named(USER_NAMES.choose(rng).expect("the list is not empty")) }
 }

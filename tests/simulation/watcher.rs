@@ -1,56 +1,120 @@
 //! A client with watches. It checks that the events are complete, ordered and unique, that progress responses are
 //! correct, and that a watch can continue at another member.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, VecDeque},
+    rc::Rc,
+    time::Duration,
+};
 
 use actd_client::pb::{
     etcdserverpb::{
-        WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+        RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
         watch_request::RequestUnion,
     },
     record::KeyValue,
 };
 use actd_kit::sim;
-use actd_store::{
-    auth::User,
-    watch::{
-        StreamId,
-        hints::{Hint, PrefixId},
-    },
-};
 use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt};
 use prost::Message;
 use rand::{RngExt, rngs::StdRng};
 
-use super::{model::Model, users::root};
+use crate::{
+    checker::Checker,
+    clients::{Clients, LONG_TIMEOUT, call, chance, choose_member, clients, is_ending, sleep, time_between},
+    log::detail,
+    model::Model,
+    requests::{random_key, read},
+    system_calls::now,
+    users::{RequiredPermission, User},
+    world::ms,
+};
 
+/// Connects to one member after another, and resumes its watches there.
+pub async fn run_client(watcher: Rc<RefCell<Watcher>>) {
+    loop {
+        sleep(ms(50)).await;
+        let (machine, user) = (choose_member(), watcher.borrow().user.clone());
+        let opened = call(machine, &user, LONG_TIMEOUT, async |node, caller| node.watches.open(caller).await).await;
+        let process = clients().members[machine].process;
+        let Some(Some((requests, mut responses))) = opened.value.filter(|_| process.is_some()) else { continue };
+        watcher.borrow_mut().connect(*opened.applied.start());
+        let send = async {
+            while is_ending() || chance(95) {
+                let request = {
+                    let Clients { rng, checker, is_ending, .. } = &mut *clients();
+                    watcher.borrow_mut().next_request(rng, checker.model.revision, *is_ending)
+                };
+                if let Some(request) = request {
+                    detail(|| format!("a watcher sends to m{machine}: {request:?}"));
+                    requests.send(request, None).await;
+                }
+                // The get of a watched prefix causes a progress response. It may reach any member.
+                let hinted =
+                    watcher.borrow().watches.iter().find_map(|watch| watch.key.strip_suffix(b"/").map(<[u8]>::to_vec));
+                if let Some(key) = hinted.filter(|_| !is_ending()) {
+                    let request = RangeRequest { key: key.into(), ..Default::default() };
+                    let machine = choose_member();
+                    clients().start(async move { _ = read(machine, &User::ROOT, LONG_TIMEOUT, request).await });
+                }
+                sleep(time_between(ms(20), ms(600))).await;
+            }
+        };
+        let receive = async {
+            let mut next_at = now();
+            while clients().members[machine].process == process && watcher.borrow().user.name == user.name {
+                while next_at <= now()
+                    && watcher.borrow().user.name == user.name
+                    && let Some(response) = responses.next().now_or_never()
+                {
+                    let Some(Ok(response)) = response else { return };
+                    detail(|| format!("a watcher receives from m{machine}: {response:?}"));
+                    let Clients { checker, members, mix, rng, is_ending, .. } = &mut *clients();
+                    let is_read_error = response.cancel_reason.starts_with("storage");
+                    assert!(
+                        !is_read_error || members[machine].had_disk_fault,
+                        "a watch of m{machine} fails: {response:?}"
+                    );
+                    if is_read_error {
+                        return;
+                    }
+                    watcher.borrow_mut().on_response(checker, &response);
+                    next_at = now() + rng.random_range(Duration::ZERO..=mix.read_interval) * u32::from(!*is_ending);
+                }
+                sleep(Duration::ZERO).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = receive => {}
+            () = send => {}
+        }
+        watcher.borrow_mut().disconnect();
+    }
+}
+
+#[derive(Default)]
 pub struct Watcher {
-    /// The member to which the client is connected, the epoch of this member, and the id of the watch stream.
-    pub connection: Option<(usize, u64, StreamId)>,
+    user: User,
+    /// The index that the member had applied when the client connected to it.
+    connected_at_index: u64,
     watches: Vec<Watch>,
     /// Position in `watches` for each watch id.
     position_by_id: BTreeMap<i64, usize>,
     /// For each create request without a response, the position of its watch in `watches`.
     pending_creates: VecDeque<usize>,
-    /// For each create request that a member has received but not answered: true if the member must refuse the request
-    /// because the user has no permission.
-    pub expected_denials: VecDeque<bool>,
-    pub user: User,
     /// For each cancel request without a response, the id of its watch.
     pending_cancels: VecDeque<i64>,
-    /// Responses in transit: time of arrival, response, and encoded size.
-    pub queue: VecDeque<(u64, WatchResponse, usize)>,
-    /// Requests that have not arrived at the member yet.
-    pub requests: VecDeque<WatchRequest>,
     progress_requests: usize,
     progress_responses: usize,
     /// True if the watcher has requested progress at the end of the run.
     final_request_sent: bool,
     final_request_answered: bool,
-    /// Number of received events.
-    pub events: u64,
 }
 
+#[derive(Default)]
 struct Watch {
     key: Bytes,
     end: Bytes,
@@ -69,9 +133,9 @@ struct Watch {
 }
 
 impl Watcher {
-    pub fn new(rng: &mut StdRng, random_key: impl Fn(&mut StdRng) -> Bytes) -> Self {
+    pub fn new(rng: &mut StdRng, keys: usize) -> Self {
         let watches = (0..rng.random_range(1..=3)).map(|_| {
-            let (a, b) = (random_key(rng), random_key(rng));
+            let (a, b) = (random_key(rng, keys), random_key(rng, keys));
             let (key, end) = match rng.random_range(0..4) {
                 0 => match a.strip_suffix(b"/a") {
                     Some(name) => ([name, b"/"].concat().into(), [name, b"0"].concat().into()),
@@ -82,64 +146,24 @@ impl Watcher {
                 _ if a < b => (a, b),
                 _ => (b, Bytes::from_static(b"\0")),
             };
-            Watch {
-                key,
-                end,
-                prev_kv: rng.random_bool(0.4),
-                next_revision: 0,
-                start_revision: 0,
-                id: None,
-                wants_progress: false,
-                progress_reports: 0,
-                was_cancelled_by_compaction: false,
-            }
+            Watch { key, end, prev_kv: rng.random_bool(0.4), ..Watch::default() }
         });
-        Self {
-            connection: None,
-            watches: watches.collect(),
-            position_by_id: BTreeMap::new(),
-            pending_creates: VecDeque::new(),
-            expected_denials: VecDeque::new(),
-            user: User::Anonymous,
-            pending_cancels: VecDeque::new(),
-            queue: VecDeque::new(),
-            requests: VecDeque::new(),
-            progress_requests: 0,
-            progress_responses: 0,
-            final_request_sent: false,
-            final_request_answered: false,
-            events: 0,
-        }
+        Self { watches: watches.collect(), user: User::choose(rng), ..Self::default() }
     }
 
-    /// Returns the hints that gets of the watched prefixes would cause.
-    pub fn hints(&self, revision: i64) -> Vec<Hint> {
-        let names = self.watches.iter().filter_map(|watch| watch.key.strip_suffix(b"/"));
-        names.map(|name| Hint { prefix: PrefixId::of_get(name), revision }).collect()
+    fn connect(&mut self, applied_index: u64) {
+        self.connected_at_index = applied_index;
     }
 
-    /// Handles the end of the connection: forgets the stream and everything that is in transit.
-    pub fn disconnect(&mut self) {
-        self.connection = None;
-        self.position_by_id.clear();
-        self.pending_creates.clear();
-        self.expected_denials.clear();
-        self.pending_cancels.clear();
-        self.queue.clear();
-        self.requests.clear();
+    /// Forgets the stream and everything that is in transit.
+    fn disconnect(&mut self) {
         self.watches.iter_mut().for_each(|watch| watch.id = None);
-        (self.progress_requests, self.progress_responses) = (0, 0);
-        (self.final_request_sent, self.final_request_answered) = (false, false);
+        *self = Self { user: self.user.clone(), watches: std::mem::take(&mut self.watches), ..Self::default() };
     }
 
-    /// Returns the next request of this client, if any. `newest_revision` is that of the cluster. If `stops_new_calls`
+    /// Returns the next request of this client, if any. `newest_revision` is that of the cluster. If `is_ending`
     /// is true, the client only creates missing watches, and then requests progress until it gets a response.
-    pub fn next_request(
-        &mut self,
-        rng: &mut StdRng,
-        newest_revision: i64,
-        stops_new_calls: bool,
-    ) -> Option<WatchRequest> {
+    fn next_request(&mut self, rng: &mut StdRng, newest_revision: i64, is_ending: bool) -> Option<WatchRequest> {
         if let Some(at) =
             (0..self.watches.len()).find(|at| self.watches[*at].id.is_none() && !self.pending_creates.contains(at))
         {
@@ -153,7 +177,7 @@ impl Watcher {
             } else {
                 match rng.random_range(0..4) {
                     0 => rng.random_range(1..=newest_revision),
-                    1 if !stops_new_calls => newest_revision + rng.random_range(1..40),
+                    1 if !is_ending => newest_revision + rng.random_range(1..40),
                     _ => 0,
                 }
             };
@@ -170,8 +194,8 @@ impl Watcher {
             };
             return Some(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         }
-        let is_final_request = stops_new_calls && !self.final_request_answered && self.pending_creates.is_empty();
-        if stops_new_calls && !is_final_request {
+        let is_final_request = is_ending && !self.final_request_answered && self.pending_creates.is_empty();
+        if is_ending && !is_final_request {
             return None;
         }
         self.final_request_sent |= is_final_request;
@@ -191,20 +215,32 @@ impl Watcher {
         Some(WatchRequest { request_union: Some(RequestUnion::CancelRequest(cancel)) })
     }
 
-    pub fn on_response(&mut self, model: &Model, response: &WatchResponse) {
-        let header = response.header.as_ref().expect("every response has a header");
+    /// Checks that the user has had, or has lacked, the permission for a watch at some index from `first_index` on.
+    fn check_permission(&self, checker: &Checker, at: usize, first_index: u64, is_allowed: bool) {
+        let need = RequiredPermission::Read(self.watches[at].key.clone(), self.watches[at].end.clone());
+        let is_right =
+            checker.may_decide(&self.user, &need, first_index.max(self.connected_at_index)..=u64::MAX, is_allowed);
+        assert!(is_right, "a hub decides wrongly whether {:?} has the permission {need:?}: {is_allowed}", self.user);
+    }
+
+    fn on_response(&mut self, checker: &Checker, response: &WatchResponse) {
+        let (model, header) = (&checker.model, response.header.as_ref().expect("every response has a header"));
         assert!(header.revision <= model.revision, "revision {} does not exist yet", header.revision);
         let id = response.watch_id;
-        if response.created {
+        if !response.cancel_reason.is_empty() {
+            assert!(response.cancel_reason.contains("permission denied"), "a watch fails: {response:?}");
+            let at = if response.created { self.pending_creates[0] } else { self.position_by_id[&id] };
+            self.check_permission(checker, at, 0, false);
+            sim::count_branch(if response.created {
+                "a watch without permission is refused"
+            } else {
+                "a watch loses its permission"
+            });
+            // The client connects again, with all permissions.
+            self.user = User::ROOT;
+        } else if response.created {
             let at = self.pending_creates.pop_front().expect("each create request gets one response");
-            let is_denied = self.expected_denials.pop_front().expect("a member has received the request");
-            assert_eq!(response.canceled, is_denied, "wrong response to a watch request: {response:?}");
-            if is_denied {
-                sim::count_branch("a watch without permission is refused");
-                // From now on, the client is the administrator, who has all permissions.
-                self.user = root();
-                return;
-            }
+            self.check_permission(checker, at, 0, true);
             let watch = &mut self.watches[at];
             watch.id = Some(id);
             watch.next_revision = if watch.start_revision == 0 { header.revision + 1 } else { watch.start_revision };
@@ -234,9 +270,9 @@ impl Watcher {
                 self.watches[at].id = None;
             }
         } else if !response.events.is_empty() {
-            let watch = &mut self.watches[self.position_by_id[&id]];
-            self.events += response.events.len() as u64;
-            watch.on_events(model, response, header.revision);
+            let at = self.position_by_id[&id];
+            self.watches[at].on_events(model, response, header.revision);
+            self.check_permission(checker, at, checker.index_of(self.watches[at].next_revision - 1), true);
         } else {
             sim::count_branch("progress reported");
             // The response to a progress request has the watch id -1, and is valid for all watches of the stream.
@@ -255,48 +291,31 @@ impl Watcher {
         }
     }
 
-    /// Returns whether all watches exist and have received all events, and whether all requests were answered.
-    pub fn is_done(&self, model: &Model) -> bool {
-        let has_missing_events = |watch: &Watch| {
-            model.changes_in_range(&watch.key, &watch.end, watch.next_revision, model.revision).next().is_some()
-        };
-        let has_no_requests =
-            self.pending_creates.is_empty() && self.pending_cancels.is_empty() && self.requests.is_empty();
-        has_no_requests
-            && self.is_progress_answered(model)
-            && self.watches.iter().all(|watch| watch.id.is_some() && !has_missing_events(watch))
+    /// Returns what the client still waits for.
+    pub fn missing(&self, model: &Model) -> Option<String> {
+        // The server delays the response to a progress request while a watch starts at a future revision.
+        let has_progress =
+            self.final_request_answered || self.watches.iter().any(|watch| watch.start_revision > model.revision);
+        let has_requests = !self.pending_creates.is_empty() || !self.pending_cancels.is_empty() || !has_progress;
+        let missing = self.watches.iter().find_map(|watch| {
+            let event = model.changes_in_range(&watch.key, &watch.end, watch.next_revision, model.revision).next();
+            (watch.id.is_none() || event.is_some())
+                .then(|| format!("a watch of {:?} with id {:?} lacks {event:?}", watch.key, watch.id))
+        });
+        missing.or_else(|| has_requests.then(|| "a request was not answered".to_owned()))
     }
 
-    /// Returns whether the progress request at the end of the run was answered. Also returns true if a watch starts at
-    /// a future revision, because the server then delays the response.
-    fn is_progress_answered(&self, model: &Model) -> bool {
-        self.final_request_answered || self.watches.iter().any(|watch| watch.start_revision > model.revision)
-    }
-
-    /// Restarts the counting of periodic progress responses.
     pub fn reset_progress_reports(&mut self) {
         self.watches.iter_mut().for_each(|watch| watch.progress_reports = 0);
     }
 
-    /// Checks the watches after all responses were delivered. `had_time_for_progress` is true if every watch without
-    /// events had time to receive a periodic progress response.
-    pub fn check_final_state(&self, model: &Model, had_time_for_progress: bool) {
-        assert!(self.is_progress_answered(model), "a progress request was not answered");
-        assert!(self.pending_creates.is_empty(), "a create request was not answered");
-        assert!(self.pending_cancels.is_empty(), "cancel requests were not answered: {:?}", self.pending_cancels);
-        for watch in &self.watches {
-            assert!(watch.id.is_some(), "a watch does not exist at the end of the run");
-            let missing = model.changes_in_range(&watch.key, &watch.end, watch.next_revision, model.revision).next();
+    /// Must be called when every watch has had time for a periodic progress response.
+    pub fn check_progress_reports(&self, model: &Model) {
+        for watch in self.watches.iter().filter(|watch| watch.wants_progress && watch.start_revision <= model.revision)
+        {
             assert!(
-                missing.is_none(),
-                "a watch of {:?} from revision {} did not receive {missing:?}",
-                watch.key,
-                watch.next_revision
-            );
-            let is_due = had_time_for_progress && watch.wants_progress && watch.start_revision <= model.revision;
-            assert!(
-                !is_due || watch.progress_reports > 0,
-                "the watch of {:?} received no periodic progress response",
+                watch.progress_reports > 0,
+                "the watch of {:?} has received no periodic progress response",
                 watch.key
             );
         }
@@ -387,14 +406,13 @@ mod tests {
         etcdserverpb::{PutRequest, RequestHeader, RequestOp, ResponseHeader, TxnRequest, request_op::Request},
         record::RawEvent,
     };
-    use actd_store::request::LoggedRequest;
-    use rand::SeedableRng;
+    use actd_store::{cluster::Version, request::LoggedRequest};
 
     use super::*;
 
     /// Returns a model with three writes: revision 2 changes `a`, revision 3 changes `a` and `b`, revision 4 changes
     /// `b`.
-    fn model_with_writes() -> Model {
+    fn checker_with_writes() -> Checker {
         let put = |key: &str, value: &str| PutRequest {
             key: key.to_owned().into(),
             value: value.to_owned().into(),
@@ -402,25 +420,20 @@ mod tests {
         };
         let put_ops = ["a", "b"].map(|key| RequestOp { request: Some(Request::RequestPut(put(key, "2"))) });
         let txn = TxnRequest { success: put_ops.to_vec(), ..Default::default() };
-        let mut model = Model::new(2);
+        let mut checker = Checker::default();
         for (index, request) in (1..).zip([put("a", "1").into(), txn.into(), put("b", "3").into()]) {
             let logged = LoggedRequest { header: RequestHeader::default(), request, mark: None };
-            model.execute(&logged, index).expect("the request is valid");
+            checker.check_entry(0, (index, 1), false, logged.encode(Version::own()).into(), 1).unwrap();
         }
-        model
+        checker
     }
 
     /// Returns a client that watches all keys from revision 2 on, with previous values.
     fn watcher_of_all_keys() -> Watcher {
-        let mut watcher = Watcher::new(&mut StdRng::seed_from_u64(1), |_| Bytes::from_static(b"a"));
-        let all = Bytes::from_static(b"\0");
-        watcher.watches.truncate(1);
-        let watch = &mut watcher.watches[0];
-        (watch.key, watch.end, watch.prev_kv, watch.start_revision) = (all.clone(), all, true, 2);
-        watcher.pending_creates.push_back(0);
-        watcher.expected_denials.push_back(false);
+        let all = Watch { key: "\0".into(), end: "\0".into(), prev_kv: true, start_revision: 2, ..Watch::default() };
+        let mut watcher = Watcher { watches: vec![all], pending_creates: [0].into(), ..Watcher::default() };
         let created = WatchResponse { created: true, ..empty_response(4) };
-        watcher.on_response(&model_with_writes(), &created);
+        watcher.on_response(&checker_with_writes(), &created);
         watcher
     }
 
@@ -431,7 +444,7 @@ mod tests {
     /// Returns a response with the events of these revisions. If `complete_revisions` is false, the response contains
     /// only the first event of each revision.
     fn event_response(revisions: &[i64], complete_revisions: bool, with_previous_values: bool) -> WatchResponse {
-        let model = model_with_writes();
+        let model = checker_with_writes().model;
         let mut events = Vec::new();
         for revision in revisions {
             let changes = &model.revisions[revision];
@@ -447,8 +460,8 @@ mod tests {
 
     /// Returns whether the checks of a watcher accept these responses.
     fn checks_accept(responses: &[WatchResponse]) -> bool {
-        let (mut watcher, model) = (watcher_of_all_keys(), model_with_writes());
-        let all = || responses.iter().for_each(|response| watcher.on_response(&model, response));
+        let (mut watcher, checker) = (watcher_of_all_keys(), checker_with_writes());
+        let all = || responses.iter().for_each(|response| watcher.on_response(&checker, response));
         catch_unwind(AssertUnwindSafe(all)).is_ok()
     }
 

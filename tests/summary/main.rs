@@ -28,7 +28,7 @@ fn main() -> io::Result<()> {
     let needs = counts.iter().filter_map(|(reason, count)| Some((reason.strip_prefix("needs ")?, *count)));
     let (needs, counts): (Vec<_>, Vec<_>) = needs.map(|(need, count)| (format!("{need} ({count})"), count)).unzip();
     println!(
-        "`cargo test` leaves out {slow} slow tests, most seeds of the simulations, the examples in the documentation,"
+        "`cargo test` leaves out {slow} slow tests, most seeds of the simulation, the examples in the documentation,"
     );
     println!("and {} tests that need: {}.", counts.iter().sum::<usize>(), needs.join(", "));
     println!("To run them: .ci/test-all. To run one: cargo test --test integration NAME -- --include-ignored");

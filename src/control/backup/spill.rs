@@ -38,8 +38,8 @@ impl SpillFile {
     /// Moves blocks to the file. Fails if the file or its disk is full.
     pub fn write(&mut self, mut blocks: BlocksByIndex) -> io::Result<BlocksByIndex> {
         let file = self.file.upgrade().map_or_else(|| self.create(), Ok)?;
-        let disk = rustix::fs::fstatvfs(&*file)?;
-        if self.bytes >= FILE_BYTES_MAX || disk.f_bavail * disk.f_frsize <= FREE_BYTES_MIN {
+        let free_bytes = actd_kit::disk::space(&self.path.with_file_name("."))?.free_bytes;
+        if self.bytes >= FILE_BYTES_MAX || free_bytes <= FREE_BYTES_MIN {
             return Err(io::ErrorKind::StorageFull.into());
         }
         for block in blocks.values_mut().flatten() {

@@ -178,6 +178,14 @@ fn branches(objects: &[Object]) -> Vec<(String, Vec<u64>)> {
 }
 
 #[test]
+fn the_idle_seconds_of_an_original_beside_its_copy_are_no_step_of_a_clock() {
+    let original = [base(5, 11), changes((5, 8), (10, 12)), changes((8, 8), (12, 15))];
+    let mut objects = original.map(|object| in_epoch(0xa, object)).to_vec();
+    objects.push(in_epoch(0xb, changes((8, 10), (13, 14))));
+    assert!(catalog::plan(&Series::group(objects, &ancestry()), Goal::Second(14)).is_ok());
+}
+
+#[test]
 fn a_series_that_two_copies_have_continued_has_two_branches() {
     let mut objects = vec![in_epoch(0xa, base(5, 11)), in_epoch(0xa, changes((5, 8), (10, 12)))];
     objects.push(in_epoch(0xb, changes((8, 10), (12, 14))));

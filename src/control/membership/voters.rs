@@ -81,6 +81,8 @@ impl Core {
             return turn.after(REPAIR_INTERVAL, Message::Repair);
         };
         let id = ids::hex(change.member_id());
+        // A member has no name until it has started.
+        let name = if name.is_empty() { &id } else { &name };
         if let Change::Replace(replaced) = change {
             let role = if is_learner { "standby" } else { "voter" };
             tracing::warn!(id, "removed the {role} {name}, which {} (--replace-after)", replaced.reason);

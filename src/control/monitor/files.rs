@@ -10,7 +10,7 @@ use std::{
 };
 
 use actd_client::tls::certificate_ends;
-use actd_kit::disk::{RealDisk, replace_file};
+use actd_kit::disk::{RealDisk, Space, replace_file, space};
 
 use super::{incidents::Log, problems::DiskObservation};
 use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
@@ -46,13 +46,12 @@ impl WatchedFiles {
         /// Holds what must still be written when writes stop: a segment of the log, and the store's changes in memory.
         const RESERVE_BYTES_MIN: u64 = 128 << 20;
         const RESERVE_BYTES_MAX: u64 = 256 << 20;
-        let disk = rustix::fs::statvfs(dir).ok()?;
-        let bytes = disk.f_blocks * disk.f_frsize;
+        let Space { total_bytes, free_bytes } = space(Path::new(dir)).ok()?;
         // A tiny disk must still accept some writes.
-        let default = || (bytes / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(bytes / 3);
+        let default = || (total_bytes / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(total_bytes / 3);
         Some(DiskObservation {
             path: dir.to_owned(),
-            free_bytes: disk.f_bavail * disk.f_frsize,
+            free_bytes,
             reserve_bytes: self.reserve_bytes.unwrap_or_else(default),
         })
     }

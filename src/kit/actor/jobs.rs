@@ -35,7 +35,10 @@ pub async fn run_on_thread<T: Send + 'static>(name: &str, job: impl FnOnce() -> 
 
 /// Runs a short job of a request in the thread pool of the caller's runtime. Fails if the job panics.
 pub async fn run_in_pool<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    Ok(tokio::task::spawn_blocking(job).await?)
+    match sim::machine() {
+        Some(_) => run_on_thread("pool", job).await,
+        None => Ok(tokio::task::spawn_blocking(job).await?),
+    }
 }
 
 /// Runs two jobs at the same time, and waits for both. For the start of a member, before it has actors.

@@ -7,7 +7,7 @@
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
 //!   changes their settings at runtime,
 //! * statistics of threads ([`threads`]),
-//! * the shell and its thread ([`shell`], [`placement`]), and a shell for simulations ([`stepped`]),
+//! * the shell and its thread ([`shell`], [`placement`]), and a shell for tests ([`stepped`]),
 //! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
 //! * threads for blocking work ([`jobs`]),
 //! * a [`watchdog`] that logs actors that hang.

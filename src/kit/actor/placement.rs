@@ -13,8 +13,6 @@ pub enum Thread {
     Raft,
     Wal,
     Apply,
-    /// Syncs the store, which blocks the thread. No actor runs here.
-    Checkpoint,
     /// Compresses changes for the continuous backup.
     Backup,
     /// Actors with little work.

@@ -124,7 +124,9 @@ impl<A: Actor> Handler<WakeUp> for Running<A> {
     type Result = ();
 
     fn handle(&mut self, _: WakeUp, ctx: &mut Context<Self>) {
-        if self.waits.is_empty() {
+        if let Some(delay) = sim::machine().and_then(|machine| machine.turn_delay(self.shell.inbox.stats.name)) {
+            ctx.run_later(delay, Self::run_turn);
+        } else if self.waits.is_empty() {
             self.run_turn(ctx);
         } else {
             // actix serves its mailbox first. Queue the turn behind timers and effects, so that they do not starve.
@@ -227,7 +229,7 @@ impl<A: Actor> Running<A> {
     }
 }
 
-/// The part of a shell that is the same on a server and in a simulation.
+/// The part of a shell that is the same on a server and in a `SteppedActor`.
 pub(super) struct Shell<A: Actor> {
     /// This field comes before `core`, so it is dropped first. New messages are then rejected before the core is gone.
     pub inbox: Inbox<A::Message, A::Control>,

@@ -1,4 +1,4 @@
-//! An actor without a thread and without a clock, for simulations and tests.
+//! An actor without a thread and without a clock, for tests.
 
 use std::{
     sync::atomic::Ordering,

@@ -1,11 +1,11 @@
 //! The requests of a core to its shell: timers, notices and effects. A core never waits. Each request ends in a message.
 //!
-//! | request | on a server | in a simulation |
+//! | request | on a server | in a unit test |
 //! |---|---|---|
 //! | timer | actix's `run_later` | [`SteppedActor`](super::stepped::SteppedActor) tells when the next one is due |
 //! | notice, effect | actix's `spawn`, on the actor's thread | the same futures, polled at each turn |
 //!
-//! An effect is a plain value, such as "ask member 3 for its hash". The server and the simulation each have their own
+//! An effect is a plain value, such as "ask member 3 for its hash". The server and its tests each have their own
 //! [`Environment`] that carries it out.
 //!
 //! These messages are handled before those of the inbox, appear in the same statistics, and wait while the actor is paused.

@@ -80,12 +80,27 @@ pub trait File: Send {
     fn try_lock(&mut self) -> io::Result<bool>;
 }
 
+/// The size of a file system.
+pub struct Space {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// Measures the file system that has `path`.
+pub fn space(path: &Path) -> io::Result<Space> {
+    if let Some(machine) = crate::sim::machine() {
+        return Ok(machine.disk_space());
+    }
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(Space { total_bytes: disk.f_blocks * disk.f_frsize, free_bytes: disk.f_bavail * disk.f_frsize })
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> u64 {
-        rustix::fs::statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize)
+        space(dir).map_or(u64::MAX, |space| space.free_bytes)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

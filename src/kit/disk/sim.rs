@@ -1,9 +1,8 @@
-//! Disks for tests and the simulation.
+//! A disk for tests.
 //!
 //! [`SimDisk`] keeps its files in memory and can simulate crashes and errors. For every file and directory it stores
 //! the current content and the synced content. After a simulated power loss, a random part of the unsynced sectors and
-//! file names survives. A seed determines this part. [`SyncTrackingDisk`] wraps another disk and records which data was
-//! synced.
+//! file names survives. A seed determines this part.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +13,6 @@ use std::{
 };
 
 use super::{Disk, File, OpenMode};
-use crate::sim::count_branch;
 
 const SECTOR_BYTES: usize = 512;
 
@@ -130,9 +128,6 @@ impl FileContent {
                 image[start..end].copy_from_slice(&self.bytes[start..end]);
             }
         }
-        if self.bytes != image {
-            count_branch("a power loss removes unsynced data of a file");
-        }
         self.bytes.clone_from(&image);
         self.durable = image;
         self.locked_by = None;
@@ -167,7 +162,7 @@ impl Default for SimDisk {
 
 impl SimDisk {
     fn state(&self) -> MutexGuard<'_, DiskState> {
-        lock(&self.0)
+        self.0.lock().expect("no holder of this lock panics")
     }
 
     /// Simulates a power loss. All open files become invalid, and a random part of the unsynced data survives.
@@ -211,13 +206,6 @@ impl SimDisk {
     /// Sets the free space in bytes. `None` means unlimited.
     pub fn set_free_space(&self, bytes: Option<u64>) {
         self.state().free_space = bytes;
-    }
-
-    /// Cancels all errors that [`SimDisk::plan_fault`] has planned, and removes the limit of the free space.
-    pub fn clear_faults(&self) {
-        let mut state = self.state();
-        state.faults.clear();
-        state.free_space = None;
     }
 
     pub fn sync_count(&self) -> u64 {
@@ -460,7 +448,6 @@ impl File for SimFile {
         let mut result = Ok(Duration::ZERO);
         let missing = self.reserve_space(offset + count as u64)? as usize;
         if missing > 0 {
-            count_branch("a write fails on a full disk");
             count = count.saturating_sub(missing);
             result = Err(io::ErrorKind::StorageFull.into());
         } else if self.take_due_fault(Fault::Write) {
@@ -515,152 +502,5 @@ impl Drop for SimFile {
                 content.locked_by = None;
             }
         });
-    }
-}
-
-/// Forwards all calls to another disk and records how much of each file was synced, so that a test can remove the data
-/// that a power loss could lose.
-#[derive(Clone)]
-pub struct SyncTrackingDisk {
-    inner: Arc<dyn Disk>,
-    /// How much of each file is synced, by the current path of the file. Each open file also has a reference to its own
-    /// [`SyncState`], so that it still finds the state after a rename.
-    files: Arc<Mutex<BTreeMap<PathBuf, Arc<Mutex<SyncState>>>>>,
-}
-
-/// How many bytes of a file were written, and how many of them are synced.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SyncState {
-    /// Length of the written part of the file, without preallocated space.
-    pub written: u64,
-    /// The value of `written` at the last sync.
-    pub synced: u64,
-}
-
-impl SyncTrackingDisk {
-    pub fn new(inner: Arc<dyn Disk>) -> SyncTrackingDisk {
-        SyncTrackingDisk { inner, files: Arc::default() }
-    }
-
-    /// Returns how much of each file is synced, by the current path of the file.
-    pub fn sync_states(&self) -> BTreeMap<PathBuf, SyncState> {
-        self.lock().iter().map(|(path, state)| (path.clone(), *lock(state))).collect()
-    }
-
-    /// Truncates every file to its synced length. All files must be closed.
-    pub fn truncate_to_synced(&self) -> io::Result<()> {
-        for (path, state) in self.lock().iter() {
-            let mut state = lock(state);
-            self.inner.open(path, OpenMode::Existing)?.set_size(state.synced)?;
-            state.written = state.synced;
-        }
-        Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Arc<Mutex<SyncState>>>> {
-        lock(&self.files)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of the lock panics")
-}
-
-impl Disk for SyncTrackingDisk {
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.inner.list(dir)
-    }
-
-    fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.inner.create_dir(dir)
-    }
-
-    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        self.inner.remove_dir(dir)?;
-        self.lock().retain(|path, _| !path.starts_with(dir));
-        Ok(())
-    }
-
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn File>> {
-        let file = self.inner.open(path, mode)?;
-        let size = file.size()?;
-        // When a file is opened for the first time, its content counts as synced.
-        let all_synced = SyncState { written: size, synced: size };
-        let state = self.lock().entry(path.to_owned()).or_insert_with(|| Arc::new(Mutex::new(all_synced))).clone();
-        if mode == OpenMode::Create {
-            *lock(&state) = all_synced;
-        }
-        Ok(Box::new(SyncTrackingFile { file, state }))
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to)?;
-        let mut files = self.lock();
-        let moved: Vec<PathBuf> = files.keys().filter(|path| path.starts_with(from)).cloned().collect();
-        for path in moved {
-            let rest = path.strip_prefix(from).expect("the paths were filtered by this prefix");
-            let target = if rest.as_os_str().is_empty() { to.to_owned() } else { to.join(rest) };
-            let state = files.remove(&path).expect("the path is from the map");
-            files.insert(target, state);
-        }
-        Ok(())
-    }
-
-    fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path)?;
-        self.lock().remove(path);
-        Ok(())
-    }
-
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.inner.sync_dir(dir)
-    }
-}
-
-struct SyncTrackingFile {
-    file: Box<dyn File>,
-    state: Arc<Mutex<SyncState>>,
-}
-
-impl File for SyncTrackingFile {
-    fn size(&self) -> io::Result<u64> {
-        self.file.size()
-    }
-
-    fn is_deleted(&self) -> bool {
-        self.file.is_deleted()
-    }
-
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read_at(offset, buffer)
-    }
-
-    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<Duration> {
-        let took = self.file.write_at(offset, bytes)?;
-        let mut state = lock(&self.state);
-        state.written = state.written.max(offset + bytes.len() as u64);
-        Ok(took)
-    }
-
-    fn set_size(&mut self, size: u64) -> io::Result<()> {
-        self.file.set_size(size)?;
-        let mut state = lock(&self.state);
-        state.written = state.written.min(size);
-        Ok(())
-    }
-
-    fn preallocate(&mut self, size: u64) -> io::Result<bool> {
-        self.file.preallocate(size)
-    }
-
-    fn sync(&mut self) -> io::Result<Duration> {
-        let took = self.file.sync()?;
-        let mut state = lock(&self.state);
-        state.synced = state.written;
-        Ok(took)
-    }
-
-    fn try_lock(&mut self) -> io::Result<bool> {
-        self.file.try_lock()
     }
 }

@@ -402,10 +402,16 @@ impl Series {
         // The last seconds before the step may not have been confirmed.
         let mut first = confirmed()
             .filter(|object| (object.from_second + 1..=object.to_second + UNCONFIRMED_SECONDS).contains(&second));
-        let goes_back = |first: &Object, again: &Object| match again.member_id == first.member_id {
-            true => again.from_second < first.to_second,
-            // Another member may be a little late, and may confirm idle seconds again.
-            false => first.from_index < first.to.index && again.to_second + CLOCK_TOLERANCE_SECONDS < first.to_second,
+        let goes_back = |first: &Object, again: &Object| {
+            let is_idle = first.from_index == first.to.index;
+            let is_far_back = again.to_second + CLOCK_TOLERANCE_SECONDS < first.to_second;
+            match again.member_id == first.member_id {
+                // The branch of a copied disk keeps the idle seconds that the original has confirmed just after the copy began.
+                true if is_idle && again.to.epoch != first.to.epoch => is_far_back,
+                true => again.from_second < first.to_second,
+                // Another member may be a little late, and may confirm idle seconds again.
+                false => !is_idle && is_far_back,
+            }
         };
         first.any(|first| {
             let mut later =

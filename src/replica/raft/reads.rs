@@ -8,9 +8,9 @@
 //! round could confirm the new one. Therefore the leader replaces the context of every round with a new one, including
 //! the rounds of other members. It puts the original context back into the response.
 
-use std::time::Instant;
+use std::{collections::HashMap, time::Instant};
 
-use actd_kit::sim::{self, Bug, HashMap};
+use actd_kit::sim::{self, Bug};
 use actd_store::request::ReplySender;
 use bytes::Bytes;
 use raft::eraftpb as rs;

@@ -1,7 +1,7 @@
 //! Keeps track of snapshots that are being sent to other members. The log must keep the entries after such a snapshot,
 //! because the receiver needs them next.
 
-use actd_kit::sim::HashMap;
+use std::collections::HashMap;
 
 /// When a snapshot has been sent to a member, the log still keeps the entries after the snapshot for this many ticks:
 /// 30 s with the default tick.

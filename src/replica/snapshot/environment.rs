@@ -1,20 +1,13 @@
 //! Carries out the effects of the snapshotter on other threads.
 
-use std::{cell::Cell, sync::Arc, time::Instant};
+use std::{cell::Cell, io, sync::Arc, time::Instant};
 
 use actd_kit::{
-    actor::{
-        Environment, Worker, jobs,
-        placement::{ActorThreads, Thread},
-        shell::exit_on_panic,
-        threads,
-    },
+    actor::{Environment, Worker, jobs, placement::ActorThreads, shell::exit_on_thread_panic, threads},
     metrics::InProgress,
 };
 use actd_store::{apply::ViewCell, storage::Storage};
-use actix_rt::ArbiterHandle;
 use arc_swap::ArcSwapOption;
-use tokio::sync::oneshot;
 
 use super::{
     Checkpoints, Error, Snapshotter, SnapshotterInbox,
@@ -32,25 +25,26 @@ pub fn start(
     wiring: checkpoints::Wiring,
     view: ViewCell,
     store_for_index: StoreForIndex,
-) {
+) -> io::Result<()> {
     let checkpoint_start = snapshotter.checkpoint_start.clone();
     let schedule = checkpoints::Schedule::new(wiring.entries_per_checkpoint);
     let actor = SnapshotterActor::new(snapshotter, schedule, view, wiring.log_bytes.clone(), store_for_index);
     let environment = Threads {
         storage: wiring.storage.clone(),
         metrics: wiring.metrics.clone(),
-        checkpoint_thread: actor_threads.thread_handle(Thread::Checkpoint),
+        checkpoint_thread: Worker::with_thread("checkpoint")?,
         checkpoints: Cell::new(Some(Checkpoints::new(wiring))),
         checkpoint_start,
         index_writer: Worker::default(),
     };
     actor_threads.start(inbox, environment, move || actor);
+    Ok(())
 }
 
 struct Threads {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
-    checkpoint_thread: ArbiterHandle,
+    checkpoint_thread: Worker,
     /// Lent to the checkpoint thread while a checkpoint runs. The actor starts only one at a time.
     checkpoints: Cell<Option<Checkpoints>>,
     checkpoint_start: Arc<ArcSwapOption<Instant>>,
@@ -91,17 +85,16 @@ impl Environment<SnapshotterActor> for Threads {
 
 impl Threads {
     async fn run_checkpoint(&self) {
-        // `checkpoints` is missing only if the checkpoint thread has stopped during shutdown.
-        let Some(mut checkpoints) = self.checkpoints.take() else { return };
-        let (start, (ended_tx, ended)) = (self.checkpoint_start.clone(), oneshot::channel());
-        self.checkpoint_thread.spawn(exit_on_panic("checkpoints", async move {
+        let (mut checkpoints, start) =
+            (self.checkpoints.take().expect("no checkpoint runs"), self.checkpoint_start.clone());
+        let update = move || {
             let now = Instant::now();
             start.store(Some(Arc::new(now)));
             checkpoints.update(now);
             start.store(None);
-            let _ = ended_tx.send(checkpoints);
-        }));
-        self.checkpoints.set(ended.await.ok());
+            checkpoints
+        };
+        self.checkpoints.set(Some(self.checkpoint_thread.run(exit_on_thread_panic("checkpoints", update)).await));
     }
 }
 

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use actd_client::pb::raftpb::ConfState;
+use actd_kit::sim::{self, Bug};
 use actd_store::{
     cluster::Members,
     storage::{self, Bucket, Snapshot, Storage},
@@ -53,6 +54,7 @@ impl Export {
             meta.insert(key.to_vec(), value);
             true
         })?;
+        meta.retain(|key, _| !(sim::has(Bug::SnapshotLacksCompaction) && key.ends_with(b"CompactRev")));
         meta.insert(CONF_STATE.to_vec(), conf_state_json(&members.conf_state()).into());
         match members.storage_version() {
             Some(version) => meta.insert(STORAGE_VERSION.to_vec(), version.to_string().into()),

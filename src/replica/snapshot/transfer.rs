@@ -22,7 +22,11 @@ use std::{
 };
 
 use actd_client::pb::raftpb::{Message, Snapshot, SnapshotMetadata};
-use actd_kit::actor::{jobs, jobs::block_on};
+use actd_kit::{
+    actor::{jobs, jobs::block_on},
+    disk,
+    sim::{self, Bug},
+};
 use actd_store::{
     apply::{self, ViewCell},
     storage::{CurrentStore, FjallStorage, Options, Storage, StoreDir},
@@ -265,10 +269,8 @@ impl StoreTransfers {
         store_bytes: u64,
         expected: &ExpectedSnapshot,
     ) -> anyhow::Result<()> {
-        let disk = File::open(self.incoming_file.parent().context("the data directory has no path")?)?;
-        check_free_space(&disk, store_bytes)?;
-        let received_bytes = &self.imported_bytes;
-        let mut input = ChunkReader { database, chunk: Bytes::new(), received_bytes, disk, unchecked_bytes: 0 };
+        self.check_free_space(store_bytes)?;
+        let mut input = ChunkReader { transfers: self, database, chunk: Bytes::new(), unchecked_bytes: 0 };
         match import::prepare(Input::Records(&mut input), &self.dir, Some(expected)) {
             Ok(_) => Ok(()),
             // Unwrap the I/O error, because the text of `Error::Io` mentions a database file, and there is none.
@@ -289,14 +291,14 @@ impl StoreTransfers {
         std::fs::remove_file(path)?;
         // Number of bytes for which there is enough space.
         let mut checked_bytes = length.unwrap_or(0);
-        check_free_space(&file, checked_bytes)?;
+        self.check_free_space(checked_bytes)?;
         let mut written_bytes = 0;
         while let Some(chunk) = block_on(chunks.recv()) {
             let chunk = chunk?;
             written_bytes += chunk.len() as u64;
             self.imported_bytes.fetch_add(chunk.len() as u64, Relaxed);
             if written_bytes > checked_bytes {
-                check_free_space(&file, SPACE_CHECK_BYTES)?;
+                self.check_free_space(SPACE_CHECK_BYTES)?;
                 checked_bytes = written_bytes + SPACE_CHECK_BYTES;
             }
             file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
@@ -305,15 +307,22 @@ impl StoreTransfers {
         import::prepare_store(Box::new(file), &self.dir, Some(expected))?;
         Ok(())
     }
+
+    /// Fails if the disk has no room for `bytes` more bytes and [`FREE_SPACE_MIN`].
+    fn check_free_space(&self, bytes: u64) -> anyhow::Result<()> {
+        let free = disk::space(&self.incoming_file.with_file_name("."))?.free_bytes;
+        let needed = bytes.saturating_add(FREE_SPACE_MIN);
+        ensure!(free >= needed, "{NO_ROOM}: {needed} bytes needed, {free} free");
+        Ok(())
+    }
 }
 
 /// Reads the bytes of a database as they arrive. Fails when the disk is almost full.
 struct ChunkReader<'a> {
+    transfers: &'a StoreTransfers,
     database: Database,
     /// The unread part of the last chunk.
     chunk: Bytes,
-    received_bytes: &'a AtomicU64,
-    disk: File,
     unchecked_bytes: u64,
 }
 
@@ -322,11 +331,11 @@ impl Read for ChunkReader<'_> {
         while self.chunk.is_empty() {
             let Some(chunk) = block_on(self.database.chunks.recv()) else { return Ok(0) };
             self.chunk = chunk?;
-            self.received_bytes.fetch_add(self.chunk.len() as u64, Relaxed);
+            self.transfers.imported_bytes.fetch_add(self.chunk.len() as u64, Relaxed);
             self.unchecked_bytes += self.chunk.len() as u64;
             if self.unchecked_bytes > SPACE_CHECK_BYTES {
                 self.unchecked_bytes = 0;
-                check_free_space(&self.disk, SPACE_CHECK_BYTES).map_err(io::Error::other)?;
+                self.transfers.check_free_space(SPACE_CHECK_BYTES).map_err(io::Error::other)?;
             }
         }
         let len = buffer.len().min(self.chunk.len());
@@ -364,15 +373,6 @@ const FREE_SPACE_MIN: u64 = 64 << 20;
 /// While a database of unknown length is received, the free disk space is checked again after this many bytes.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
-/// Fails if the disk of `file` has no room for `bytes` more bytes and [`FREE_SPACE_MIN`].
-fn check_free_space(file: &File, bytes: u64) -> anyhow::Result<()> {
-    let disk = rustix::fs::fstatvfs(file)?;
-    let free = disk.f_bavail * disk.f_frsize;
-    let needed = bytes.saturating_add(FREE_SPACE_MIN);
-    ensure!(free >= needed, "{NO_ROOM}: {needed} bytes needed, {free} free");
-    Ok(())
-}
-
 /// Returns the function with which the applier installs a snapshot.
 pub fn installer(
     current_store: Arc<CurrentStore>,
@@ -403,6 +403,9 @@ fn install(
         core.applied_index(),
         snapshot.index
     );
+    if sim::has(Bug::InstallKeepsOldStore) {
+        return Ok(core);
+    }
     // Replace the store only after all checks have passed. From now on, rows of the old view may be missing. Reads that
     // miss a row retry with the new view.
     let old_store = current_store.replace(new_store);

@@ -117,8 +117,7 @@ pub struct Options {
 
 impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Options {
-        // Small segments in the simulation, because it copies whole data directories.
-        let segment_bytes = if sim::machine().is_some() { 32 << 10 } else { SEGMENT_BYTES };
+        let segment_bytes = sim::constant("segment_bytes", SEGMENT_BYTES);
         Options { dir: dir.into(), segment_bytes, unsafe_no_fsync: false, disk: Arc::new(RealDisk) }
     }
 }

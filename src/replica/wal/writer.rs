@@ -141,7 +141,7 @@ impl Writer {
     }
 
     /// Writes a snapshot record and deletes the segments that are no longer needed.
-    pub fn write_snapshot_record(&mut self, record: &walpb::Snapshot) -> Result<(), Error> {
+    fn write_snapshot_record(&mut self, record: &walpb::Snapshot) -> Result<(), Error> {
         self.wal.append_snapshot(record)?;
         // If old segments cannot be deleted now, the writer tries again after the next snapshot record.
         if let Err(e) = self.wal.purge(record.index(), self.keep_files) {

@@ -20,6 +20,7 @@ use actd_kit::{
         shell::{exit_on_panic, exit_on_thread_panic},
         threads,
     },
+    sim,
     web::{
         AnySocket, HEAD_BYTES_MAX, HEADERS_MAX,
         clients::{Client, OpenConnection},
@@ -64,6 +65,7 @@ pub(crate) struct AcceptedConnection {
 pub(crate) enum ClientSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
+    InMemory(AnySocket),
 }
 
 /// TLS settings of a listener.
@@ -193,11 +195,7 @@ impl Runtimes {
                     let (node, counter) = (node.clone(), connection_count.clone());
                     node.registry.add_actor(&parts.answer_receiver.stats, || {});
                     node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
-                    let serve = move || run(index, node, parts, settings, accepted_rx, counter);
-                    std::thread::Builder::new()
-                        .name(format!("rpc-{index}"))
-                        .spawn(exit_on_thread_panic("rpc", serve))
-                        .expect("cannot start a thread");
+                    start_runtime(index, move || run(index, node, parts, settings, accepted_rx, counter));
                     Runtime { accepted_tx, connection_count }
                 })
                 .collect(),
@@ -218,8 +216,27 @@ impl Runtimes {
     }
 }
 
-/// Runs one RPC runtime on the current thread.
-fn run(
+/// Runs the future of `work` on a new thread, with a runtime of its own.
+fn start_runtime<F: Future<Output = ()> + 'static>(index: usize, work: impl FnOnce() -> F + Send + 'static) {
+    if sim::machine().is_some() {
+        return drop(tokio::task::spawn_local(work()));
+    }
+    let run = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            // The blocking threads run long reads. They have a low priority, so that they do not delay short requests.
+            .max_blocking_threads(4)
+            .on_thread_start(threads::lower_priority)
+            .build()
+            .expect("cannot start a runtime");
+        tokio::task::LocalSet::new().block_on(&runtime, work());
+    };
+    let thread = std::thread::Builder::new().name(format!("rpc-{index}"));
+    thread.spawn(exit_on_thread_panic("rpc", run)).expect("cannot start a thread");
+}
+
+/// The work of one RPC runtime.
+async fn run(
     index: usize,
     node: Arc<Node>,
     parts: RuntimeParts,
@@ -227,65 +244,55 @@ fn run(
     accepted_rx: flume::Receiver<AcceptedConnection>,
     connection_count: Arc<AtomicUsize>,
 ) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        // The blocking threads run long reads. They have a low priority, so that they do not delay short requests.
-        .max_blocking_threads(4)
-        .on_thread_start(threads::lower_priority)
-        .build()
-        .expect("cannot start a runtime");
-    let local = tokio::task::LocalSet::new();
-    local.block_on(&runtime, async move {
-        threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
-        let (metrics, reported_stats) = (node.replica.metrics().clone(), Cell::new(watch::HubStats::default()));
-        let watches = node.watches.clone();
-        let hub = watch::run(
-            parts.hub_config,
-            index as u64,
-            parts.hub,
-            node.replica.view().clone(),
-            node.replica.storage().clone(),
-            move |stats| {
-                let old_stats = reported_stats.replace(*stats);
-                metrics::update_watch_metrics(&metrics, &old_stats, stats);
-                if stats.prefix_changes != old_stats.prefix_changes {
-                    watches.on_prefixes_changed();
-                }
-            },
-        );
-        // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
-        tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));
-        let routes = Routes::new(Handler::new(node, Caller::client(index + 1), Client::unlimited()));
-        while let Ok(AcceptedConnection { socket, address, endpoints, tls, open }) = accepted_rx.recv_async().await {
-            let client = open.client.clone();
-            let mut routes = routes.for_client(|handler| {
-                handler.caller.address = address;
-                handler.caller.connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
-                handler.client = client.clone();
-                let owners = &handler.node.replica.accounts().owners;
-                handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
-                handler.caller.owner = Some(handler.owner.owner_without_token().clone());
-            });
-            if let (ClientSocket::Tcp(socket), Some(_)) = (&socket, &routes.handler().node.tracing) {
-                routes.server_address = socket.local_addr().ok();
+    threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
+    let (metrics, reported_stats) = (node.replica.metrics().clone(), Cell::new(watch::HubStats::default()));
+    let watches = node.watches.clone();
+    let hub = watch::run(
+        parts.hub_config,
+        index as u64,
+        parts.hub,
+        node.replica.view().clone(),
+        node.replica.storage().clone(),
+        move |stats| {
+            let old_stats = reported_stats.replace(*stats);
+            metrics::update_watch_metrics(&metrics, &old_stats, stats);
+            if stats.prefix_changes != old_stats.prefix_changes {
+                watches.on_prefixes_changed();
             }
-            let settings = settings.clone();
-            let connection = Connection::new(client.clone(), (ConnectionGuard(connection_count.clone()), open));
-            let task = tokio::spawn(async move {
-                let served = match (socket, tls) {
-                    (ClientSocket::Tcp(s), None) => match tokio::net::TcpStream::from_std(s) {
-                        Ok(s) => serve(s, connection, routes, endpoints, settings).await,
-                        Err(e) => Err(e.into()),
-                    },
-                    (socket, tls) => serve_socket(socket, address, tls, connection, routes, endpoints, settings).await,
-                };
-                if let Err(e) = served {
-                    tracing::debug!("connection ended: {e}");
-                }
-            });
-            client.add_task(task.abort_handle());
+        },
+    );
+    // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
+    tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));
+    let routes = Routes::new(Handler::new(node, Caller::client(index + 1), Client::unlimited()));
+    while let Ok(AcceptedConnection { socket, address, endpoints, tls, open }) = accepted_rx.recv_async().await {
+        let client = open.client.clone();
+        let mut routes = routes.for_client(|handler| {
+            handler.caller.address = address;
+            handler.caller.connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
+            handler.client = client.clone();
+            let owners = &handler.node.replica.accounts().owners;
+            handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
+            handler.caller.owner = Some(handler.owner.owner_without_token().clone());
+        });
+        if let (ClientSocket::Tcp(socket), Some(_)) = (&socket, &routes.handler().node.tracing) {
+            routes.server_address = socket.local_addr().ok();
         }
-    });
+        let settings = settings.clone();
+        let connection = Connection::new(client.clone(), (ConnectionGuard(connection_count.clone()), open));
+        let task = tokio::spawn(async move {
+            let served = match (socket, tls) {
+                (ClientSocket::Tcp(s), None) => match tokio::net::TcpStream::from_std(s) {
+                    Ok(s) => serve(s, connection, routes, endpoints, settings).await,
+                    Err(e) => Err(e.into()),
+                },
+                (socket, tls) => serve_socket(socket, address, tls, connection, routes, endpoints, settings).await,
+            };
+            if let Err(e) = served {
+                tracing::debug!("connection ended: {e}");
+            }
+        });
+        client.add_task(task.abort_handle());
+    }
 }
 
 /// Decrements the number of connections when dropped.
@@ -310,6 +317,7 @@ async fn serve_socket(
     let socket: AnySocket = match socket {
         ClientSocket::Tcp(s) => Box::new(tokio::net::TcpStream::from_std(s)?),
         ClientSocket::Unix(s) => Box::new(tokio::net::UnixStream::from_std(s)?),
+        ClientSocket::InMemory(s) => s,
     };
     let Some(tls) = tls else {
         return serve(socket, connection, routes, endpoints, settings).await;

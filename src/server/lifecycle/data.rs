@@ -1,13 +1,13 @@
 //! Opens the data directory: checks that the log and the store match, and recovers the state that raft starts with.
 
-use std::{fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
+use std::{collections::BTreeMap, fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
 use actd_client::pb::{
     etcdserverpb::Metadata,
     raftpb::{ConfChange, Entry, EntryType},
 };
 use actd_config::Config;
-use actd_control::membership::{identity_file, recovery_file};
+use actd_control::membership::{identity_file, json_file, recovery_file};
 use actd_kit::actor::jobs;
 use actd_replica::{
     peer::identity::random,
@@ -47,9 +47,9 @@ pub(crate) struct OpenedData {
     pub apply_settings: apply::Settings,
     /// The directory of the stores. It is locked, so that no other process can open them.
     pub stores: StoreDir,
-    /// The members of the cluster at the first start of this member. They are used until the member list from the log is
-    /// applied. Empty if this member restarts.
-    pub initial_members: Vec<Member>,
+    /// The ids and peer URLs of the members at the first start of this member. Empty once its own member list contains it.
+    pub first_peers: BTreeMap<u64, Vec<String>>,
+    pub has_created_alone: bool,
 }
 
 /// The log and the store, which match each other. The log is still unchanged.
@@ -80,7 +80,7 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     let log_exists = Wal::exists(&*options.disk, &options.dir)?;
     etcd_files::import(Path::new(&config.data_dir), log_exists, &stores, &starting.waiting)?;
     let had_store = stores.current_name()?.is_some();
-    let mut initial_members = Vec::new();
+    let (peers_path, mut has_created_alone) = (config.member_path().join("first-peers.json"), false);
     if !log_exists && had_store {
         // A member without its log must not start (D-24).
         bail!(
@@ -100,13 +100,16 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
                 .with_context(|| format!("cannot restore {snapshot}"))?;
             return Box::pin(open(config, store_options, starting)).await;
         }
-        if is_creating && initial.initial_members.len() == 1 {
+        has_created_alone = is_creating && initial.initial_members.len() == 1;
+        if has_created_alone {
             created_alone::record(config)?;
         }
+        // A member that restarts before it has the member list must still reach the others, to learn if they have removed it.
+        let peers = initial.initial_members.iter().map(|member| (member.id, &member.peer_urls));
+        json_file::write(&peers_path, &peers.collect::<BTreeMap<_, _>>())?;
         identity_file::write(&config.member_path(), &initial.identity)?;
         let metadata = Metadata { node_id: Some(initial.ids.member), cluster_id: Some(initial.ids.cluster) };
         Wal::create(options.clone(), &metadata, &initial.entries, initial.hard_state.as_ref())?.close()?;
-        initial_members = initial.initial_members;
     } else if !config.force_new_cluster {
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
@@ -122,6 +125,10 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
         bail!(standby::after_removal(config, &starting.client, ids, members, Vec::new(), false).await?);
     }
     members.check_release(apply_settings.release)?;
+    let first_peers = match members.get(ids.member) {
+        Some(_) => json_file::delete(&peers_path).map(|()| BTreeMap::new())?,
+        None => json_file::read(&peers_path)?.unwrap_or_default(),
+    };
     let stored_identity = identity_file::read(&config.member_path())?;
 
     let (_, last_term) = last_entry(log.recovered());
@@ -133,7 +140,18 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     // The log is changed only after all checks have passed.
     let mut identity = stored_identity.unwrap_or_default();
     let (wal, recovered) = write(config, plan, log, &mut identity, &apply_core, ids.member)?;
-    Ok(OpenedData { ids, identity, wal, recovered, storage, apply_core, apply_settings, stores, initial_members })
+    Ok(OpenedData {
+        ids,
+        identity,
+        wal,
+        recovered,
+        storage,
+        apply_core,
+        apply_settings,
+        stores,
+        first_peers,
+        has_created_alone,
+    })
 }
 
 /// Creates the data directory if it is missing, and locks it against other processes.
@@ -324,7 +342,7 @@ fn last_entry(log: &wal::Recovered) -> (u64, u64) {
 }
 
 /// Returns how far the store has applied the log.
-pub fn progress(view: &apply::View) -> Progress {
+pub(super) fn progress(view: &apply::View) -> Progress {
     Progress { applied_index: view.applied_index, revision: view.kv.revision }
 }
 
@@ -345,7 +363,7 @@ enum StoreMismatch {
 
 /// Checks that the log matches the store, and applies the entries after the store's last checkpoint up to `last_applied`.
 /// The member is then where it was before a crash, although the log may not say that all these entries are committed.
-pub fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -> anyhow::Result<()> {
+fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -> anyhow::Result<()> {
     let (begin, (last, _), stored) = (log.snapshot.index(), last_entry(log), core.applied_index());
     let applied = last_applied.max(stored);
     ensure!(applied <= last, StoreMismatch::LogLost { applied, last });

@@ -60,7 +60,7 @@ use actd_kit::{
     },
     go::Url,
     sim,
-    web::{clients::Clients, memory::client_memory_max},
+    web::{AnySocket, clients::Clients, memory::client_memory_max},
 };
 use actd_replica::{
     peer::{self, ListenerGuard, Transport, client::Client},
@@ -73,10 +73,9 @@ use actd_store::{
     lease, request,
     storage::{self, Storage},
 };
-use anyhow::bail;
+use anyhow::{Context, bail};
 pub use auto_join::set_data_aside;
 use backup::PreparedBackup;
-pub use data::{progress, replay_log};
 pub use default_host::default_host;
 use descriptors::Descriptors;
 use futures_util::{FutureExt, future::LocalBoxFuture};
@@ -93,15 +92,15 @@ use crate::{
     api::status::to_status,
     http::{
         allow_lists::AllowLists,
-        runtime::{RuntimeParts, Runtimes, ServedEndpoints},
+        runtime::{AcceptedConnection, ClientSocket, RuntimeParts, Runtimes, ServedEndpoints},
     },
     node::{Handles, Node, limits::whole_answers_bytes},
 };
 
-/// Number of threads that serve clients: one per core. The clients of the simulation call the node directly.
+/// Number of threads that serve clients: one per core.
 fn rpc_runtime_count() -> usize {
     if sim::machine().is_some() {
-        return 0;
+        return 1;
     }
     std::thread::available_parallelism().map_or(1, usize::from)
 }
@@ -165,7 +164,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let store_options = storage::Options { open_tables: prepared.descriptors.tables, ..storage::Options::default() };
     let opened = open_data(config, &store_options, &starting).await?;
     let Starting { client: peer_client, peer_port, waiting, root } = starting;
-    let has_created_alone = opened.initial_members.len() == 1;
+    let has_created_alone = opened.has_created_alone;
     let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
 
     let mut actors = start_actors(config, &prepared, &security, peer_client, store_options, peer_port, opened)?;
@@ -332,7 +331,8 @@ fn start_actors(
     let monitor = monitor::start(&mut actor_threads, config, &handles, &node);
     let (snapshotter, store) =
         ((handles.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
-    snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store);
+    snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store)
+        .context("cannot start a thread for checkpoints")?;
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);
@@ -413,6 +413,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 impl RunningMember {
     pub fn node(&self) -> &Arc<Node> {
         &self.node
+    }
+
+    /// Serves a connection that has not come through a port. For the simulation.
+    pub async fn serve(&self, socket: AnySocket) {
+        if let Some(open) = self.clients.open(None, true).await {
+            let (socket, endpoints) = (ClientSocket::InMemory(socket), ServedEndpoints::GrpcAndHttp);
+            self.runtimes.assign(AcceptedConnection { socket, address: None, endpoints, tls: None, open });
+        }
     }
 
     /// Reads the limits in the configuration file and in `--limits-file` again. Other settings need a restart.

@@ -12,7 +12,7 @@ use actd_control::{
     backup::recorder::BackupSender,
     membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
 };
-use actd_kit::actor::placement::ActorThreads;
+use actd_kit::{actor::placement::ActorThreads, sim};
 use actd_replica::{
     peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
@@ -66,7 +66,7 @@ impl Pipeline {
         raft_inbox: RaftInbox,
         hubs: Vec<watch::PublishedViewSender>,
     ) -> anyhow::Result<StartedPipeline> {
-        let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, initial_members, .. } = opened;
+        let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
         let transport = wiring::transport(config, actor_threads, handles, &stores, self);
         let peers = transport.clone();
@@ -81,10 +81,10 @@ impl Pipeline {
             wiring::applier_wiring(config, handles, apply, admission.clone(), self, hubs, install)
         });
         admission.set_members(&members);
-        // At its first start, this member needs these addresses until it has applied the member list from the log.
+        // A new member needs these addresses until it has applied the member list from the log.
         // Otherwise it would refuse members that have started a moment earlier.
-        for member in &initial_members {
-            transport.add_unlisted_peer(member.id, &member.peer_urls);
+        for (id, peer_urls) in &first_peers {
+            transport.add_unlisted_peer(*id, peer_urls);
         }
         let (outgoing, status) = (transport.clone(), handles.raft_status.clone());
         let (connections, view) = (transport.clone(), handles.view.clone());
@@ -94,7 +94,9 @@ impl Pipeline {
             send_to_members: Box::new(move |messages| {
                 let appends = messages.iter().filter(|message| message.r#type() == MessageType::MsgApp).count();
                 status.appends_sent.fetch_add(appends as u64, Ordering::Relaxed);
-                outgoing.send(messages);
+                let Some(machine) = sim::machine() else { return outgoing.send(messages) };
+                let outgoing = outgoing.clone();
+                machine.send_messages(messages, Arc::new(move |messages| outgoing.send(messages)));
             }),
             answer_queues: self.answer_queues.clone(),
             status: handles.raft_status.clone(),

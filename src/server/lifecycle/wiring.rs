@@ -19,6 +19,7 @@ use actd_kit::{
         Inbox, Registry,
         placement::{ActorThreads, Thread},
     },
+    sim,
     web::memory::client_memory_max,
 };
 use actd_replica::{
@@ -162,7 +163,7 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
         },
         catch_up_entries: config.snapshot_catchup_entries,
         catch_up_bytes: CATCH_UP_BYTES_MAX,
-        backlog_bytes_max: BACKLOG_BYTES_MAX,
+        backlog_bytes_max: sim::constant("backlog_bytes", BACKLOG_BYTES_MAX),
         // Read rounds count up from here.
         seed: actd_replica::peer::identity::random() / 2,
     };
@@ -337,8 +338,8 @@ pub(crate) fn store_for_index(node: Arc<Node>) -> StoreForIndex {
 }
 
 pub(crate) fn expirer(config: &Config) -> Expirer {
-    let checkpoint_interval_ms =
-        config.feature_gates.enabled("LeaseCheckpoint").then_some(lease::CHECKPOINT_INTERVAL_MS);
+    let interval_ms = sim::constant("lease_checkpoint_ms", lease::CHECKPOINT_INTERVAL_MS);
+    let checkpoint_interval_ms = config.feature_gates.enabled("LeaseCheckpoint").then_some(interval_ms);
     Expirer::new(config.election_timeout_ms, request_timeout(config).as_millis() as u64, checkpoint_interval_ms)
 }
 

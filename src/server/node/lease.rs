@@ -14,6 +14,7 @@ use actd_client::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use actd_kit::sim::{self, Bug};
 use actd_replica::raft;
 use actd_store::{
     lease::{
@@ -113,7 +114,7 @@ impl Leases {
 
     /// Returns how long to delay the answer to a revocation. No renewal may succeed after that answer (H-41), but a
     /// former leader that is cut off still renews leases for an election timeout and a few ticks.
-    pub fn revocation_delay(status: &raft::Status, election_timeout: Duration, now: Instant) -> Option<Duration> {
+    fn revocation_delay(status: &raft::Status, election_timeout: Duration, now: Instant) -> Option<Duration> {
         /// The leader of this term has no predecessor.
         const FIRST_TERM: u64 = 2;
         let raft = status.read();
@@ -167,7 +168,9 @@ impl Leases {
     ) -> Result<RenewalOutcome, Error> {
         if !self.replica.raft_status.read().is_leader {
             // Check the permission here, because the leader does not check it for forwarded renewals.
-            self.replica.check_renewal(caller, id).await?;
+            if !sim::has(Bug::UncheckedForwardedRenewal) {
+                self.replica.check_renewal(caller, id).await?;
+            }
             return Err(request::Error::NotLeader.into());
         }
         // First wait until this member has applied all committed entries, because another member may already have told
@@ -237,7 +240,8 @@ impl Leases {
     /// always asks, and also waits until all earlier writes are applied.
     async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
         let (status, raft) = (&self.replica.raft_status, self.replica.raft_status.read());
-        if !raft.is_leader || raft.is_only_member || !must_read && status.is_leadership_confirmed(Instant::now()) {
+        let is_recent = || status.is_leadership_confirmed(Instant::now()) || sim::has(Bug::RenewalWithoutQuorum);
+        if !raft.is_leader || raft.is_only_member || !must_read && is_recent() {
             return Ok(raft.is_leader);
         }
         let caller = &caller.ahead_of_clients();

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use actd_client::pb::etcdserverpb::RequestHeader;
+use actd_kit::sim;
 use actd_replica::{
     peer::identity,
     raft::{Input, NOT_LEADER, Proposal},
@@ -168,6 +169,7 @@ impl Replica {
         required_leader_term: Option<u64>,
     ) -> Result<Response, Error> {
         let is_conf_change = request.is_none();
+        sim::machine().inspect(|machine| machine.on_proposal(id, is_conf_change, &data));
         let kind = request.as_ref().map_or(RequestKind::MemberChange, |logged| logged.request.kind());
         let began = Instant::now();
         let timer = self.metrics.stages.start(kind, began);

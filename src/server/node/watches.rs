@@ -23,7 +23,7 @@ impl Watches {
     }
 
     /// Called for each linearizable get of one key, with the revision of its response. See [`watch::hints`].
-    pub(crate) fn on_get(&self, key: &[u8], revision: i64) {
+    pub fn on_get(&self, key: &[u8], revision: i64) {
         let hint = Hint { prefix: PrefixId::of_get(key), revision };
         self.hubs.iter().for_each(|hub| hub.offer_hint(hint));
         self.replica.member_connections.offer_hint(hint);

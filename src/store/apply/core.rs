@@ -193,6 +193,8 @@ impl Core {
         assert_eq!(entry.index, self.applied_index + 1, "gap in the committed log");
         assert!(entry.term >= self.applied_term, "the terms of committed entries must not decrease");
         self.applied_index = entry.index;
+        sim::machine()
+            .inspect(|machine| machine.on_applied(entry.index, entry.term, entry.is_conf_change, &entry.data));
         let is_new_term = std::mem::replace(&mut self.applied_term, entry.term) < entry.term;
 
         if entry.is_conf_change {

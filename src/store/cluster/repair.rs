@@ -1,5 +1,4 @@
-//! Decides when a voter is replaced by a standby, and how a member without data joins. The server and the simulation run
-//! the same decisions.
+//! Decides when a voter is replaced by a standby, and how a member without data joins.
 //!
 //! A standby is a learner that reports itself as one. To replace a voter, the leader first removes it, and then
 //! promotes a standby. The removal stores a [`Replacement`] in the member list, so that a later leader can do the

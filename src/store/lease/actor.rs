@@ -7,13 +7,16 @@
 //! The actor expires leases while this member leads and has applied all entries of earlier terms (L-25). It checks the
 //! deadlines after each turn, and wakes regularly for this and to notice stalls.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::{
     actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
     logs::LogRateLimiter,
-    sim::{self, Bug, HashMap},
+    sim::{self, Bug},
 };
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
@@ -117,11 +120,6 @@ pub trait Host: Unpin + 'static {
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
-    /// Whether stalls extend leases. Some simulations disable this, because the extension hides what a former leader
-    /// does after a pause.
-    fn extends_leases_after_stalls(&self) -> bool {
-        true
-    }
 }
 
 pub struct LeaseActor<H> {
@@ -175,7 +173,7 @@ impl<H: Host> LeaseActor<H> {
     fn extend_after_stall(&mut self, now: Instant) {
         let now = self.elapsed_ms(now);
         let stalled_ms = self.stalls.take(now);
-        if stalled_ms > 0 && !self.expirer.is_empty() && self.host.extends_leases_after_stalls() {
+        if stalled_ms > 0 && !self.expirer.is_empty() {
             if let Some(suppressed) = self.stall_log_limiter.admit() {
                 tracing::warn!(
                     stalled_ms,

@@ -2,9 +2,7 @@
 //! not give the lease its full time again. Only leases with a long TTL have checkpoints. By default, checkpoints are
 //! disabled.
 
-use std::collections::BTreeSet;
-
-use actd_kit::sim::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Time until the next checkpoint of a lease, counted from the latest of these events: the grant, the last renewal, and
 /// the last checkpoint of the lease.

@@ -19,10 +19,10 @@
 //! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::tick`] returns no
 //! leases while more than half of `revoking_max` revocations are in flight.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
-use actd_kit::sim::{self, Bug, HashMap};
+use actd_kit::sim::{self, Bug};
 
 use super::{Deadline, LeaseSet, TTL_MAX, checkpoints::Checkpoints};
 

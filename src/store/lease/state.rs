@@ -1,9 +1,8 @@
 //! The replicated state of leases. The applier owns it, and only log entries change it. So it is equal on all members.
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use actd_client::pb::leasepb;
-use actd_kit::sim::HashMap;
 use bytes::Bytes;
 use prost::Message;
 

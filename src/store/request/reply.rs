@@ -148,13 +148,6 @@ impl AnswerReceiver {
             self.inbox.record_handled(0, 1, began.elapsed());
         }
     }
-
-    /// Passes all answers that are already in the queue to their callers. Does not wait for more answers.
-    pub fn deliver_now(&self) {
-        while let Some(answers) = self.inbox.try_recv() {
-            send_to_callers(answers);
-        }
-    }
 }
 
 fn send_to_callers(Answers(answers): Answers) {
@@ -217,10 +210,10 @@ mod tests {
         batch.send();
         drop(rule);
         assert_eq!(gate.slot_usage().0, 2, "the sender releases only the permit for the runtime that has stopped");
-        receivers[0].deliver_now();
+        send_to_callers(receivers[0].inbox.try_recv().unwrap());
         assert!(matches!(answer.try_recv(), Ok(Err(Error::Timeout))));
         assert_eq!(gate.slot_usage().0, 1);
-        receivers[1].deliver_now();
+        send_to_callers(receivers[1].inbox.try_recv().unwrap());
         assert_eq!(gate.slot_usage().0, 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The files of a store in memory, for tests, the simulation, and tools that need a store for a moment. They can simulate
+//! The files of a store in memory, for tests, and for tools that need a store for a moment. They can simulate
 //! crashes and errors.
 
 use std::{

@@ -35,6 +35,7 @@ use std::{
     path::Path,
 };
 
+use actd_kit::sim;
 use bytes::Bytes;
 
 mod checkpoint;
@@ -160,11 +161,11 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            value_cache_bytes: 32 << 20,
-            block_cache_bytes: 32 << 20,
+            value_cache_bytes: sim::constant("cache_bytes", 32 << 20),
+            block_cache_bytes: sim::constant("cache_bytes", 32 << 20),
             open_tables: 32,
-            piece_bytes: 8 << 20,
-            memory_bytes: 64 << 20,
+            piece_bytes: sim::constant("piece_bytes", 8 << 20),
+            memory_bytes: sim::constant("store_memory_bytes", 64 << 20),
         }
     }
 }

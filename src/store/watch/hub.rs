@@ -67,9 +67,9 @@ impl Default for HubConfig {
             fragment_bytes: 1_572_864 + 524_288,
             progress_interval_ms: 600_000,
             // Allows a client with a round trip of 8 ms to receive 1 Gbit/s without falling behind.
-            stream_queue_bytes_max: 1 << 20,
+            stream_queue_bytes_max: sim::constant("stream_queue_bytes", 1 << 20),
             // A step of this size takes about 0.5 ms if its rows are not cached.
-            catch_up_bytes: 64 << 10,
+            catch_up_bytes: sim::constant("watch_catch_up_bytes", 64 << 10),
         }
     }
 }

@@ -215,22 +215,22 @@ pub struct HubInbox {
 }
 
 impl HubInbox {
-    pub fn has_published_views(&self) -> bool {
+    pub(super) fn has_published_views(&self) -> bool {
         self.lanes.queued_count() > 0
     }
 
-    pub fn try_recv_published(&self) -> Option<PublishedView> {
+    pub(super) fn try_recv_published(&self) -> Option<PublishedView> {
         self.lanes.try_recv()
     }
 
     /// Number of messages that the applier has dropped because the queue was full.
-    pub fn dropped_messages(&self) -> u64 {
+    pub(super) fn dropped_messages(&self) -> u64 {
         self.dropped_messages.load(Ordering::SeqCst)
     }
 
     /// Sets whether the applier sends messages to this hub. IMPORTANT: when the first stream opens, call this before
     /// reading the view. `PublishedViewSender::is_active` explains why.
-    pub fn set_active(&self, active: bool) {
+    pub(super) fn set_active(&self, active: bool) {
         self.active.store(active, Ordering::SeqCst);
     }
 }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
+use actd_kit::sim::{self, Bug};
 use futures_channel::mpsc;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
@@ -384,7 +385,7 @@ impl Shell {
     /// for the next message, because there may be none for a long time.
     fn skip_dropped_messages(&mut self) {
         let dropped_messages = self.inbox.dropped_messages();
-        if dropped_messages != self.dropped_messages_seen {
+        if dropped_messages != self.dropped_messages_seen && !sim::has(Bug::HubIgnoresDroppedViews) {
             self.dropped_messages_seen = dropped_messages;
             self.refresh();
             self.skip_to_current_view();

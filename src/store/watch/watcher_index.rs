@@ -6,9 +6,11 @@
 //! log n steps. Watchers of the same key or range share an entry. The hash map is never iterated, because its order is
 //! random, and the order of responses must not depend on it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
-use actd_kit::sim::HashMap;
 use slab::Slab;
 
 use super::watcher::{SharedRange, Slot};

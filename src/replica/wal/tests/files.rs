@@ -2,8 +2,6 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use actd_kit::disk::sim::SyncTrackingDisk;
-
 use super::*;
 
 struct TestDir {
@@ -341,30 +339,6 @@ fn large_unsynced_batch_is_written() {
     assert!(stats.bytes > BUFFERED_BYTES_MAX as u64 && stats.sync_time.is_none());
     disk.kill_process();
     assert_eq!(Wal::open(small_segments(&disk)).unwrap().1.entries.len(), 1);
-}
-
-#[test]
-fn sync_tracking_disk_truncates_to_synced_data() {
-    let test_dir = TestDir::new();
-    let tracking_disk = SyncTrackingDisk::new(Arc::new(RealDisk));
-    let options = Options { disk: Arc::new(tracking_disk.clone()), ..test_dir.options() };
-    let mut wal = test_dir.create(options.clone());
-    for index in 1..=8 {
-        wal.append(&[entry(1, index, &[1; 700])], None, true).unwrap();
-    }
-    let synced = wal.offset;
-    wal.append(&[entry(1, 9, &[1; 900])], None, false).unwrap();
-    let mut stats = AppendStats::default();
-    wal.flush(&mut stats).unwrap();
-    let last = test_dir.wal_dir.join("0000000000000001-0000000000000007.wal");
-    assert_eq!(
-        (tracking_disk.sync_states()[&last].synced, tracking_disk.sync_states()[&last].written),
-        (synced, wal.offset)
-    );
-    drop(wal);
-    tracking_disk.truncate_to_synced().unwrap();
-    let (_, recovered) = Wal::open(options).unwrap();
-    assert_eq!(recovered.entries.len(), 8);
 }
 
 #[test]

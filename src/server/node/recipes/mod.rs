@@ -11,7 +11,7 @@
 
 mod election;
 mod lock;
-pub mod steps;
+mod steps;
 
 use std::sync::Arc;
 

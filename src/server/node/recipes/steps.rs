@@ -1,5 +1,4 @@
-//! Creates the requests for locks and elections, and reads their responses. This module does no I/O, so that the
-//! simulation can use it, too.
+//! Creates the requests for locks and elections, and reads their responses.
 //!
 //! A caller first sends the transaction of [`compete_request`]. If its key is not the oldest, it repeats
 //! [`Candidate::older_key_request`] and the watch of [`watch_deletion_request`] until no older key is left. Then it
@@ -25,7 +24,7 @@ use super::Error;
 
 /// The key of a caller that competes for a lock or the leadership.
 #[derive(Clone, Debug)]
-pub struct Candidate {
+pub(super) struct Candidate {
     pub record: KeyValue,
     /// True if this is the oldest key of the lock or election.
     pub is_first: bool,
@@ -35,7 +34,7 @@ pub struct Candidate {
 
 /// Creates the transaction that puts the key `name/<lease id>`, unless it exists. [`Candidate::from_response`] reads
 /// the response.
-pub fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
+pub(super) fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
     let key = key_of(name, lease);
     let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
     let own_key = RangeRequest { key: key.clone(), ..Default::default() };
@@ -48,7 +47,7 @@ pub fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
 }
 
 impl Candidate {
-    pub fn from_response(response: TxnResponse) -> Result<Self, Error> {
+    pub(super) fn from_response(response: TxnResponse) -> Result<Self, Error> {
         let ranges = response.responses.iter().filter_map(|result| match &result.response {
             Some(Response::ResponseRange(range)) => range.kvs.first(),
             _ => None,
@@ -61,7 +60,7 @@ impl Candidate {
 
     /// Creates the read of the newest key that is older than this one. The read may be serializable, because all keys
     /// that are added later are newer than this one.
-    pub fn older_key_request(&self, name: &[u8]) -> RangeRequest {
+    pub(super) fn older_key_request(&self, name: &[u8]) -> RangeRequest {
         RangeRequest {
             max_create_revision: self.record.create_revision - 1,
             sort_order: SortOrder::Descend as i32,
@@ -73,7 +72,7 @@ impl Candidate {
 
     /// Creates the read that checks whether this key still exists. It is sent when no older key is left, because the
     /// lease may have ended during the wait (LE-10, LE-16). [`Self::check_own_key`] reads the response.
-    pub fn own_key_request(&self) -> RangeRequest {
+    pub(super) fn own_key_request(&self) -> RangeRequest {
         RangeRequest {
             key: self.record.key.clone(),
             min_create_revision: self.record.create_revision,
@@ -85,7 +84,7 @@ impl Candidate {
 
     /// Reads the response to [`Self::own_key_request`]. Fails if the key no longer exists. Otherwise the caller now
     /// holds the lock or leads. Returns the header for the response to the caller.
-    pub fn check_own_key(&self, found: RangeResponse) -> Result<Option<ResponseHeader>, Error> {
+    pub(super) fn check_own_key(&self, found: RangeResponse) -> Result<Option<ResponseHeader>, Error> {
         if found.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
             return Err(Error::SessionExpired);
         }
@@ -94,14 +93,14 @@ impl Candidate {
 
     /// Creates the transaction that deletes this key. It is sent when the caller stops waiting, or gives up the lock or
     /// the leadership.
-    pub fn withdraw_request(&self) -> TxnRequest {
+    pub(super) fn withdraw_request(&self) -> TxnRequest {
         conditional_delete_request(self.record.key.clone(), self.record.create_revision)
     }
 }
 
 /// Creates the watch that waits until the key in `found` is deleted. `found` is the response to
 /// [`Candidate::older_key_request`]. Returns `None` if it contains no key.
-pub fn watch_deletion_request(found: RangeResponse) -> Result<Option<WatchCreateRequest>, Error> {
+pub(super) fn watch_deletion_request(found: RangeResponse) -> Result<Option<WatchCreateRequest>, Error> {
     let Some(older) = found.kvs.first() else { return Ok(None) };
     Ok(Some(WatchCreateRequest {
         key: older.decode_record()?.key,
@@ -112,7 +111,7 @@ pub fn watch_deletion_request(found: RangeResponse) -> Result<Option<WatchCreate
 }
 
 /// Creates the transaction that sets the value of a leader. It has no effect if the leader has lost its key.
-pub fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequest {
+pub(super) fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequest {
     let LeaderKey { key, rev, lease, .. } = leader.clone();
     // If the request contains no lease, the key keeps its current lease.
     let put = PutRequest { key: key.clone(), value, lease, ignore_lease: lease == 0, ..Default::default() };

@@ -9,7 +9,8 @@ use actd_store::mvcc::range::range;
 
 use crate::{system_calls::now, world::identity};
 
-pub const KEY: &str = "head";
+/// Other clients delete no keys that begin with a capital letter.
+pub const KEY: &str = "HEAD";
 
 pub type WriteId = u64;
 
@@ -37,6 +38,8 @@ pub struct History {
     pub last_acknowledged: BTreeMap<ClusterKey, WriteId>,
     /// All acknowledged writes, with the identity of their cluster.
     pub acknowledged: Vec<(WriteId, u64)>,
+    /// The highest revision that any member has compacted.
+    pub compacted: i64,
     clusters: Vec<ClusterKey>,
     /// The number of further clusters that the operator has asked for at the first site.
     pub allowed_clusters: usize,
@@ -52,10 +55,32 @@ impl History {
     /// Learns the writes that a member has applied after `head`. Returns its new head.
     pub fn observe(&mut self, node: &Node, mut head: Option<WriteId>) -> Option<WriteId> {
         let view = node.replica.view().load_full();
-        for revision in head.map_or(1, |head| self.writes[&head].revision) + 1..=view.kv.revision {
+        self.compacted = self.compacted.max(view.kv.compact_revision);
+        // Reads backwards, until the known head or until a compaction.
+        let (known_revision, mut records) = (head.map_or(1, |head| self.writes[&head].revision), Vec::new());
+        let (mut revision, mut is_compacted) = (view.kv.revision, false);
+        while revision > known_revision && !is_compacted {
             let request = RangeRequest { key: KEY.into(), revision, ..RangeRequest::default() };
-            let found = node.replica.read(view.clone(), |view| range(&view.kv, &**node.replica.storage(), &request));
-            let id = parse_write(&found.unwrap().1.kvs[0].decode_record().unwrap().value);
+            let found = range(&view.kv, &**node.replica.storage(), &request)
+                .unwrap_or_else(|e| panic!("a member cannot read its keys: {e}"));
+            let record = found.kvs.first().map(|kv| kv.decode_record().unwrap());
+            let Some(record) = record.filter(|record| record.mod_revision > known_revision) else { break };
+            revision = record.mod_revision - 1;
+            is_compacted = revision < view.kv.compact_revision;
+            records.push(record);
+        }
+        if let Some(oldest) = records.pop_if(|_| is_compacted) {
+            // Clients compact only revisions that some member has had before.
+            let id = parse_write(&oldest.value);
+            let is_known = self.writes.get(&id).is_some_and(|known| known.revision == oldest.mod_revision);
+            assert!(
+                is_known && head.is_none_or(|head| self.contains(Some(id), head)),
+                "members have different data: {oldest:?}"
+            );
+            head = Some(id);
+        }
+        for record in records.into_iter().rev() {
+            let (id, revision) = (parse_write(&record.value), record.mod_revision);
             let seen =
                 Write { parent: head, revision, identity: identity(node), applied_at: now(), acknowledged_at: None };
             let is_new_cluster =

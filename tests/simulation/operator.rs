@@ -6,6 +6,7 @@ use actd_client::{
     admin::problems::{BACKUP_NOT_VISIBLE, CLUSTER_SPLIT},
     pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
 };
+use actd_kit::sim::count_branch;
 use actd_replica::snapshot::download;
 use actd_server::node::Caller;
 use actd_store::cluster::{
@@ -17,8 +18,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use crate::{
     bucket::{self, bucket},
     checks::{SHORT_KEEP_RULE, list_backup},
-    log::{LINES, Line, note},
-    machine::{Disk, Machine},
+    clients::clients,
+    disk::Disk,
+    log::{LINES, Line, last_error, note},
+    machine::Machine,
     network::{Link, network},
     pods,
     process::lock,
@@ -68,29 +71,27 @@ pub const ACTIONS: &[Action] = &[
     ("hides the backup from members", World::hide_backup),
 ];
 
-pub fn first_action(seed: u64) -> &'static Action {
-    &ACTIONS[seed as usize % ACTIONS.len()]
-}
-
 impl World {
-    pub fn run(&mut self, seed: u64) {
-        network().snapshot_resets = Some(StdRng::seed_from_u64(seed));
+    pub fn run_with_operator(&mut self, first_action: &Action) {
+        network().snapshot_resets = Some(StdRng::seed_from_u64(self.faults.seed));
         // The other actions expect members with a list in their flags.
-        let has_pods = first_action(seed).0 == pods::RESIZE;
+        let has_pods = first_action.0 == pods::RESIZE;
         if has_pods {
             self.set_up_pods()
         } else {
-            self.set_up(first_action(seed).0)
+            self.set_up(first_action.0)
         }
+        self.start_clients();
+        self.run_between(1000, 6000);
         let (mut actions_left, mut outcome) = (if has_pods { 1 } else { self.rng.random_range(1..=3) }, Outcome::Done);
         for attempt in 0..20 {
-            let (name, action) = if attempt == 0 { first_action(seed) } else { ACTIONS.choose(&mut self.rng).unwrap() };
+            let (name, action) = if attempt == 0 { first_action } else { ACTIONS.choose(&mut self.rng).unwrap() };
             note(format!("OPERATOR {name}"));
             outcome = action(self);
             if outcome == Outcome::Skipped {
                 continue;
             }
-            self.seen.insert(name);
+            count_branch(name);
             actions_left -= 1;
             if outcome == Outcome::Stuck || actions_left == 0 {
                 break;
@@ -103,6 +104,9 @@ impl World {
             self.expect_health();
             if self.has_backup() {
                 self.check_backup_follows();
+            }
+            if self.mix.clients > 0 && !clients().is_abandoned {
+                self.end_clients();
             }
         }
         self.check_nothing_is_lost();
@@ -162,14 +166,13 @@ impl World {
         }
         self.run_until(secs(40), World::is_healthy);
         self.faults.interval_max = interval_max;
-        self.run_between(1000, 6000);
     }
 
     fn has_backup(&self) -> bool {
         self.flags.contains_key("backup-url")
     }
 
-    fn add_standby(&mut self) -> usize {
+    pub fn add_standby(&mut self) -> usize {
         let machine = self.add_machine(0, self.machines.len());
         self.machines[machine].flags.insert("standby", "true".to_owned());
         self.start(machine);
@@ -199,7 +202,7 @@ impl World {
             world.history.acknowledged[since..].iter().any(|(_, identity)| Some(*identity) == own)
         };
         while !self.run_until(secs(10), |world| world.is_healthy() && has_written(world)) {
-            assert!(now() < end, "the cluster does not become healthy");
+            assert!(now() < end, "the cluster does not become healthy: {}", last_error());
             self.make_room_for_learners();
             self.add_removed_members();
         }
@@ -271,6 +274,20 @@ impl World {
         Some(other)
     }
 
+    /// The machine returns without a file that tells it of its replacement.
+    pub fn lose_voter_until_it_is_replaced(&mut self) {
+        self.expect_health();
+        let Some(machine) = self.choose_dispensable() else { return };
+        let id = self.machines[machine].disk.member_id.unwrap();
+        self.wipe(machine);
+        let is_replaced = |world: &Self| {
+            clients().checker.members().voters().iter().filter(|other| **other != id).count() == world.mix.voters
+        };
+        assert!(self.run_until(secs(20), is_replaced), "no standby replaces a lost voter");
+        count_branch("a standby replaces a voter that has lost its disk");
+        self.start(machine);
+    }
+
     fn wipe_one(&mut self) -> Outcome {
         // Unless the flags of a member name others, it needs the care of `wipe_first`.
         let chosen = self.choose_dispensable();
@@ -307,6 +324,7 @@ impl World {
             }
             let earlier: BTreeSet<_> = world.history.last_acknowledged.keys().copied().collect();
             world.history.allowed_clusters += 1;
+            world.abandon_clients();
             world.wipe(0);
             world.machines[0].flags.insert("initial-cluster-state", "new".to_owned());
             world.start(0);
@@ -396,7 +414,7 @@ impl World {
     /// One member is cut off before it learns that the others have started. Later it is the only one that answers.
     fn wipe_beside_outdated_member(&mut self) {
         let interval_max = self.end_faults();
-        self.seen.insert("wipes a disk beside an outdated member");
+        count_branch("wipes a disk beside an outdated member");
         self.run_until(secs(30), |world| world.machines.iter().any(|machine| machine.disk.has_log()));
         self.run_until(secs(30), |world| world.machines.iter().all(|machine| machine.disk.has_log()));
         self.set_links(2, Some(Link::Cut));
@@ -424,6 +442,7 @@ impl World {
 
     /// Returns the machines that were enabled.
     fn lose_everything(&mut self) -> Vec<usize> {
+        self.abandon_clients();
         let enabled = self.find(|machine| machine.is_enabled);
         self.find(|_| true).into_iter().for_each(|machine| self.wipe(machine));
         self.history.confirm_loss();
@@ -438,7 +457,7 @@ impl World {
             let old = world.machines[machine].disk.copy();
             world.run_between(1000, 6000);
             world.kill(machine);
-            world.machines[machine].disk = Disk { is_old_copy: true, ..old };
+            world.machines[machine].disk = Disk { has_lost_entries: true, ..old };
             world.start(machine);
             // It either catches up, or says that it has lost entries.
             if !world.run_until(secs(15), World::is_healthy) {
@@ -461,7 +480,7 @@ impl World {
             let mut flags = world.machines[original].flags.clone();
             flags.insert("listen-peer-urls", peer_url(copy));
             (world.machines[copy].flags, world.machines[copy].disk) = (flags, world.machines[original].disk.copy());
-            world.machines[copy].disk.is_old_copy = true;
+            world.machines[copy].disk.has_lost_entries = true;
             world.run_between(0, 2000);
             world.start(copy);
             world.run_between(3000, 12_000);
@@ -620,6 +639,7 @@ impl World {
 
     /// Does what `actdctl recover` does after the operator has confirmed it.
     fn recover(&mut self, survivor: usize) {
+        self.abandon_clients();
         // The log of a leader still grows, which would make the request void.
         let leads = |node: &std::sync::Arc<actd_server::node::Node>| {
             node.replica.raft_status().read().leader == node.replica.settings().member_id
@@ -689,13 +709,13 @@ impl World {
         }
         let error = *[-3600, -10, 10, 3600, 40 * 86_400].choose(&mut self.rng).unwrap();
         note(format!("the clock of m{machine} is wrong by {error} s"));
-        (self.machines[machine].clock_error, self.had_wrong_clock) = (error, true);
+        (self.machines[machine].clock.error_secs, self.had_wrong_clock) = (error, true);
         if self.chance(30) {
             self.restart(machine);
         }
         self.run_between(3000, 20_000);
         note(format!("the clock of m{machine} is right again"));
-        self.machines[machine].clock_error = 0;
+        self.machines[machine].clock.error_secs = 0;
         Outcome::Done
     }
 

@@ -31,6 +31,9 @@ pub fn start() {
 }
 
 fn add(level: Level, text: String) {
+    if process::has_ended() {
+        return;
+    }
     let line = Line { time: now(), machine: process::current().map(|process| process.machine), level, text };
     lock(&LINES).push(line);
 }
@@ -38,6 +41,22 @@ fn add(level: Level, text: String) {
 /// Logs what the operator or a fault does.
 pub fn note(text: String) {
     add(Level::INFO, text);
+}
+
+/// Logs what a client does, with `SIM_DEBUG`.
+pub fn detail(text: impl FnOnce() -> String) {
+    if LevelFilter::current() >= LevelFilter::DEBUG {
+        add(Level::DEBUG, text().chars().take(1000).collect());
+    }
+}
+
+/// Returns the last error that a member has logged, to explain a failure.
+pub fn last_error() -> String {
+    let lines = lock(&LINES);
+    let is_reason = |line: &&Line| {
+        line.level == Level::ERROR && !line.text.starts_with("actor panicked") && !line.text.contains(" problem=")
+    };
+    lines.iter().rev().find(is_reason).map_or_else(String::new, |line| line.text.replace('\n', " "))
 }
 
 pub fn print_last(count: usize) {

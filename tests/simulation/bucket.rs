@@ -16,7 +16,7 @@ use object_store::{
 
 use crate::{
     process::{self, CurrentMachine, ProcessId, lock},
-    system_calls::{now, set_clock_error},
+    system_calls::{Clock, now, set_clock},
 };
 
 static OBJECTS: LazyLock<InMemory> = LazyLock::new(InMemory::new);
@@ -89,9 +89,9 @@ impl ObjectStore for Access {
         }
         bucket().written.insert(path.clone(), (now(), self.site()));
         // The bucket has a clock of its own.
-        let clock_error = set_clock_error(0);
+        let clock = set_clock(Clock::default());
         let result = OBJECTS.put_opts(path, payload, options).await;
-        set_clock_error(clock_error);
+        set_clock(clock);
         result
     }
 

@@ -2,35 +2,51 @@
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
+    collections::BTreeMap,
+    fs,
     future::poll_fn,
     io,
     panic::resume_unwind,
+    path::PathBuf,
     rc::Rc,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicI32, AtomicU64, Ordering::Relaxed},
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::{Poll, Wake, Waker},
     thread,
     time::Duration,
 };
 
+use actd_client::pb::raftpb::Message;
 use actd_config::Config;
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    disk::Space,
+    sim::{self, Machine, count_branch},
+};
 use actd_server::{
     lifecycle::{self, End},
     node::Node,
 };
 use actix_rt::{System, SystemRunner};
+use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture, task::AtomicWaker};
+use libc::c_int;
 use object_store::ObjectStore;
-use tokio::sync::Notify;
+use tokio::{io::DuplexStream, sync::Notify};
 
 use crate::{
     bucket,
+    clients::{self, Event},
+    delays::{self, delays},
+    disk,
+    log::note,
     network::{self, network},
-    system_calls::{now, set_clock_error},
+    system_calls::{Call, Clock, now, set_clock, wait_for_engine},
 };
+
+const DISK_BYTES: u64 = 100 << 30;
+const KILLED: i32 = 9;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessId {
@@ -48,13 +64,40 @@ pub enum Exit {
     /// It has refused to start or to go on, and has said why.
     Failed,
     Panicked,
+    /// By a [`Trap`].
+    Killed,
+}
+
+/// The faults of a machine's disk. They outlast its processes.
+#[derive(Default)]
+pub struct DiskFaults {
+    pub trap: Option<Trap>,
+    /// `None` if the disk has plenty of room.
+    pub free_bytes: Option<u64>,
+}
+
+/// Lets one write or sync fail, or all reads.
+#[derive(Debug)]
+pub struct Trap {
+    pub call: Call,
+    /// The path of the file must contain this text.
+    pub path: &'static str,
+    /// So many matching calls succeed before.
+    pub skipped: u32,
+    /// Whether the process is killed just before the call.
+    pub is_crash: bool,
 }
 
 /// What the server's code reaches through [`sim::Machine`].
 #[derive(Default)]
 struct Shared {
     id: ProcessId,
-    exit_code: AtomicI32,
+    dir: PathBuf,
+    constants: BTreeMap<&'static str, u64>,
+    disk_faults: Arc<Mutex<DiskFaults>>,
+    had_disk_error: AtomicBool,
+    /// The exit code, and a copy of the directory at that moment.
+    end: OnceLock<(i32, PathBuf)>,
     new_threads: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -71,12 +114,84 @@ pub fn current() -> Option<ProcessId> {
 
 /// Returns whether the process that runs now has ended, and only its remains are being dropped.
 pub fn has_ended() -> bool {
-    lock(&CURRENT).as_ref().is_some_and(|shared| shared.exit_code.load(Relaxed) != 0)
+    lock(&CURRENT).as_ref().is_some_and(|shared| shared.end.get().is_some())
+}
+
+fn shared() -> Arc<Shared> {
+    lock(&CURRENT).clone().expect("a process runs")
+}
+
+pub fn is_member() -> bool {
+    IS_MEMBER.get()
+}
+
+/// Runs the work of the simulation itself, whose system calls never fail.
+pub fn outside<T>(work: impl FnOnce() -> T) -> T {
+    let is_member = IS_MEMBER.replace(false);
+    let result = work();
+    IS_MEMBER.set(is_member);
+    result
+}
+
+/// Returns the error of a system call, if it must fail. `written` has the offset and the length of a write.
+pub fn disk_error(call: Call, fd: c_int, written: Option<(Option<u64>, usize)>) -> Option<c_int> {
+    let shared = IS_MEMBER.get().then(shared)?;
+    if shared.end.get().is_some() {
+        // The rest of the step must not believe that anything is durable.
+        return (call == Call::Sync).then_some(libc::EIO);
+    }
+    let link = format!("/proc/self/fd/{fd}");
+    let path = || Some(fs::read_link(&link).ok()?.strip_prefix(&shared.dir).ok()?.display().to_string());
+    if let Some(delay) = OWN_THREAD.with(|own| own.get().and_then(|_| delays().job_delay(call, path))) {
+        sleep_thread(delay);
+        return shared.end.get().map(|_| libc::EIO);
+    }
+    let mut faults = lock(&shared.disk_faults);
+    let DiskFaults { trap, free_bytes } = &mut *faults;
+    if trap.as_ref().is_none_or(|trap| trap.call != call) && (free_bytes.is_none() || call != Call::Write) {
+        return None;
+    }
+    let path = path()?;
+    if let Some((free, (offset, len))) = free_bytes.as_mut().zip(written) {
+        let size = fs::metadata(&link).ok()?.len();
+        let Some(left) = free.checked_sub((offset.unwrap_or(size) + len as u64).saturating_sub(size)) else {
+            count_branch("a write fails on a full disk");
+            shared.had_disk_error.store(true, Relaxed);
+            return Some(libc::ENOSPC);
+        };
+        *free = left;
+    }
+    let is_due = |trap: &mut Trap| {
+        trap.call == call
+            && path.contains(trap.path)
+            && trap.skipped.checked_sub(1).map(|left| trap.skipped = left).is_none()
+    };
+    let is_crash = call != Call::Read && trap.take_if(is_due)?.is_crash;
+    drop(faults);
+    note(format!("{} in {call:?} of {path}", if is_crash { "a crash" } else { "an error" }));
+    shared.had_disk_error.store(true, Relaxed);
+    is_crash.then(|| CurrentMachine.exit(KILLED));
+    Some(libc::EIO)
+}
+
+/// Lets the thread of a job wait. Returns false if the process has ended meanwhile.
+fn sleep_thread(duration: Duration) -> bool {
+    let end = now() + duration;
+    OWN_THREAD.with(|own| {
+        let own = own.get().expect("only jobs block");
+        while now() < end {
+            own.alarm.0.store(end.as_nanos().div_ceil(1_000_000) as u64, Relaxed);
+            if !own.park() {
+                return false;
+            }
+        }
+        true
+    })
 }
 
 pub struct CurrentMachine;
 
-impl sim::Machine for CurrentMachine {
+impl Machine for CurrentMachine {
     fn start_thread(&self, job: Box<dyn FnOnce() + Send>) {
         // The storage engine frees memory from its own threads, also while no process runs.
         let current = lock(&CURRENT).clone();
@@ -97,17 +212,14 @@ impl sim::Machine for CurrentMachine {
     }
 
     fn sleep(&self, duration: Duration) {
-        let Some(alarm) = OWN_THREAD.with(|own| Some(own.get()?.alarm.clone())) else { return };
-        let end = now() + duration;
-        while now() < end {
-            alarm.0.store(end.as_millis() as u64, Relaxed);
-            self.park_thread();
+        if OWN_THREAD.with(|own| own.get().is_some()) && !sleep_thread(duration) {
+            resume_unwind(Box::new("the process has ended"));
         }
     }
 
     fn exit(&self, code: i32) {
-        let shared = lock(&CURRENT).clone().expect("a process runs");
-        let _ = shared.exit_code.compare_exchange(0, code, Relaxed, Relaxed);
+        let shared = shared();
+        shared.end.get_or_init(|| (code, outside(|| disk::save(&shared.dir))));
         let backlogs = network().disconnect(shared.id);
         drop(backlogs);
     }
@@ -132,6 +244,41 @@ impl sim::Machine for CurrentMachine {
 
     fn bucket(&self) -> Arc<dyn ObjectStore> {
         Arc::new(bucket::Access(current()))
+    }
+
+    fn disk_space(&self) -> Space {
+        let current = lock(&CURRENT).clone();
+        let free_bytes = current.and_then(|shared| {
+            lock(&shared.disk_faults).free_bytes.inspect(|_| shared.had_disk_error.store(true, Relaxed))
+        });
+        Space { total_bytes: DISK_BYTES, free_bytes: free_bytes.unwrap_or(DISK_BYTES / 2) }
+    }
+
+    fn constant(&self, name: &str) -> Option<u64> {
+        match lock(&CURRENT).as_ref() {
+            Some(shared) => shared.constants.get(name).copied(),
+            // The operator restores a member.
+            None => (name == "segment_bytes").then_some(32 << 10),
+        }
+    }
+
+    fn turn_delay(&self, actor: &str) -> Option<Duration> {
+        delays().turn_delay(current()?.machine, actor)
+    }
+
+    fn send_messages(&self, messages: Vec<Message>, send: Arc<dyn Fn(Vec<Message>)>) {
+        if !has_ended() {
+            delays::send_messages(messages, send);
+        }
+    }
+
+    fn on_proposal(&self, id: u64, is_conf_change: bool, data: &[u8]) {
+        let (data, is_from_client) = (Bytes::copy_from_slice(data), clients::add_to_call(id));
+        clients::report(Event::Proposal { id, is_conf_change, data, is_from_client });
+    }
+
+    fn on_applied(&self, index: u64, term: u64, is_conf_change: bool, data: &[u8]) {
+        clients::report(Event::Entry { index, term, is_conf_change, data: Bytes::copy_from_slice(data) });
     }
 }
 
@@ -161,19 +308,22 @@ impl Handover {
 
 thread_local! {
     static OWN_THREAD: OnceCell<Handover> = const { OnceCell::new() };
+    /// Whether this thread runs the code of a member now. False in the threads of fjall, which are not simulated.
+    static IS_MEMBER: Cell<bool> = const { Cell::new(false) };
 }
 
 struct Thread(Handover, thread::JoinHandle<()>);
 
 impl Thread {
-    fn new(job: Box<dyn FnOnce() + Send>, bug: Option<Bug>) -> Self {
+    fn new(job: Box<dyn FnOnce() + Send>) -> Self {
         let ((resume, resumed), (park, parked), alarm) =
             (flume::bounded(1), flume::bounded(1), Arc::<Alarm>::default());
         let own = Handover { alarm: alarm.clone(), to_other: park, from_other: resumed };
         let run = move || {
-            sim::start_run(bug);
             if OWN_THREAD.with(|cell| cell.get_or_init(|| own).from_other.recv().is_ok()) {
+                IS_MEMBER.set(true);
                 job();
+                IS_MEMBER.set(false);
             }
         };
         Self(Handover { alarm, to_other: resume, from_other: parked }, thread::spawn(run))
@@ -192,6 +342,8 @@ struct Idle {
 struct Life {
     node: OnceCell<Arc<Node>>,
     stop: Notify,
+    /// Takes connections of clients, while the member serves them.
+    client_port: OnceCell<flume::Sender<DuplexStream>>,
     is_stopping: Cell<bool>,
     exit: RefCell<Option<Exit>>,
 }
@@ -203,11 +355,17 @@ pub struct Process {
     idle: Arc<Idle>,
     threads: Vec<Thread>,
     life: Rc<Life>,
-    bug: Option<Bug>,
 }
 
 impl Process {
-    pub fn start(id: ProcessId, config: Config, bug: Option<Bug>) -> Self {
+    pub fn start(
+        id: ProcessId,
+        config: Config,
+        constants: BTreeMap<&'static str, u64>,
+        disk_faults: Arc<Mutex<DiskFaults>>,
+    ) -> Self {
+        let shared =
+            Arc::new(Shared { id, dir: config.data_dir.clone().into(), constants, disk_faults, ..Shared::default() });
         let (idle, life) = (Arc::<Idle>::default(), Rc::<Life>::default());
         let runner = System::with_tokio_rt(|| {
             let idle = idle.clone();
@@ -225,13 +383,16 @@ impl Process {
             });
             own.exit.replace(Some(exit));
         });
-        let shared = Arc::new(Shared { id, ..Shared::default() });
-        Self { shared, runner, system: System::current(), idle, threads: Vec::new(), life, bug }
+        Self { shared, runner, system: System::current(), idle, threads: Vec::new(), life }
     }
 
     /// Returns `None` until the member serves clients.
     pub fn node(&self) -> Option<&Arc<Node>> {
         self.life.node.get()
+    }
+
+    pub fn client_port(&self) -> Option<flume::Sender<DuplexStream>> {
+        self.life.client_port.get().cloned()
     }
 
     /// The task begins at the next step.
@@ -249,21 +410,33 @@ impl Process {
         self.life.is_stopping.get()
     }
 
+    /// False as soon as the process has ended or stops.
+    pub fn has_store(&self) -> bool {
+        self.shared.end.get().is_none() && !self.is_stopping()
+    }
+
+    pub fn had_disk_error(&self) -> bool {
+        self.shared.had_disk_error.load(Relaxed)
+    }
+
     /// Runs until everything waits. Returns how the process has ended, if it has.
-    pub fn step(&mut self, clock_error: i64) -> Option<Exit> {
+    pub fn step(&mut self, clock: Clock) -> Option<Exit> {
         *lock(&CURRENT) = Some(self.shared.clone());
-        set_clock_error(clock_error);
+        set_clock(clock);
+        IS_MEMBER.set(true);
         System::set_current(self.system.clone());
         // Timers fire when the runtime first runs out of work.
         self.run_until_idle(2);
         while self.run_threads() {
             self.run_until_idle(1);
         }
-        set_clock_error(0);
+        IS_MEMBER.set(false);
+        set_clock(Clock::default());
         *lock(&CURRENT) = None;
-        match self.shared.exit_code.load(Relaxed) {
-            0 => self.life.exit.take(),
-            1 => Some(Exit::Failed),
+        match self.shared.end.get() {
+            None => self.life.exit.take(),
+            Some((1, _)) => Some(Exit::Failed),
+            Some((KILLED, _)) => Some(Exit::Killed),
             _ => Some(Exit::Panicked),
         }
     }
@@ -279,7 +452,7 @@ impl Process {
     /// Returns false if no thread was due.
     fn run_threads(&mut self) -> bool {
         let jobs = std::mem::take(&mut *lock(&self.shared.new_threads));
-        self.threads.extend(jobs.into_iter().map(|job| Thread::new(job, self.bug)));
+        self.threads.extend(jobs.into_iter().map(Thread::new));
         let mut has_run = false;
         self.threads.retain(|Thread(handover, _)| {
             if handover.alarm.0.load(Relaxed) > now().as_millis() as u64 {
@@ -289,14 +462,16 @@ impl Process {
             has_run = true;
             handover.park()
         });
+        has_run.then(wait_for_engine);
         has_run
     }
 
-    /// Like the signal `SIGKILL`, except that destructors run.
-    pub fn kill(self) {
+    /// Like the signal `SIGKILL`. Returns the directory that has the files from now on.
+    pub fn kill(self) -> PathBuf {
         let Self { shared, runner, threads, life, .. } = self;
         *lock(&CURRENT) = Some(shared.clone());
-        sim::Machine::exit(&CurrentMachine, 9);
+        CurrentMachine.exit(KILLED);
+        IS_MEMBER.set(true);
         for Thread(handover, thread) in threads {
             drop(handover);
             let _ = thread.join();
@@ -304,7 +479,9 @@ impl Process {
         drop((runner, life));
         let jobs = std::mem::take(&mut *lock(&shared.new_threads));
         drop(jobs);
+        IS_MEMBER.set(false);
         *lock(&CURRENT) = None;
+        shared.end.get().expect("the process has ended").1.clone()
     }
 }
 
@@ -317,7 +494,15 @@ async fn run_member(config: &Config, life: &Life) -> anyhow::Result<Exit> {
     let end = match started {
         Ok(member) => {
             life.node.get_or_init(|| member.node().clone());
+            let (client_port, connections) = flume::unbounded();
+            life.client_port.get_or_init(|| client_port);
+            let accept = async {
+                while let Ok(socket) = connections.recv_async().await {
+                    member.serve(Box::new(socket)).await;
+                }
+            };
             let end = tokio::select! {
+                () = accept => unreachable!("the port stays open"),
                 end = member.end(config) => end.map(Some),
                 () = life.stop.notified() => Ok(None),
             };

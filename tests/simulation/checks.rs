@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use actd_client::{admin::problems::Severity, pb::record::KeyValue};
+use actd_client::{
+    admin::problems::Severity,
+    pb::{raftpb::ConfChange, record::KeyValue},
+};
+use actd_kit::sim::count_branch;
 use actd_replica::backup::{
     Error, catalog,
     catalog::{Goal, Object, Series},
@@ -14,17 +18,21 @@ use actd_replica::backup::{
     target::Target,
 };
 use actd_server::node::Node;
+use actd_store::cluster::Change;
+use bytes::Bytes;
 use prost::Message;
 use rand::seq::IndexedRandom;
 use tracing::Level;
 
 use crate::{
     bucket::{Deletion, bucket},
-    history::{WriteId, parse_write},
+    delays::delays,
+    history::{KEY, WriteId, parse_write},
     log::{LINES, Line, note},
+    mix::Focus,
     process::lock,
     system_calls::{START_SECOND, now},
-    world::{TICK, World, identity, secs},
+    world::{TICK, World, identity, ms, secs},
 };
 
 /// Must happen in a long run.
@@ -94,6 +102,44 @@ impl Quorums {
 }
 
 impl World {
+    /// Checks a step of a replacement that a leader proposes, against the responses that the others have really sent.
+    pub fn check_proposed_change(&self, machine: usize, data: Bytes) {
+        let (own, change) = (&self.machines[machine], Change::decode(&ConfChange::decode(data).unwrap()).unwrap());
+        let (Some(node), changed) = (own.node(), change.member_id()) else { return };
+        let (leader, members) = (node.replica.settings().member_id, node.replica.view().load().members.clone());
+        let is_promotion = matches!(change, Change::Promote(_)) && members.missing_voters() > 0;
+        let replace_after = Duration::from_secs(
+            own.flags.get("replace-after").map_or(0, |text| text.trim_end_matches('s').parse().unwrap()),
+        );
+        // Otherwise responses may have arrived much later than they were sent, or never.
+        let is_timely = |since: Duration| self.last_link_fault.max(own.disturbed_until) + since < now();
+        let silence = |id| {
+            if id == leader {
+                Duration::ZERO
+            } else {
+                now() - delays().responded_at.get(&(id, leader)).copied().unwrap_or_default()
+            }
+        };
+        let mut voters = members.conf_state().voters;
+        match &change {
+            Change::Replace(record) => {
+                let is_gone = silence(changed) + ms(400) > replace_after || !record.reason.starts_with("was gone");
+                assert!(
+                    is_gone || !is_timely(replace_after),
+                    "m{machine} replaces {changed:x}, which has responded {:?} ago",
+                    silence(changed)
+                );
+                voters.retain(|id| *id != changed);
+                count_branch("a leader removes a member that is gone");
+            }
+            Change::Promote(_) if is_promotion && self.mix.focus == Focus::Standbys => voters.push(changed),
+            _ => return,
+        }
+        let live = voters.iter().filter(|id| silence(**id) <= ms(800)).count();
+        let is_checked = is_timely(secs(1)) && self.mix.focus == Focus::Standbys;
+        assert!(2 * live > voters.len() || !is_checked, "m{machine} proposes {change:?} without a live quorum");
+    }
+
     /// Checks that members say what they wait for: in their log until they serve clients, and then as a problem.
     pub fn check_reports(&mut self) {
         for machine in &mut self.machines {
@@ -113,7 +159,7 @@ impl World {
                 None => lock(&LINES).iter().rev().take_while(|line| line.time + REPORT_TIME > now()).any(tells_reason),
             };
             assert!(is_reported, "m{} waits without saying for what", machine.id.machine);
-            self.seen.insert("a member says what it waits for");
+            count_branch("a member says what it waits for");
         }
     }
 
@@ -128,7 +174,7 @@ impl World {
                 has_continued.insert(*machine);
             } else if text.contains("a database snapshot") && has_continued.remove(machine) && text.starts_with("sent")
             {
-                self.seen.insert(SNAPSHOT_CONTINUED);
+                count_branch(SNAPSHOT_CONTINUED);
             }
         }
     }
@@ -150,7 +196,7 @@ impl World {
             let age = age.max(second.map_or(age, |second| now().saturating_sub(secs(second))));
             assert!(!is_from_other_site, "a cluster has deleted the backup of another one: {name}");
             assert!(age >= age_min, "an object of the backup was deleted too early, after {age:?}: {name}");
-            self.seen.insert("old objects are deleted");
+            count_branch("old objects are deleted");
         }
     }
 
@@ -202,7 +248,7 @@ impl World {
             let newest = later.next().map(|(write, _)| *write).or(end);
             for (second, head) in heads.into_iter().filter(|_| !self.had_only_wrong_clock) {
                 self.check_second(&series, second, head, newest);
-                self.seen.insert("a second of the backup is compared");
+                count_branch("a second of the backup is compared");
             }
         }
     }
@@ -226,12 +272,18 @@ impl World {
     fn restore_from(&self, series: &Series, goal: Goal) -> Result<Option<WriteId>, Error> {
         let (plan, mut head) = (catalog::plan(std::slice::from_ref(series), goal)?, None);
         replay(&target(), &plan, drop, &mut |_, row| {
-            let write = self.history.id_after(head, parse_write(&KeyValue::decode(row.clone()).unwrap().value));
+            let record = KeyValue::decode(row.clone()).unwrap();
+            if record.key != KEY {
+                return Ok(());
+            }
+            let write = self.history.id_after(head, parse_write(&record.value));
             // A member that had not finished its start may be the only one that has applied it.
             let Some(known) = self.history.writes.get(&write) else { return Ok(()) };
-            assert_eq!(
-                known.parent,
-                head,
+            // A base lacks the rows that a compaction has deleted.
+            let follows_gap = known.revision <= self.history.compacted
+                && head.is_none_or(|head| self.history.contains(Some(write), head));
+            assert!(
+                known.parent == head || follows_gap,
                 "the backup has wrong data: {} mixes histories at write {write}",
                 series.name()
             );

@@ -12,7 +12,7 @@ use crate::{
     network::{Link, network},
     operator::list_members,
     system_calls::now,
-    world::{World, secs},
+    world::{World, ms, secs},
 };
 
 /// The seeds from here on belong to this file.
@@ -50,10 +50,6 @@ const FAULTS: [Fault; 9] = {
     use Fault::*;
     [Pause, ProxyRestart, Firewall, Refusals, Flapping, InboundLoss, OutboundLoss, Partition, PartitionAndReset]
 };
-
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
 
 impl World {
     /// Checks that each write succeeds, at most 300 ms and six round trips after the fault.

@@ -1,0 +1,125 @@
+//! Loses, delays and repeats single messages of raft, and delays the turns of actors. So things happen in other orders.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use actd_client::pb::raftpb::{Message, MessageType};
+use actd_kit::sim::count_branch;
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+use crate::{
+    process::lock,
+    system_calls::{Call, now},
+    world::ms,
+};
+
+/// The longest delay of a message that is much later than others.
+pub const LATE_MAX: Duration = ms(1500);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Delays {
+    pub lost_percent: u32,
+    pub repeated_percent: u32,
+    pub late_percent: u32,
+    /// Each message is delayed by up to this time.
+    pub message_delay_max: Duration,
+    /// Each turn of the log writer is delayed by up to this time.
+    pub sync_time_max: Duration,
+    /// So many turns of all actors wait for others, or for the next tick.
+    pub late_turn_percent: u32,
+}
+
+pub struct State {
+    pub rng: StdRng,
+    pub settings: Delays,
+    /// The longest delay of a turn, by machine and actor.
+    pub slow_actors: BTreeMap<(usize, &'static str), Duration>,
+    /// When each follower has last responded to each leader, by their ids.
+    pub responded_at: BTreeMap<(u64, u64), Duration>,
+}
+
+pub fn delays() -> MutexGuard<'static, State> {
+    static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
+        let (settings, slow_actors, responded_at) = Default::default();
+        Mutex::new(State { rng: StdRng::seed_from_u64(0), settings, slow_actors, responded_at })
+    });
+    lock(&STATE)
+}
+
+impl State {
+    fn chance(&mut self, percent: u32, effect: &'static str) -> bool {
+        let happens = self.rng.random_ratio(percent, 100);
+        happens.then(|| count_branch(effect)).is_some()
+    }
+
+    fn up_to(&mut self, max: Duration) -> Duration {
+        self.rng.random_range(Duration::ZERO..=max)
+    }
+
+    pub fn turn_delay(&mut self, machine: usize, actor: &str) -> Option<Duration> {
+        let slow = self.slow_actors.iter().find(|(key, _)| **key == (machine, actor)).map(|(_, max)| *max);
+        match slow.or((actor == "wal").then_some(self.settings.sync_time_max)).filter(|max| !max.is_zero()) {
+            Some(max) => Some(self.up_to(max)),
+            None => {
+                self.chance(self.settings.late_turn_percent, "a turn is late").then(|| ms(self.rng.random_range(0..2)))
+            }
+        }
+    }
+
+    /// Returns how long a call of a job takes. Only the end of a checkpoint and a new store are slow: elsewhere a job may hold
+    /// a lock, for which the other threads would wait in real time.
+    pub fn job_delay(&mut self, call: Call, path: impl Fn() -> Option<String>) -> Option<Duration> {
+        let is_slow = |path: String| path.ends_with("APPLIED") || path.contains(".new/") && call == Call::Sync;
+        let max = Some(self.settings.sync_time_max).filter(|max| !max.is_zero() && call != Call::Read)?;
+        (is_slow(path()?) && self.rng.random_bool(0.5))
+            .then(|| self.up_to(if call == Call::Sync { max } else { 20 * max }))
+    }
+
+    /// Returns the delay of each copy of a message.
+    fn delays_of(&mut self, message: &Message) -> Vec<Duration> {
+        use MessageType::{MsgAppResp, MsgHeartbeatResp, MsgProp, MsgSnap};
+        let (Delays { lost_percent, repeated_percent, late_percent, message_delay_max, .. }, kind) =
+            (self.settings, message.r#type());
+        // Raft is told whether a snapshot has arrived. `network.rs` breaks their connections.
+        if kind == MsgSnap {
+            return vec![Duration::ZERO];
+        }
+        if self.chance(lost_percent, "a message is lost") {
+            return Vec::new();
+        }
+        // Only raft may repeat a proposal.
+        let copies = if kind != MsgProp && self.chance(repeated_percent, "a message arrives twice") { 2 } else { 1 };
+        let delays = (0..copies).map(|_| {
+            let is_late = self.chance(late_percent, "a message is late");
+            self.up_to(if is_late { LATE_MAX } else { message_delay_max })
+        });
+        let delays: Vec<_> = delays.collect();
+        if matches!(kind, MsgAppResp | MsgHeartbeatResp) {
+            self.responded_at.insert((message.from(), message.to()), now());
+        }
+        delays
+    }
+}
+
+/// Must be called in the process that sends.
+pub fn send_messages(messages: Vec<Message>, send: Arc<dyn Fn(Vec<Message>)>) {
+    let mut undelayed = Vec::new();
+    for message in messages {
+        let copies = delays().delays_of(&message);
+        for delay in copies {
+            let (message, send) = (message.clone(), send.clone());
+            if delay.is_zero() {
+                undelayed.push(message);
+            } else {
+                tokio::task::spawn_local(async move {
+                    tokio::time::sleep(delay).await;
+                    send(vec![message]);
+                });
+            }
+        }
+    }
+    send(undelayed);
+}
