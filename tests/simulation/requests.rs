@@ -360,8 +360,13 @@ pub async fn write(
         }
     };
     clients.checker.check_decision(user, &need, answer.applied.clone(), Ok(()));
-    // Shortly before its deadline, a physical compaction gets a response with the member's newest revision.
-    if let (Ok(Response::Compaction(response)), true) = (&mut outcome, now() + ms(600) >= answer.began_at + timeout) {
+    // Shortly before its deadline, a physical compaction succeeds if the member has compacted that revision.
+    let is_late = now() + ms(600) + timeout * clients.leases.clock_drift_permille / 900 >= answer.began_at + timeout;
+    if let (Request::Compaction(sent), Ok(Response::Compaction(response))) = (&request, &mut outcome)
+        && sent.physical
+        && is_late
+    {
+        assert!(clients.checker.model.compacted >= sent.revision, "{sent:?} has succeeded, but nothing is compacted");
         response.header = None;
         return Some(outcome);
     }
