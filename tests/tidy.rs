@@ -115,7 +115,7 @@ const LOCKS: &[Exception] = &[
     ("client/tls/files.rs", 5, "one thread at a time reads the certificates again, and replaces them for all handshakes"),
     ("ctl/bench/check.rs", 2, "the writers of a check collect their latencies and errors"),
     // For tests and the simulation.
-    ("kit/disk/sim.rs", 8, "a simulated disk is shared by its open files and by the test that crashes it"),
+    ("kit/disk/sim.rs", 2, "a simulated disk is shared by its open files and by the test that crashes it"),
     ("store/storage/mem.rs", 1, "clones of the store in memory share their rows"),
     // These are locks in the cluster, not between threads.
     ("client/mutex.rs", 2, "defines the client's `Mutex`"),
@@ -140,7 +140,6 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/lifecycle/waiting.rs", 2, "answers health checks before there are actors: a thread for each port, and a task for each connection"),
     // Slow work for an actor.
     ("replica/backup/target.rs", 3, "the library for buckets needs a runtime; its tasks read ahead, and abort a dropped upload"),
-    ("replica/snapshot/environment.rs", 1, "an effect of the snapshotter syncs the store on the thread for checkpoints"),
     ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
     ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's inbox"),
     // Connections to other members.
@@ -153,7 +152,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("replica/peer/without_data.rs", 2, "serves the peer port and its connections before the member has actors"),
     // Connections of clients, and the requests on them.
     ("server/lifecycle/ports.rs", 1, "a task accepts the connections of each port"),
-    ("server/http/runtime.rs", 4, "the RPC threads, each with a task for answers and its hub; a task for each connection and TLS handshake"),
+    ("server/http/runtime.rs", 5, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; a task for each connection and TLS handshake"),
     ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
     ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
     ("server/api/long_response.rs", 3, "reads a long answer in the thread pool, sends it as its client reads, and releases its permit"),

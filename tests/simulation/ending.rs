@@ -1,6 +1,12 @@
 //! What users wait for after the last fault: calls end and succeed, leases end, watchers catch up, and disk and memory return.
 
-use std::{cell::Cell, fs, path::Path, rc::Rc, time::Duration};
+use std::{
+    cell::Cell,
+    fs,
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::Duration,
+};
 
 use actd_client::pb::etcdserverpb::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
@@ -33,6 +39,8 @@ use crate::{
 const LEASE_EXPIRY_TIME: Duration = secs(TTL_MAX as u64 + 2 + 7 + 1);
 /// The longest time between two checkpoints, and the time for the rewrites.
 const SPACE_RETURN_TIME: Duration = secs(45);
+/// A member keeps an incomplete snapshot this long, because its sender may continue.
+const RESUME_TIME: Duration = secs(120);
 
 async fn must_write(machine: usize, sent: impl Into<Request>) {
     let sent = sent.into();
@@ -164,6 +172,9 @@ impl World {
             self.run_until(secs(600), |world| !world.machines.iter().any(is_cleaning)),
             "a compaction does not end"
         );
+        let is_incomplete = |store: &PathBuf| store.extension().is_some_and(|extension| extension == "new");
+        let receives = |machine: &Machine| list(&machine.disk.dir.join("member/store")).iter().any(is_incomplete);
+        self.run_until(RESUME_TIME, |world| !world.machines.iter().any(|own| own.node().is_some() && receives(own)));
         let end = now() + SPACE_RETURN_TIME;
         // Members hold permits for their own reads at each full second.
         self.run_for(ms(700));
@@ -220,12 +231,12 @@ fn space_that_is_kept(machine: &Machine) -> Option<String> {
     kept.into_iter().flatten().next().map(|text| format!("m{}: {text}", machine.id.machine))
 }
 
-fn list(dir: &Path) -> Vec<std::path::PathBuf> {
+fn list(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
 fn table_bytes(dir: &Path) -> u64 {
-    let bytes = |path: &std::path::PathBuf| match path.is_dir() {
+    let bytes = |path: &PathBuf| match path.is_dir() {
         true => table_bytes(path),
         false => fs::metadata(path).ok().filter(|_| dir.ends_with("tables")).map_or(0, |file| file.len()),
     };
