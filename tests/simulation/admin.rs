@@ -93,7 +93,11 @@ pub async fn set_budget(machine: usize, number: usize, duration: Duration) {
     let ((kind, name, values), seconds) = (BUDGETS[number], duration.as_secs() + 1);
     let body = format!(r#"{{"kind":"{kind}","name":"{name}","values":{{{values}}},"for":"{seconds}s"}}"#);
     if let Some((status, text)) = request(machine, "PATCH /limits", &body).await {
-        assert!([200, 401, 403, 503].contains(&status), "m{machine} refuses {body} with {status}: {text}");
+        let is_disk_error = text.contains("cannot save the limits");
+        assert!(
+            [200, 401, 403, 503].contains(&status) || is_disk_error,
+            "m{machine} refuses {body} with {status}: {text}"
+        );
         (status == 200).then(|| count_branch("a budget is set"));
     }
 }

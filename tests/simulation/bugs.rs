@@ -58,7 +58,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (ShortLeaseExtension, Leases, EARLY_EXPIRY),
     (LockWithoutLease, Leases, &["but has no key"]),
     (UncheckedForwardedRenewal, Users, &["decides wrongly"]),
-    (MemberChangeAnsweredTooEarly, Balanced, &["before it is in force"]),
+    (MemberChangeAnsweredTooEarly, Learners, &["before it is in force"]),
     (ProposalRepeatedTooEarly, Resets, TWICE),
     (FormerLeaderPassesOn, Resets, TWICE),
     (DuplicateAppended, Resets, TWICE),

@@ -124,8 +124,13 @@ impl World {
         match &change {
             Change::Replace(record) => {
                 let is_gone = silence(changed) + ms(400) > replace_after || !record.reason.starts_with("was gone");
+                // Its first response may still be on its way.
+                let has_just_returned = self.machines.iter().any(|other| {
+                    other.disk.member_id == Some(changed)
+                        && (other.disturbed_until..other.disturbed_until + ms(300)).contains(&now())
+                });
                 assert!(
-                    is_gone || !is_timely(replace_after),
+                    is_gone || has_just_returned || !is_timely(replace_after),
                     "m{machine} replaces {changed:x}, which has responded {:?} ago",
                     silence(changed)
                 );

@@ -176,11 +176,14 @@ impl World {
         let receives = |machine: &Machine| list(&machine.disk.dir.join("member/store")).iter().any(is_incomplete);
         self.run_until(RESUME_TIME, |world| !world.machines.iter().any(|own| own.node().is_some() && receives(own)));
         let end = now() + SPACE_RETURN_TIME;
-        // Members hold permits for their own reads at each full second.
-        self.run_for(ms(700));
         while let Some(kept) = kept(self) {
             assert!(now() < end, "disk or memory do not return after a compaction: {kept}");
             self.run_for(ms(700));
+        }
+        // A member holds a permit for its own read once a second.
+        for machine in self.find(|machine| machine.node().is_some()) {
+            self.run_until(secs(3), |world| busy_gate(&world.machines[machine]).is_none());
+            assert_eq!(busy_gate(&self.machines[machine]), None, "m{machine} keeps permits of a gate");
         }
         // Only a checkpoint truncates the log, and not for 30 s after a snapshot was sent.
         let is_one = |flag: &&str| self.flags.get(flag).is_some_and(|count| count == "1");
@@ -217,8 +220,6 @@ fn space_that_is_kept(machine: &Machine) -> Option<String> {
     store.scan(Bucket::Key, &[], &[], &mut count).unwrap();
     let (live_rows, stores) = (model.rows_after_compaction(), list(&dir.join("store")));
     let table_bytes = table_bytes(&dir.join("store"));
-    let busy_gate =
-        node.registry.gates().into_iter().find(|gate| gate.slot_usage().0 > 0 && !gate.name().starts_with("peer"));
     let kept = [
         (rows > live_rows).then(|| format!("{rows} rows instead of {live_rows}")),
         (row_bytes != view.kv.sizes.total).then(|| format!("a size of {} for {row_bytes} bytes", view.kv.sizes.total)),
@@ -226,9 +227,13 @@ fn space_that_is_kept(machine: &Machine) -> Option<String> {
             .then(|| format!("{table_bytes} bytes of tables for {row_bytes} bytes")),
         (store.dead_bytes() * 8 > store.disk_bytes()).then(|| format!("{} dead bytes", store.dead_bytes())),
         (stores.iter().filter(|path| path.is_dir()).count() > 1).then(|| format!("the stores {stores:?}")),
-        busy_gate.map(|gate| format!("permits of the gate {}", gate.name())),
     ];
     kept.into_iter().flatten().next().map(|text| format!("m{}: {text}", machine.id.machine))
+}
+
+fn busy_gate(machine: &Machine) -> Option<String> {
+    let busy = machine.node()?.registry.gates().into_iter().filter(|gate| gate.slot_usage().0 > 0);
+    busy.map(|gate| gate.name().to_string()).find(|name| !name.starts_with("peer"))
 }
 
 fn list(dir: &Path) -> Vec<PathBuf> {

@@ -77,6 +77,8 @@ faults! {
     LossyNetwork,
     /// A slow log writer or applier stands for a slow disk.
     SlowActor,
+    /// An applier is slow. When entries wait for it, its member is cut off for long enough to need a snapshot.
+    SlowAndCutOff,
     PausedHub,
     /// One of the next writes or syncs fails.
     DiskError,
@@ -252,6 +254,13 @@ impl World {
                 own.disturbed_until = own.disturbed_until.max(end + delay_max);
                 clients().slow_until = end + delay_max;
             }
+            Fault::SlowAndCutOff => {
+                delays().slow_actors.insert((machine, "apply"), secs(3));
+                (own.disturbed_until, clients().slow_until) =
+                    (own.disturbed_until.max(now() + secs(7)), now() + secs(7));
+                self.faults.active.push((now() + secs(4), machine, Fault::SlowActor));
+                return now() + ms(600);
+            }
             Fault::PausedHub => set_hub(own, ActorState::Paused),
             Fault::Bucket => {
                 let slow = bucket::Fault::Slow(rng.random_range(ms(100)..secs(4)));
@@ -295,6 +304,10 @@ impl World {
             Fault::Resets => network().refused.clear(),
             Fault::LossyNetwork => delays().settings.lost_percent = self.mix.delays.lost_percent,
             Fault::SlowActor => delays().slow_actors.retain(|(slow, _), _| *slow != machine),
+            Fault::SlowAndCutOff if self.faults.interval_max.is_some() => {
+                self.set_links(machine, Some(Link::Cut));
+                self.faults.active.push((now() + ms(1500), machine, Fault::Isolation));
+            }
             Fault::PausedHub => set_hub(own, ActorState::Running),
             Fault::Bucket => _ = bucket().faults.remove(&machine),
             Fault::LossDuringReplacement if self.faults.interval_max.is_some() => {

@@ -35,6 +35,8 @@ pub enum Focus {
     Watches,
     /// Users and permissions that change all the time.
     Users,
+    /// Learners that are added and removed, also beside a single voter.
+    Learners,
     /// Disks that fail, fill up and lose power.
     Disks,
     /// Nothing fails except one leader after another. Clients of the other members must get no errors.
@@ -50,7 +52,7 @@ impl Focus {
     pub fn of(seed: u64) -> Self {
         use Focus::*;
         const OTHERS: [Focus; 13] = [
-            Balanced, Reads, Snapshots, Leases, Balanced, Compaction, Watches, Users, Disks, Balanced, Failover,
+            Balanced, Reads, Snapshots, Leases, Learners, Compaction, Watches, Users, Disks, Balanced, Failover,
             Resets, Standbys,
         ];
         let number = seed as usize / 2;
@@ -267,8 +269,10 @@ impl Mix {
             Focus::Snapshots => {
                 self.set_flags(many_snapshots);
                 self.limit(Kind::Actor, "apply", "capacity", 1);
+                // Otherwise a leader keeps its log for the rest of the run after its first snapshot.
+                self.constants.insert("keep_entries_ticks", 5);
                 self.requests.extend([(Compact, 3), (Users, one_of(rng, &[0, 8]))]);
-                &[Isolation, Isolation, SlowActor, SlowActor, Crash, CrashInCall, CrashInSnapshot]
+                &[Isolation, Isolation, SlowActor, SlowAndCutOff, Crash, CrashInCall, CrashInSnapshot]
             }
             Focus::Leases => {
                 (self.requests, self.think_time) = (vec![(Put, 20), (Get, 5), (Lease, 75)], ms(400));
@@ -301,6 +305,10 @@ impl Mix {
             Focus::Users => {
                 self.requests.extend([(Users, 25), (Lease, 15), (Inspect, 10)]);
                 &[Isolation, SlowActor, Crash]
+            }
+            Focus::Learners => {
+                (self.voters, self.delays.late_turn_percent) = (one_of(rng, &[1, 1, 3]), 30);
+                &[Learner, Learner, SlowActor, Crash]
             }
             Focus::Disks => {
                 self.constants.extend([("cache_bytes", 0), ("piece_bytes", 2000)]);
@@ -340,7 +348,7 @@ impl Mix {
             }
         };
         self.faults = faults.iter().map(|fault| (*fault, 1)).collect();
-        if !matches!(self.focus, Focus::Compaction | Focus::Disks | Focus::Users) {
+        if !matches!(self.focus, Focus::Compaction | Focus::Disks | Focus::Users | Focus::Learners) {
             self.voters = self.voters.max(3);
         }
     }

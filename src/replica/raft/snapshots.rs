@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 
+use actd_kit::sim;
+
 /// When a snapshot has been sent to a member, the log still keeps the entries after the snapshot for this many ticks:
 /// 30 s with the default tick.
 const KEEP_ENTRIES_TICKS: u64 = 300;
@@ -25,7 +27,7 @@ impl OutgoingSnapshots {
     /// Called when the transfer of a snapshot to the member `to` has ended, whether it succeeded or failed.
     pub(crate) fn finish(&mut self, to: u64, tick: u64) {
         if let Some(snapshot) = self.0.get_mut(&to) {
-            snapshot.expiry_tick = Some(tick + KEEP_ENTRIES_TICKS);
+            snapshot.expiry_tick = Some(tick + sim::constant("keep_entries_ticks", KEEP_ENTRIES_TICKS));
         }
     }
 
