@@ -150,6 +150,14 @@ impl Admin {
         let position = names.iter().position(|known| known == name);
         let position = position
             .ok_or_else(|| Exit::failed(format!("there is no member {name:?}; there are {}", names.join(", "))))?;
+        if names[position + 1..].iter().any(|known| known == name) {
+            return Err(Exit::failed(format!(
+                "several members have the name {name:?}; start each with a --name of its own"
+            )));
+        }
+        if self.report.members[position].is_self {
+            return self.request(method, path, body).await;
+        }
         let (client, mut endpoints) = tokio::join!(self.log_in(), self.find_members());
         let endpoint =
             endpoints.swap_remove(position).map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;

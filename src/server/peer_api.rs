@@ -16,10 +16,7 @@ use actd_client::pb::{
 use actd_kit::web::{self, BodyError, Response, method_not_allowed, not_found, ok, text_error};
 use actd_replica::peer::{
     CLUSTER_ID_HEADER, TrustedCertificate,
-    client::{
-        AUTHORS_PATH, BUDGETS_PATH, FETCH_LIMITS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH,
-        STATUS_PATH, V2_KEYS_PATH,
-    },
+    client::{AUTHORS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH, V2_KEYS_PATH},
     errors,
     errors::{ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
 };
@@ -35,7 +32,7 @@ use tokio::time::Instant;
 
 use crate::{
     admin::{cluster, incidents, version},
-    node::{Caller, Error, Invalid, Node, lease::RenewalOutcome, limit_exchange::NEEDS_CERTIFICATES},
+    node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
 };
 
 /// Handles the requests of other members.
@@ -67,8 +64,8 @@ impl MemberEndpoints {
         let path = head.uri.path();
         let method = match path {
             "/members" | "/version" | "/members/hashkv" | "/downgrade/enabled" | V2_KEYS_PATH | STATUS_PATH
-            | BUDGETS_PATH | REPLACEMENTS_PATH | INCIDENTS_PATH => Method::GET,
-            "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH | FETCH_LIMITS_PATH => Method::POST,
+            | REPLACEMENTS_PATH | INCIDENTS_PATH => Method::GET,
+            "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH => Method::POST,
             path if path.starts_with(PROMOTE_PATH) => Method::POST,
             _ => return not_found(),
         };
@@ -77,14 +74,7 @@ impl MemberEndpoints {
         }
         let has_certificate = head.extensions.get::<TrustedCertificate>().is_some();
         match path {
-            BUDGETS_PATH | FETCH_LIMITS_PATH
-                if !has_certificate && self.node.replica.view().load().auth.is_enabled() =>
-            {
-                text_error(StatusCode::FORBIDDEN, NEEDS_CERTIFICATES)
-            }
-            AUTHORS_PATH | BUDGETS_PATH | FETCH_LIMITS_PATH
-                if !has_certificate && !self.may_see_names(&head.headers) =>
-            {
+            AUTHORS_PATH if !has_certificate && !self.may_see_names(&head.headers) => {
                 text_error(StatusCode::FORBIDDEN, "only connected members may ask for this")
             }
             "/version" => version(&self.node),
@@ -94,10 +84,6 @@ impl MemberEndpoints {
             STATUS_PATH => {
                 let status = serde_json::to_string(&cluster::own_status(&self.node)).expect("the status is valid JSON");
                 ok("application/json", status)
-            }
-            BUDGETS_PATH => {
-                let budgets = serde_json::to_string(&self.node.replica.stored_limits());
-                ok("application/json", budgets.expect("texts and numbers always encode"))
             }
             INCIDENTS_PATH => {
                 let answer = incidents::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers));
@@ -123,7 +109,6 @@ impl MemberEndpoints {
                 Ok(body) if path == "/leases" => self.renew_lease(body).await,
                 Ok(body) if path == JOIN_PATH => self.join(&body, has_certificate).await,
                 Ok(body) if path == AUTHORS_PATH => self.authors(&body).await,
-                Ok(body) if path == FETCH_LIMITS_PATH => self.fetch_limits(&body).await,
                 Ok(body) => self.lease_time_to_live(body).await,
                 Err(refusal) => *refusal,
             },
@@ -234,16 +219,6 @@ impl MemberEndpoints {
                 ok("application/json", serde_json::to_string(&authors).expect("texts and numbers always encode"))
             }
             Err(e) => text_error(StatusCode::INTERNAL_SERVER_ERROR, &e.to_string()),
-        }
-    }
-
-    async fn fetch_limits(&self, body: &[u8]) -> Response {
-        let Ok(member) = serde_json::from_slice(body) else { return invalid_request() };
-        match self.node.replica.fetch_limits(member).await {
-            Ok(fetched) => {
-                ok("application/json", serde_json::to_string(&fetched).expect("texts and numbers always encode"))
-            }
-            Err(e) => text_error(StatusCode::SERVICE_UNAVAILABLE, &e),
         }
     }
 

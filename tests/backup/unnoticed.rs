@@ -281,6 +281,7 @@ fn limits_and_budgets_are_restored() {
     place.wait_for_revision(revision);
     place.wait_for_revision(put(&server, "key", "second"));
     place.wait_for_revision(put(&server, "key", "third"));
+    let [_, before] = [(); 2].map(|()| next_second());
     // No write follows this change.
     run_on(&server, "limit owner alice weight=50");
     run_on(&server, "limit gate proposals slots=2000");
@@ -292,8 +293,10 @@ fn limits_and_budgets_are_restored() {
     server.terminate();
     assert_eq!(run_on(&place.restore(""), "limit"), budgets);
     assert_eq!(run_on(&place.restore(&format!("--at={}", format_second(second))), "limit"), budgets);
-    let earlier = run_on(&place.restore(&format!("--revision={revision}")), "limit");
-    assert!(earlier.contains("/events/") && !earlier.contains("alice"), "{earlier}");
+    for flag in [format!("--revision={revision}"), format!("--at={}", format_second(before))] {
+        let earlier = run_on(&place.restore(&flag), "limit");
+        assert!(earlier.contains("/events/") && !earlier.contains("alice"), "{flag}: {earlier}");
+    }
 }
 
 #[test]

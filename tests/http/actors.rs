@@ -184,7 +184,12 @@ fn changed_settings_take_effect_without_losing_requests() {
         })
         .await;
         assert!(!waiting_put.is_finished());
-        patch(&server, "/limits", &json!({ "kind": "actor", "name": "apply", "values": { "batch": 1 } }));
+        // A change for the whole cluster would wait for the applier.
+        patch(
+            &server,
+            "/limits",
+            &json!({ "kind": "actor", "name": "apply", "values": { "batch": 1 }, "member": "m0" }),
+        );
         let resume_time = Instant::now();
         patch(&server, "/actors/apply", &json!({ "state": "running" }));
         waiting_put.await.expect("no panic").expect("the put that waited");

@@ -62,7 +62,7 @@ fn an_owner_above_its_budget_is_delayed_and_refused() {
 }
 
 #[test]
-fn responses_use_the_budget_of_bytes_but_renewals_and_other_owners_go_on() {
+fn a_large_response_holds_up_large_ones_but_no_small_requests_renewals_or_other_owners() {
     let server = start(&[]);
     block_on(async {
         let (mut limited, mut other) =
@@ -71,13 +71,21 @@ fn responses_use_the_budget_of_bytes_but_renewals_and_other_owners_go_on() {
         let id = other.grant(600).await;
         run_successfully(&server, "limit owner 127.0.0.2 bytes_per_second=1000");
         limited.range(get("/large")).await.expect("the first read passes");
-        assert_eq!(refusal(limited.range(get("/a")).await), etcd_error(Code::Unknown, "too many requests"));
+        let too_many = etcd_error(Code::Unknown, "too many requests");
+        assert_eq!(refusal(limited.range(get("/large")).await), too_many);
+        assert_eq!(refusal(limited.txn(unconditional_txn(vec![get("/large").op()])).await), too_many);
+        assert_eq!(refusal(limited.put(put("/a", vec![0; 100_000])).await), too_many);
+        limited.range(get("/a")).await.expect("a small read passes");
+        limited.set("/a", "").await;
         let mut watches = WatchStream::open(&limited);
         watches.create(WatchCreateRequest { key: "/a".into(), ..Default::default() });
         assert!(watches.next().await.cancel_reason.ends_with("too many requests"));
         let renewal = limited.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await;
         let renewed = renewal.expect("the stream opens").into_inner().message().await.expect("no error");
         assert_eq!(renewed.map(|response| response.ttl), Some(600));
+        // A write cannot be refused when its response turns out to be large. Then small requests wait, too.
+        limited.txn(unconditional_txn(vec![put("/a", "").op(), get("/large").op()])).await.expect("a small write");
+        assert_eq!(refusal(limited.range(get("/a")).await), too_many);
         other.set("/a", "").await;
         run_successfully(&server, "limit owner 127.0.0.2 bytes_per_second=100000000");
         limited.set("/a", "").await;
@@ -109,6 +117,8 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
 
     // With authentication, only root learns the names of keys.
     enable_auth(&server);
+    let [existing, missing] = ["/full/0", "/full/2"].map(|key| run(&server, &format!("put {key} v")).stderr);
+    assert!(existing == missing && !existing.is_empty(), "a stranger learns which keys exist");
     assert!(!run(&server, "--user=alice:pw put /full/2 v").status.success());
     let text =
         eventually("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("of alice are refused")));
@@ -153,10 +163,8 @@ fn wait_for_prefixes(member: &Server, prefixes: &[&str]) {
 #[test]
 fn changes_through_any_member_reach_all_members() {
     let mut members = common::start_cluster(&common::server_under_test(), 3);
-    let entries = |member: &Server| get_json(member, "/actors/raft")["state"]["last_index"].clone();
     run_successfully(&members[2], "limit prefix /removed/ keys=0");
     members[2].terminate();
-    // Neither member knows the other change yet.
     run_successfully(&members[0], "limit prefix /a/ keys=0");
     run_successfully(&members[1], "limit prefix /b/ keys=0");
     run_successfully(&members[1], "limit prefix /removed/ default");
@@ -167,12 +175,6 @@ fn changes_through_any_member_reach_all_members() {
         assert!(error.contains("database space exceeded"), "{error}");
     }
     assert_eq!(get_json(&members[0], "/actors")["member"]["revision"], 1, "budgets are no keys");
-    // An election would add an entry, too.
-    eventually("a change without a log entry", || {
-        let before = entries(&members[0]);
-        run_successfully(&members[0], "limit prefix /c/ keys=0");
-        (entries(&members[0]) == before).then_some(())
-    });
 }
 
 #[test]

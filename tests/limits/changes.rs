@@ -2,9 +2,11 @@
 
 use std::{fs, process::Command};
 
-use common::{Server, eventually, tls::Authority};
+use common::{Client, Server, calls::block_on, eventually, tls::Authority};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tonic::codegen::Service;
 
 use crate::support::{enable_auth, get_json, run, run_successfully, start};
 
@@ -50,8 +52,12 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     };
     members[0].kill();
     let answer = tool("limit gate proposals slots=2000 bytes=32MiB");
-    assert_has(&answer, &["slots is 2000 (was 10000)", "bytes is 32 MiB (was 64 MiB)", "Not set on n0: "]);
+    assert_has(
+        &answer,
+        &["slots is 2000 (was 10000)", "bytes is 32 MiB (was 64 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
+    );
     tool("limit gate proposals slots=3000 --member=n2");
+    assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot ask member n0"]);
     tool("limit actor peer capacity=999");
     assert_has(&tool("limit actor verifier state=paused"), &["add --member=NAME"]);
     assert_has(&tool("limit actor verifier state=paused --member=n2"), &["Only on n2"]);
@@ -78,17 +84,41 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
 }
 
 #[test]
-fn limits_change_without_a_quorum() {
+fn without_a_quorum_only_the_limits_of_one_member_change() {
     let mut members = common::start_cluster(&common::server_under_test(), 3);
+    run_successfully(&members[0], "limit gate proposals slots=5");
     members[1..].iter_mut().for_each(Server::kill);
-    run_successfully(&members[0], "limit gate proposals slots=6");
+    assert_has(&error_of(&members[0], "limit gate reads slots=6"), &["--member=NAME"]);
+    run_successfully(&members[0], "limit gate proposals slots=6 --member=n0");
     members[0].terminate();
     start_alone(&mut members[0]);
     assert_eq!(slots(&members[0]), 6);
-    assert_has(&run_successfully(&members[0], "limit gate proposals slots=7"), &["Set on n0.", "Not set on n2"]);
+    assert_has(&run_successfully(&members[0], "limit gate proposals slots=7 --member=n0"), &["Set on n0."]);
     assert_eq!(slots(&members[0]), 7);
     common::start_all(&mut members[1..]);
-    wait_for_slots(&members, &[7; 3]);
+    wait_for_slots(&members, &[7, 5, 5]);
+}
+
+#[test]
+fn a_change_passes_budgets_and_a_full_store() {
+    let server = start(&["--quota-backend-bytes=100000"]);
+    assert_has(&error_of(&server, &format!("put key {}", "v".repeat(110_000))), &["database space exceeded"]);
+    eventually("the alarm", || run_successfully(&server, "alarm list").contains("NOSPACE"));
+    run_successfully(&server, "limit owner 127.0.0.1 bytes_per_second=1");
+    eventually("a refusal", || !run(&server, "get key").status.success());
+    run_successfully(&server, "limit owner 127.0.0.1 default");
+    run_successfully(&server, "get key");
+}
+
+#[test]
+fn a_new_member_has_the_limits_before_it_serves() {
+    let members = common::start_cluster(&common::server_under_test(), 1);
+    run_successfully(&members[0], "limit prefix /a/ keys=0");
+    let mut new = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+    let [first_url, url] = [&members[0], &new].map(|member| format!("http://127.0.0.1:{}", member.peer_port));
+    run_successfully(&members[0], &format!("member add n1 --peer-urls={url}"));
+    new.join("n1", &format!("n0={first_url},n1={url}"));
+    assert_has(&error_of(&new, "put /a/1 v"), &["database space exceeded"]);
 }
 
 #[test]
@@ -127,8 +157,9 @@ fn wrong_clocks_neither_decide_between_changes_nor_prolong_a_value() {
     }
     run_successfully(&members[0], "limit gate proposals slots=3 --for=1h");
     wait_for_slots(&members, &[3; 2]);
+    run_successfully(&members[1], "limit gate proposals slots=4 --for=5s");
     members[1].kill();
-    run_successfully(&members[0], "limit gate proposals slots=4 --for=3s");
+    run_successfully(&members[0], "limit gate proposals slots=5 --for=3s --member=n0");
     members[0].kill();
     clock.shift(-86_400);
     start_alone(&mut members[0]);
@@ -182,10 +213,10 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
     assert_has(&run_successfully(&server, "actors watch_hub"), &["Too low:  Watchers", "watch_hub-0"]);
     assert_eq!(run_successfully(&server, "limit"), "All limits have their defaults.\n");
     server.kill();
-    let path = server.data_dir().join("member/budgets.json");
+    let path = server.data_dir().join("member/limits.json");
     fs::write(&path, "{\"budg").expect("write the file");
     server.restart();
-    run_successfully(&server, "limit gate proposals slots=5");
+    run_successfully(&server, "limit gate proposals slots=5 --member=m0");
     assert_eq!(fs::read_to_string(path.with_extension("damaged")).expect("the copy"), "{\"budg");
 
     // One digit changes, and the file is still valid JSON.
@@ -198,47 +229,128 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
 }
 
 #[test]
-fn with_authentication_members_without_certificates_keep_a_change_to_themselves() {
+fn with_authentication_a_change_reaches_members_without_certificates() {
     let mut members = common::start_cluster(&common::server_under_test(), 2);
     enable_auth(&members[0]);
-    run_successfully(&members[1], "--user=root:pw get /a");
-    let answer = run_successfully(&members[0], "--user=root:pw limit gate proposals slots=5");
-    assert_has(&answer, &["Set on n0.", "Not set on n1: with authentication"]);
-    let table = || run_successfully(&members[0], "--user=root:pw limit");
-    assert_has(
-        &eventually("both", || Some(table()).filter(|table| !table.contains("Cannot ask"))),
-        &[" n0 │", "root at"],
-    );
-    assert_eq!(slots(&members[1]), DEFAULT_SLOTS);
+    assert_has(&run_successfully(&members[0], "--user=root:pw limit gate proposals slots=5"), &["Set on n0, n1."]);
+    assert_has(&run_successfully(&members[0], "--user=root:pw limit"), &[" all │", "root at"]);
+    assert_eq!(slots(&members[1]), 5);
 
     // Nobody can log in without a quorum, but the member can check a password.
     members[1].kill();
-    run_successfully(&members[0], "--user=root:pw --dial-timeout=200ms limit gate proposals slots=6");
+    let change = |user: &str, slots: u64| {
+        format!("--user={user} --dial-timeout=200ms limit gate proposals slots={slots} --member=n0")
+    };
+    run_successfully(&members[0], &change("root:pw", 6));
     for user in ["root:wrong", "alice:pw"] {
-        let error = error_of(&members[0], &format!("--user={user} --dial-timeout=200ms limit gate proposals slots=7"));
-        assert_has(&error, &["log in as a user with the role root"]);
+        assert_has(&error_of(&members[0], &change(user, 7)), &["log in as a user with the role root"]);
     }
     assert_eq!(slots(&members[0]), 6);
 }
 
 #[test]
-fn with_authentication_members_with_certificates_pass_a_change_on() {
-    let authority = Authority::generate();
-    authority.sign("member");
-    let mut members = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 2);
-    let urls: Vec<String> = members.iter().map(|member| format!("https://127.0.0.1:{}", member.peer_port)).collect();
-    for (member, url) in members.iter_mut().zip(&urls) {
-        member.add_flags(&[
-            format!("--listen-peer-urls={url}"),
-            format!("--initial-advertise-peer-urls={url}"),
-            format!("--initial-cluster=n0={},n1={}", urls[0], urls[1]),
-            format!("--peer-cert-file={}", authority.file("member", "crt").display()),
-            format!("--peer-key-file={}", authority.file("member", "key").display()),
-            format!("--peer-trusted-ca-file={}", authority.file("ca", "crt").display()),
-        ]);
-    }
-    common::start_all(&mut members);
+#[ignore = "slow"]
+fn the_changes_of_a_deleted_administrator_on_a_cut_off_member_do_not_last() {
+    let mut members = common::start_cluster(&common::server_under_test(), 3);
     enable_auth(&members[0]);
-    run_successfully(&members[0], "--user=root:pw limit gate proposals slots=5");
-    wait_for_slots(&members, &[5; 2]);
+    for args in ["user add eve:pw", "user grant-role eve root", "limit gate proposals slots=5 --member=n0"] {
+        run_successfully(&members[0], &format!("--user=root:pw {args}"));
+    }
+    members[0].terminate();
+    eventually("a leader", || run(&members[1], "--user=root:pw put /a v").status.success());
+    run_successfully(&members[1], "--user=root:pw user delete eve");
+    members[1..].iter_mut().for_each(Server::kill);
+    start_alone(&mut members[0]);
+    let as_eve = |args: &str| run(&members[0], &format!("--user=eve:pw --dial-timeout=200ms limit {args}")).status;
+    assert!(!as_eve("prefix / keys=0").success());
+    assert!(as_eve("prefix / keys=0 --member=n0").success() && as_eve("gate proposals default --member=n0").success());
+    assert_eq!(slots(&members[0]), DEFAULT_SLOTS);
+
+    members[0].kill();
+    common::start_all(&mut members);
+    wait_for_slots(&members[..1], &[5]);
+    for (member, key) in members.iter().zip(1..) {
+        eventually("a put", || run(member, &format!("--user=root:pw put /{key} v")).status.success());
+    }
+    assert!(members[0].log().contains("took back a change of limits"));
+}
+
+#[test]
+fn without_logins_the_name_in_a_certificate_is_the_author() {
+    let authority = Authority::generate();
+    for name in ["server", "admin"] {
+        authority.sign(name);
+    }
+    let flags =
+        [&authority.server_flags("server")[..], &[authority.trust_flag(), "--client-cert-auth".to_owned()]].concat();
+    let server = Server::start_with_tls(&common::server_under_test(), &flags);
+    let change = r#"{"kind":"gate","name":"proposals","values":{"slots":5}}"#;
+    // With another host name, a client does not count as local.
+    let head = format!("PATCH /limits HTTP/1.0\r\nHost: node-1\r\nContent-Length: {}", change.len());
+    let answer = block_on(async {
+        let connection = authority.connector_as("admin").call(server.tls_endpoint().parse().expect("a URL")).await;
+        let mut connection = connection.expect("a connection").into_inner();
+        connection.write_all(format!("{head}\r\n\r\n{change}").as_bytes()).await.expect("send the request");
+        let mut answer = Vec::new();
+        let _ = connection.read_to_end(&mut answer).await;
+        String::from_utf8_lossy(&answer).into_owned()
+    });
+    assert_has(&answer, &["200 OK"]);
+    eventually("the author", || server.log().contains(r#""author":"admin at 127.0.0.1:"#));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn limits_survive_a_snapshot_from_etcd_and_restores() {
+    let mut members = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
+    members[2].set_program(&common::tool("etcd"));
+    members[2].add_flags(&["--snapshot-count=500"]);
+    common::start_all(&mut members);
+    run_successfully(&members[0], "limit gate proposals bytes=32MiB");
+    let list = run_successfully(&members[0], "member list -w simple");
+    let etcd_id = list.lines().find(|line| line.contains("n2")).and_then(|line| line.split(',').next()).expect("n2");
+    eventually("etcd leads", || {
+        members.iter().for_each(|member| _ = run(member, &format!("move-leader {etcd_id}")));
+        members[2].metric("etcd_server_is_leader") == Some(1.0)
+    });
+    members[1].terminate();
+    run_successfully(&members[0], "limit gate proposals slots=5");
+    // etcd keeps 5,000 entries for slow followers.
+    block_on(async {
+        let client = Client::connect(&members[0]).await;
+        let write = async |mut client: Client| {
+            for _ in 0..120 {
+                client.set("/a", "v").await;
+            }
+        };
+        futures_util::future::join_all(vec![client; 50].into_iter().map(write)).await;
+    });
+    members[1].restart();
+    eventually("a snapshot", || {
+        members[2].log().contains("sent database snapshot") || members[2].log().contains("sent out successfully")
+    });
+    wait_for_slots(&members[..2], &[5; 2]);
+    // The store has them, and not only the memory.
+    members[0].kill();
+    members[1].kill();
+    members[1].restart();
+    assert_eq!(get_json(&members[1], "/gates/proposals")["settings"], json!({ "slots": 5, "bytes": 32 << 20 }));
+
+    let snapshot = members[1].dir().join("snapshot.db");
+    run_successfully(&members[1], &format!("snapshot save {}", snapshot.display()));
+    // etcd 3.4 has no etcdutl.
+    for tool in [common::actdctl()].into_iter().chain(common::find_tool("etcdutl").as_deref()) {
+        let mut restored = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
+        let mut restore = Command::new(tool);
+        restore.args(["snapshot", "restore", "--data-dir"]).arg(restored.data_dir()).arg(&snapshot);
+        let output = restore.output().expect("run the tool");
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(printed.contains("gate proposals slots=5\n"), tool == common::actdctl(), "{printed}");
+        restored.restart();
+        assert_eq!(slots(&restored), 5);
+        // The new log has lower indexes than the old one.
+        run_successfully(&restored, "limit gate proposals slots=6");
+        assert_eq!(slots(&restored), 6);
+    }
 }

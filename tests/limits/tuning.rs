@@ -50,8 +50,9 @@ impl<'a> Load<'a> {
         Self::start(server, |mut client| async move { client.put(put("key", vec![0; 1_000])).await.is_ok() })
     }
 
-    /// Returns by how much all series that begin with `metric` grow for each request.
-    fn growth_per_request(&self, metric: &str) -> f64 {
+    /// Returns by how much all series that begin with `metric` grow for each request. With `must_grow`, measures until they have
+    /// grown, because the scheduler decides how often a queue overflows.
+    fn growth_per_request(&self, metric: &str, must_grow: bool) -> f64 {
         let read = || {
             let page = eventually("the metrics", || common::http_get(self.server.client_port, "/metrics"));
             let values =
@@ -62,7 +63,7 @@ impl<'a> Load<'a> {
         self.wait_for_answers(2 * CLIENTS as u64);
         let before = read();
         self.wait_for_answers(20 * CLIENTS as u64);
-        let after = read();
+        let after = eventually(metric, || Some(read()).filter(|after| !must_grow || after.0 > before.0));
         (after.0 - before.0) / (after.1 - before.1) as f64
     }
 
@@ -81,9 +82,9 @@ impl<'a> Load<'a> {
     /// Follows the advice about `limit`, and checks that `metric` then grows at most half as fast.
     fn check_recipe(&self, limit: &str, metric: &str) {
         let advice = self.wait_for_advice(limit);
-        let before = self.growth_per_request(metric);
+        let before = self.growth_per_request(metric, true);
         follow(self.server, &advice);
-        let after = self.growth_per_request(metric);
+        let after = self.growth_per_request(metric, false);
         println!("{}\n$ {}\n{metric} for each request: {before:.3}, then {after:.3}", advice.text, advice.command);
         assert!(before > 0.0 && after <= before / 2.0, "{advice:?} has changed {metric} from {before} to {after}");
     }

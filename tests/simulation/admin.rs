@@ -88,16 +88,14 @@ pub async fn read_pages() {
     }
 }
 
-/// The budget ends by itself.
-pub async fn set_budget(machine: usize, number: usize, duration: Duration) {
-    let ((kind, name, values), seconds) = (BUDGETS[number], duration.as_secs() + 1);
-    let body = format!(r#"{{"kind":"{kind}","name":"{name}","values":{{{values}}},"for":"{seconds}s"}}"#);
+/// The budget ends by itself. It is for the whole cluster, unless `member` is set.
+pub async fn set_budget(machine: usize, number: usize, member: Option<String>, duration: Duration) {
+    let ((kind, name, values), seconds, member) = (BUDGETS[number], duration.as_secs() + 1, Value::from(member));
+    let body =
+        format!(r#"{{"kind":"{kind}","name":"{name}","values":{{{values}}},"for":"{seconds}s","member":{member}}}"#);
     if let Some((status, text)) = request(machine, "PATCH /limits", &body).await {
-        let is_disk_error = text.contains("cannot save the limits");
-        assert!(
-            [200, 401, 403, 503].contains(&status) || is_disk_error,
-            "m{machine} refuses {body} with {status}: {text}"
-        );
+        let may_fail = status == 500 && clients().members[machine].had_disk_fault;
+        assert!([200, 401, 403, 503].contains(&status) || may_fail, "m{machine} refuses {body} with {status}: {text}");
         (status == 200).then(|| count_branch("a budget is set"));
     }
 }

@@ -71,7 +71,14 @@ impl World {
             clients().checker.model.leases
         );
         if clients().had_budget {
-            self.run_for(self.mix.fault_length_max);
+            let has_limits = |machine: &Machine| {
+                machine.node().is_some_and(|node| {
+                    let in_force = node.replica.accounts().budgets.limits().values();
+                    !in_force.is_empty() || !node.replica.view().load().limits.records.is_empty()
+                })
+            };
+            let have_ended = |world: &Self| !world.serving_voters().iter().any(|m| has_limits(&world.machines[*m]));
+            assert!(self.run_until(self.mix.fault_length_max + secs(5), have_ended), "a limit outlasts its --for");
         }
         self.check_every_voter_serves();
         self.check_watchers_catch_up();

@@ -277,7 +277,10 @@ impl World {
             Fault::Budget => {
                 let mut clients = clients();
                 clients.had_budget = true;
-                clients.start(admin::set_budget(machine, rng.random_range(0..admin::BUDGETS.len()), end - now()));
+                let member =
+                    self.machines[machine].node().map(|node| node.replica.accounts().budgets.limits().member.clone());
+                let (number, member) = (rng.random_range(0..admin::BUDGETS.len()), member.filter(|_| rng.random()));
+                clients.start(admin::set_budget(machine, number, member, end - now()));
             }
             Fault::ClockChange => {
                 (own.clock.error_secs, self.had_wrong_clock) = (*[-10_000, -20, 20, 10_000].choose(rng).unwrap(), true);

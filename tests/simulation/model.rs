@@ -205,6 +205,8 @@ impl Model {
             Request::LeaseCheckpoint(_) => Response::LeaseCheckpoint(()),
             Request::ClusterMemberAttrSet(_) => Response::ClusterMemberAttrSet(()),
             Request::ClusterVersionSet(_) => Response::ClusterVersionSet(()),
+            // `ending.rs` checks the limits.
+            Request::LimitChange(_) => Response::LimitChange(()),
             // `admin.rs` checks these keys.
             Request::V2(_) => Response::V2(None),
             Request::Alarm(alarm) => {

@@ -103,6 +103,7 @@ fn required_permissions(request: &Request) -> Vec<RequiredPermission> {
         }
         Request::Txn(txn) => add_txn_permissions(txn, &mut required_permissions),
         Request::LeaseRevoke(revoke) => required_permissions.push(RequiredPermission::Lease(revoke.id)),
+        Request::LimitChange(_) => required_permissions.push(RequiredPermission::Root),
         _ if changes_users(request) => required_permissions.push(RequiredPermission::Root),
         _ => {}
     }
@@ -211,7 +212,9 @@ impl Users {
         let (name, revision) = (&logged.header.username, logged.header.auth_revision);
         required_permissions(&logged.request)
             .iter()
-            .try_for_each(|need| self.check_permission(name, revision, need, keys_of_lease))
+            .try_for_each(|need| self.check_permission(name, revision, need, keys_of_lease))?;
+        let is_outdated = matches!(logged.request, Request::LimitChange(_)) && ![0, self.revision].contains(&revision);
+        if is_outdated { Err(auth::Error::OldRevision) } else { Ok(()) }
     }
 
     /// Returns the hash of the password with which a user can log in now.

@@ -50,7 +50,7 @@ pub struct LimitChange {
     /// Whether all settings that are not in `values` go back to their defaults.
     #[serde(default)]
     pub reset: bool,
-    /// The name of the member that the change is for. `None` means the whole cluster.
+    /// The name of the member that receives the request, if the change is only for it. `None` means the whole cluster.
     pub member: Option<String>,
     /// A duration such as `10m`, after which the previous values apply again.
     #[serde(rename = "for")]
@@ -62,18 +62,8 @@ pub struct LimitChange {
 #[serde(default)]
 pub struct ChangeReport {
     pub changed: BTreeMap<String, ChangedValue>,
-    /// The members that the change is for.
-    pub members: Vec<Delivery>,
-    /// Reasons why the change has less effect than one might expect.
-    pub notes: Vec<String>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Delivery {
-    pub name: String,
-    /// Why the member does not use the change. `None` if it has saved and applied it.
-    pub error: Option<String>,
+    /// A member has a change of the whole cluster if its [`LimitReport`] has at least this version.
+    pub version: u64,
 }
 
 /// The response of `GET /limits`: what differs from the defaults, as far as one member knows.
@@ -82,7 +72,7 @@ pub struct Delivery {
 pub struct LimitReport {
     /// The name of the member that has answered.
     pub member: String,
-    /// Members that know the same changes have the same version.
+    /// Grows with each change of the whole cluster.
     pub version: u64,
     /// Whether the member runs with `--ignore-stored-limits`.
     pub ignores_stored: bool,
@@ -202,7 +192,6 @@ pub struct ChangedValue {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BudgetReport {
-    pub version: u64,
     pub owners: BTreeMap<String, OwnerLimits>,
     pub prefixes: BTreeMap<String, PrefixReport>,
     /// Members that run etcd, or that are not connected.

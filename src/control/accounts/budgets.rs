@@ -1,8 +1,8 @@
 //! Budgets: how many requests and bytes an owner may send in a second, its weight at full gates, and how many keys and
 //! bytes a prefix may have.
 //!
-//! The member that receives a request checks them, and never the applier. So budgets need no log entries, and members that
-//! run etcd do not enforce them. [`super::limits`] decides which values are in force.
+//! The member that receives a request checks them, and never the applier. So members that run etcd do not enforce them.
+//! [`super::limits`] decides which values are in force.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,8 +19,6 @@ use super::limits::Limits;
 /// The budgets that are in force on this member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Budgets {
-    /// The version of the stored limits.
-    pub version: u64,
     pub owners: BTreeMap<String, OwnerBudget>,
     pub prefixes: BTreeMap<String, PrefixBudget>,
 }
@@ -35,7 +33,7 @@ pub struct PublishedBudgets {
 
 impl Budgets {
     fn of(limits: &Limits) -> Self {
-        let mut budgets = Self { version: limits.stored.version(), ..Self::default() };
+        let mut budgets = Self::default();
         for (Setting { kind, name, key }, value) in limits.values() {
             match (kind, key.as_str(), value) {
                 (Kind::Actor | Kind::Gate, ..) | (_, _, UNLIMITED) | (_, "show", 0) => {}
@@ -88,10 +86,8 @@ impl PublishedBudgets {
     }
 
     pub(super) fn publish(&self, limits: Limits) {
-        let budgets = Budgets::of(&limits);
-        // A reader that sees the new version must also get the new limits.
+        self.current.store(Budgets::of(&limits).into());
         self.limits.store(limits.into());
-        self.current.store(budgets.into());
     }
 
     /// Returns the prefixes that have refused a write in the last minute, each with the owner of the last such write.

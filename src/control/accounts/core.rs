@@ -1,4 +1,4 @@
-//! The core of the actor `accounts`: decides what is saved, copied and published, and when.
+//! The core of the actor `accounts`: decides what is saved, proposed and published, and when.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -7,9 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::limits::LimitChange;
 use actd_kit::actor::{
     self, Actor, Owner, Permit, Turn, placement::StopSignal, shell::Flow, tuning::Tuning, turn::NO_TIMEOUT,
+};
+use actd_store::{
+    apply::{View, ViewCell},
+    limits::{self, END_OF_TRIAL, Record, Version},
 };
 use tokio::sync::oneshot;
 
@@ -20,15 +23,15 @@ use super::{
     budgets::PublishedBudgets,
     limits::{
         Difference, Limits,
-        stored::{Document, Saved},
+        local::{Local, Login},
     },
     records::{Batch, RecordReceiver},
 };
 
 /// New authors are saved at each tick. A crash loses those since the last tick.
 const TICK: Duration = Duration::from_secs(1);
-/// The number of ticks between two checks whether other members have newer limits.
-const FETCH_TICKS: u32 = 2;
+/// The number of ticks between two checks whether other members have old limits.
+const REPEAT_TICKS: u32 = 2;
 /// The number of ticks between two saves of the remaining times of trials. If the clock is set back while the member is down,
 /// a trial can last this much longer.
 const TRIAL_TICKS: u32 = 10;
@@ -36,21 +39,20 @@ const TRIAL_TICKS: u32 = 10;
 const SAMPLE_TICKS: u32 = 5;
 /// The number of ticks between two removals of expired tokens.
 const TOKENS_TICKS: u32 = 10;
-/// Timeout for asking a member at one of its URLs.
-pub const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a write to the audit log. Meanwhile, lines collect for the next batch.
 const AUDIT_PAUSE: Duration = Duration::from_millis(10);
 /// A prefix is reported as full for this time after a write was refused.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
 
 pub enum Message {
-    UpdateLimits(Box<Update>),
+    ChangeOwnLimits(Login, Vec<Record>, Reply),
+    /// The view may have other limits. With a reply, it also means that this member has caught up.
+    ClusterLimits(Option<Reply>),
     FindAuthors(Search),
     Tick,
-    LimitsFetched {
-        member: u64,
-        result: Result<Box<Document>, String>,
-    },
+    /// The result of [`Effect::Read`]: its number, and the view unless there was no quorum.
+    Read(usize, Option<Arc<View>>),
+    Proposed,
     LimitsSaved(Result<(), String>),
     AuthorsSaved(Result<(), String>),
     AuditWritten(Result<(), String>),
@@ -63,10 +65,12 @@ pub enum Message {
 
 impl actor::Message for Message {
     const KINDS: &'static [&'static str] = &[
-        "update_limits",
+        "change_own_limits",
+        "cluster_limits",
         "find_authors",
         "tick",
-        "limits_fetched",
+        "read",
+        "proposed",
         "limits_saved",
         "authors_saved",
         "audit_written",
@@ -77,16 +81,18 @@ impl actor::Message for Message {
 
     fn kind(&self) -> usize {
         match self {
-            Self::UpdateLimits(_) => 0,
-            Self::FindAuthors(_) => 1,
-            Self::Tick => 2,
-            Self::LimitsFetched { .. } => 3,
-            Self::LimitsSaved(_) => 4,
-            Self::AuthorsSaved(_) => 5,
-            Self::AuditWritten(_) => 6,
-            Self::AuditPauseEnded => 7,
-            Self::Done => 8,
-            Self::FileRead(_) => 9,
+            Self::ChangeOwnLimits(..) => 0,
+            Self::ClusterLimits(_) => 1,
+            Self::FindAuthors(_) => 2,
+            Self::Tick => 3,
+            Self::Read(..) => 4,
+            Self::Proposed => 5,
+            Self::LimitsSaved(_) => 6,
+            Self::AuthorsSaved(_) => 7,
+            Self::AuditWritten(_) => 8,
+            Self::AuditPauseEnded => 9,
+            Self::Done => 10,
+            Self::FileRead(_) => 11,
         }
     }
 }
@@ -97,23 +103,6 @@ pub enum Control {
 }
 
 pub type Reply = oneshot::Sender<Result<(), String>>;
-
-/// A reason to save the limits.
-pub enum Update {
-    Change {
-        change: LimitChange,
-        author: String,
-        reply: Reply,
-    },
-    /// Takes over the later changes in the stored limits of another member.
-    Merge {
-        member: u64,
-        document: Document,
-        reply: Option<Reply>,
-    },
-    /// A trial has less time left, or has ended.
-    CountDown,
-}
 
 pub struct Search {
     pub revisions: BTreeSet<i64>,
@@ -128,14 +117,12 @@ pub struct Refusal {
 }
 
 pub enum Effect {
-    /// Asks a member for its stored limits.
-    FetchLimits {
-        member: u64,
-        urls: Vec<String>,
-    },
-    /// Replaces the file.
-    SaveLimits(Box<Saved>),
-    /// Passes the published limits to the actors, gates and owners, and reports the differences. Then answers the change.
+    Propose(limits::Change),
+    /// A linearizable read, to check the authors of this number of changes.
+    Read(usize),
+    /// Replaces the file. The time is that to which the remaining times refer.
+    SaveLimits(Box<Local>, Duration),
+    /// Passes the published limits to the actors, gates and owners, and reports the differences. Then answers.
     ApplyLimits(Vec<Difference>, Option<Reply>),
     /// Appends the changes to the file. Then answers the search, if there is one.
     SaveAuthors(Batch<Change>, Option<Search>),
@@ -151,27 +138,26 @@ pub struct Queues {
     pub(super) audit_lines: Option<RecordReceiver<QueuedLine>>,
 }
 
-/// A member, with the version of the stored limits that it has reported last, and the URLs at which it can be trusted.
-pub struct Peer {
-    pub id: u64,
-    pub urls: Vec<String>,
-    pub budgets_version: u64,
-}
-
-pub type PeersReader = Box<dyn Fn() -> Vec<Peer> + Send>;
+/// Returns for each member an applied index, and the version of the limits in its store at that index.
+pub type PeersReader = Box<dyn Fn() -> Vec<(u64, Version)> + Send>;
 
 pub struct Core {
     queues: Queues,
+    view: ViewCell,
     peers: PeersReader,
     published: Arc<PublishedBudgets>,
     ticks: u32,
     /// As published.
     limits: Limits,
-    /// The update that is being saved, and its result.
-    saving: Option<(Update, Limits)>,
-    updates: VecDeque<Update>,
-    /// For each member, the version of its limits that was merged last, or is on its way.
-    copied: BTreeMap<u64, u64>,
+    /// Before this member has caught up, changes of the cluster's limits may be old ones.
+    has_caught_up: bool,
+    /// The applied index and the version of the limits at the last check for old rows.
+    last_check: (u64, Version),
+    is_proposing: bool,
+    is_reading: bool,
+    /// The callers that wait for the next save of the limits, if one is needed, and for the current one.
+    unsaved: Option<Vec<Reply>>,
+    saving: Option<Vec<Reply>>,
     /// For each prefix, when a write was last refused, and the name of its owner.
     refusals: BTreeMap<String, (Instant, String)>,
     searches: VecDeque<Search>,
@@ -195,18 +181,28 @@ impl FileState {
 
 impl Core {
     /// Publishes `limits`. The caller must apply them.
-    pub fn new(queues: Queues, peers: PeersReader, published: Arc<PublishedBudgets>, limits: Limits) -> Self {
+    pub fn new(
+        queues: Queues,
+        view: ViewCell,
+        peers: PeersReader,
+        published: Arc<PublishedBudgets>,
+        limits: Limits,
+    ) -> Self {
         limits.errors().iter().for_each(|error| log_refusal(error));
         published.publish(limits.clone());
         Self {
             queues,
+            view,
             peers,
             published,
             ticks: 0,
             limits,
+            has_caught_up: false,
+            last_check: Default::default(),
+            is_proposing: false,
+            is_reading: false,
+            unsaved: None,
             saving: None,
-            updates: VecDeque::new(),
-            copied: BTreeMap::new(),
             refusals: BTreeMap::new(),
             searches: VecDeque::new(),
             authors: FileState::default(),
@@ -221,9 +217,10 @@ impl Core {
         self.save_authors(turn);
         self.publish_full_prefixes(turn.now, |_| true);
         self.count_down_trials(turn);
-        if self.ticks.is_multiple_of(FETCH_TICKS) {
-            self.fetch_limits(turn);
+        if self.ticks.is_multiple_of(REPEAT_TICKS) {
+            self.repeat_limits(turn);
         }
+        self.check_authors(turn);
         for (ticks, effect) in [(SAMPLE_TICKS, Effect::SampleOwners), (TOKENS_TICKS, Effect::RemoveExpiredTokens)] {
             if self.ticks.is_multiple_of(ticks) {
                 turn.run(effect, ticks * TICK, Message::Done);
@@ -231,99 +228,136 @@ impl Core {
         }
     }
 
-    /// Ends the trials whose time is over. This does not wait for the disk, because a trial may be what slows it down.
+    /// Ends the trials whose time is over. This waits neither for the disk nor for the log, because a trial may be what slows
+    /// them down.
     fn count_down_trials(&mut self, turn: &mut Turn<Self>) {
-        if !self.limits.stored.has_trials() {
-            return;
-        }
-        let later = self.limits.at(turn.now);
-        let has_ended = later.stored.differs_from(&self.limits.stored);
-        if has_ended {
-            self.put_in_force(later, None, turn);
-        }
-        if self.updates.is_empty() && (has_ended || self.ticks.is_multiple_of(TRIAL_TICKS)) {
-            self.queue_update(Update::CountDown);
-        }
-    }
-
-    /// Asks the members that report other limits.
-    fn fetch_limits(&mut self, turn: &mut Turn<Self>) {
-        let own_version = self.published.current().version;
-        for Peer { id: member, urls, budgets_version: version } in (self.peers)() {
-            if ![0, own_version].contains(&version) && self.copied.insert(member, version) != Some(version) {
-                let timeout = FETCH_TIMEOUT * (urls.len() as u32 + 1);
-                let timed_out = Message::LimitsFetched { member, result: Err("timeout".to_owned()) };
-                turn.run(Effect::FetchLimits { member, urls }, timeout, timed_out);
+        if self.limits.local.running_trials() > 0 {
+            self.update_limits(END_OF_TRIAL, None, turn, |_| {});
+            if self.ticks.is_multiple_of(TRIAL_TICKS) {
+                self.unsaved.get_or_insert_default();
             }
         }
-    }
-
-    fn queue_update(&mut self, update: Update) {
-        match self.updates.len() < UPDATES_MAX {
-            true => self.updates.push_back(update),
-            false => self.fail_update(update, TOO_MANY_UPDATES.to_owned()),
+        let Limits { cluster, local, .. } = &self.limits;
+        let ended = cluster.records.iter().filter(|record| local.remaining_ms(record) == Some(0));
+        let ended: Vec<u64> = ended.map(|trial| trial.unix_micros).collect();
+        if !ended.is_empty() {
+            self.propose(limits::Change::EndTrials(ended), turn);
         }
     }
 
-    /// Begins to save the next update. Each one builds on the saved result of the previous one.
-    fn save_limits(&mut self, turn: &mut Turn<Self>) {
-        while self.saving.is_none()
-            && let Some(mut update) = self.updates.pop_front()
+    /// Proposes the limits again if the store of this member has lost them, or if another member has applied the same entries
+    /// with an older result.
+    fn repeat_limits(&mut self, turn: &mut Turn<Self>) {
+        let view = self.view.load();
+        let (index, version) = mem::replace(&mut self.last_check, (view.applied_index, view.limits.version));
+        let is_old = |(other_index, other_version): (u64, Version)| other_index >= index && other_version < version;
+        if view.limits.version < self.limits.cluster.version
+            || version.index > 0 && (self.peers)().into_iter().any(is_old)
         {
-            let current = self.limits.at(turn.now);
-            let new = match &mut update {
-                Update::Change { change, author, .. } => current.changed(change, author, turn.unix_time),
-                Update::Merge { document, .. } => Ok(current.merged(mem::take(document))),
-                Update::CountDown => Ok(current),
-            };
-            match (new, update) {
-                (Err(e), update) => self.fail_update(update, e),
-                (Ok(new), Update::Merge { reply, .. }) if !new.stored.differs_from(&self.limits.stored) => {
-                    // Answer through an effect, so that the answer cannot overtake the effect of the previous update.
-                    turn.run(Effect::ApplyLimits(Vec::new(), reply), NO_TIMEOUT, Message::Done);
-                }
-                (Ok(new), update) => {
-                    let saved = Box::new(Saved::new(&new.stored, turn.unix_time));
-                    turn.run(Effect::SaveLimits(saved), NO_TIMEOUT, Message::LimitsSaved(disk_timeout()));
-                    self.saving = Some((update, new));
-                }
-            }
+            self.propose(limits::Change::Repeat(limits::Table::clone(&self.limits.cluster)), turn);
         }
     }
 
-    fn on_limits_saved(&mut self, result: Result<(), String>, turn: &mut Turn<Self>) {
-        let Some((update, new)) = self.saving.take() else { return };
-        let reply = match (update, result) {
-            (update, Err(e)) => return self.fail_update(update, e),
-            (Update::Change { reply, .. }, _) => Some(reply),
-            (Update::Merge { reply, .. }, _) => reply,
-            (Update::CountDown, _) => None,
-        };
-        // The files may have been read again meanwhile.
-        self.put_in_force(Limits { file: self.limits.file.clone(), ..new.at(turn.now) }, reply, turn);
+    /// A failed proposal is repeated at a later tick.
+    fn propose(&mut self, change: limits::Change, turn: &mut Turn<Self>) {
+        if self.has_caught_up && !mem::replace(&mut self.is_proposing, true) {
+            turn.run(Effect::Propose(change), NO_TIMEOUT, Message::Proposed);
+        }
     }
 
-    fn put_in_force(&mut self, new: Limits, reply: Option<Reply>, turn: &mut Turn<Self>) {
-        new.errors().difference(&self.limits.errors()).for_each(|error| log_refusal(error));
-        turn.run(Effect::ApplyLimits(new.differences(&self.limits), reply), NO_TIMEOUT, Message::Done);
+    fn use_cluster_limits(&mut self, reply: Option<Reply>, turn: &mut Turn<Self>) {
+        let table = self.view.load().limits.clone();
+        turn.when(self.view.clone().until_limits_differ(table.version), Message::ClusterLimits(None));
+        let (unix_time, is_asked) = ((!self.has_caught_up).then_some(turn.unix_time), reply.is_some());
+        self.update_limits(&table.changed_by, reply, turn, |limits| {
+            if table.version > limits.cluster.version {
+                limits.local.begin_trials(&table.records, unix_time);
+                limits.cluster = table.clone();
+            }
+        });
+        self.has_caught_up |= is_asked;
+    }
+
+    fn change_own_limits(&mut self, login: Login, records: Vec<Record>, reply: Reply, turn: &mut Turn<Self>) {
+        if self.limits.local.unchecked.len().max(self.unsaved.as_ref().map_or(0, Vec::len)) >= UPDATES_MAX {
+            return drop(reply.send(Err(TOO_MANY_UPDATES.to_owned())));
+        }
+        let author = records.first().map(|record| record.by.clone()).unwrap_or_default();
+        self.update_limits(&author, None, turn, |limits| {
+            limits.local.begin_trials(&records, None);
+            limits.local.unchecked.push((login, records));
+        });
+        self.unsaved.get_or_insert_default().push(reply);
+        self.check_authors(turn);
+    }
+
+    fn check_authors(&mut self, turn: &mut Turn<Self>) {
+        let count = self.limits.local.unchecked.len();
+        if count > 0 && !mem::replace(&mut self.is_reading, true) {
+            turn.run(Effect::Read(count), NO_TIMEOUT, Message::Read(count, None));
+        }
+    }
+
+    fn on_read(&mut self, count: usize, view: &View, turn: &mut Turn<Self>) {
+        self.update_limits("the check of its author", None, turn, |limits| {
+            for Login { user, .. } in limits.local.check_authors(count, &view.auth) {
+                tracing::warn!(user, "took back a change of limits, because its author's login was no longer valid");
+            }
+        });
+        self.unsaved.get_or_insert_default();
+        self.check_authors(turn);
+    }
+
+    /// Counts the trials down, makes a change, and puts the result in force.
+    fn update_limits(
+        &mut self,
+        cause: &str,
+        reply: Option<Reply>,
+        turn: &mut Turn<Self>,
+        change: impl FnOnce(&mut Limits),
+    ) {
+        let later = self.limits.at(turn.now);
+        let mut new = later.clone();
+        change(&mut new);
+        if self.has_caught_up {
+            new.local.forget_trials(&new.cluster);
+        }
+        let has_ended = later.local.running_trials() < self.limits.local.running_trials();
+        if has_ended || new.local != later.local {
+            self.unsaved.get_or_insert_default();
+        }
+        let is_new_cluster = new.cluster.version != later.cluster.version;
+        let old = mem::replace(&mut self.limits, new.clone());
+        if !has_ended && !is_new_cluster && new.local == later.local && new.file == old.file {
+            // Answer through an effect, so that the answer cannot overtake the effect of an earlier change.
+            return reply.into_iter().for_each(|reply| apply_limits(Vec::new(), Some(reply), turn));
+        }
+        new.errors().difference(&old.errors()).for_each(|error| log_refusal(error));
+        let mut differences = later.differences(&old, END_OF_TRIAL);
+        // The log repeats old changes after a start. They are no events.
+        if self.has_caught_up || !is_new_cluster {
+            differences.extend(new.differences(&later, cause));
+        }
+        apply_limits(differences, reply, turn);
         let before = self.published.current();
-        self.published.publish(new.clone());
+        self.published.publish(new);
         let after = self.published.current();
         self.publish_full_prefixes(turn.now, |prefix| before.prefixes.get(prefix) == after.prefixes.get(prefix));
-        self.limits = new;
     }
 
-    fn fail_update(&mut self, update: Update, error: String) {
-        match update {
-            Update::Change { reply, .. } | Update::Merge { reply: Some(reply), .. } => _ = reply.send(Err(error)),
-            Update::Merge { member, .. } => self.on_copy_failed(member, &error),
-            Update::CountDown => tracing::warn!("cannot save the remaining time of a limit: {error}"),
+    fn save_limits(&mut self, turn: &mut Turn<Self>) {
+        if self.saving.is_none() && self.unsaved.is_some() {
+            self.saving = self.unsaved.take();
+            let effect = Effect::SaveLimits(self.limits.at(turn.now).local.into(), turn.unix_time);
+            turn.run(effect, NO_TIMEOUT, Message::LimitsSaved(disk_timeout()));
         }
     }
 
-    fn on_copy_failed(&mut self, member: u64, error: &str) {
-        tracing::warn!("cannot copy the limits of another member yet: {error}");
-        self.copied.remove(&member);
+    fn on_limits_saved(&mut self, result: Result<(), String>) {
+        if let Err(e) = &result {
+            tracing::warn!("{e}");
+        }
+        self.saving.take().into_iter().flatten().for_each(|reply| _ = reply.send(result.clone()));
     }
 
     /// Takes the new refusals. Forgets old ones, and those of prefixes that `keep` rejects.
@@ -358,8 +392,12 @@ impl Core {
     }
 }
 
+fn apply_limits(differences: Vec<Difference>, reply: Option<Reply>, turn: &mut Turn<Core>) {
+    turn.run(Effect::ApplyLimits(differences, reply), NO_TIMEOUT, Message::Done);
+}
+
 fn log_refusal(error: &str) {
-    tracing::warn!("ignored a limit from a file or from another member: {error}");
+    tracing::warn!("ignored a limit: {error}");
 }
 
 fn disk_timeout() -> Result<(), String> {
@@ -374,19 +412,24 @@ impl Actor for Core {
     fn on_start(&mut self, turn: &mut Turn<Self>) {
         turn.run(Effect::SampleOwners, TICK, Message::Done);
         turn.at_next_tick(TICK, Message::Tick);
+        self.use_cluster_limits(None, turn);
     }
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         match message {
-            Message::UpdateLimits(update) => self.queue_update(*update),
-            Message::FileRead(file) => self.put_in_force(Limits { file, ..self.limits.clone() }, None, turn),
+            Message::ChangeOwnLimits(login, records, reply) => self.change_own_limits(login, records, reply, turn),
+            Message::ClusterLimits(reply) => self.use_cluster_limits(reply, turn),
+            Message::FileRead(file) => {
+                self.update_limits("the file with limits", None, turn, |limits| limits.file = file)
+            }
             Message::FindAuthors(search) => self.searches.push_back(search),
             Message::Tick => self.on_tick(turn),
-            Message::LimitsFetched { member, result } => match result {
-                Ok(document) => self.queue_update(Update::Merge { member, document: *document, reply: None }),
-                Err(e) => self.on_copy_failed(member, &e),
-            },
-            Message::LimitsSaved(result) => self.on_limits_saved(result, turn),
+            Message::Read(count, view) => {
+                self.is_reading = false;
+                view.inspect(|view| self.on_read(count, view, turn));
+            }
+            Message::Proposed => self.is_proposing = false,
+            Message::LimitsSaved(result) => self.on_limits_saved(result),
             Message::AuthorsSaved(result) => {
                 self.authors.is_busy = false;
                 if let Some(e) = self.authors.first_error(result) {

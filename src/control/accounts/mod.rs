@@ -13,11 +13,11 @@
 //!
 //! The monitor uses the handle, too: it reads the load of owners and prefixes, and publishes the table of groups in [`prefixes`].
 //!
-//! The inbox gets changes of limits and searches for authors. The effects are the files, setting the limits, and calls to
-//! members that report other limits. Each file has at most one effect in flight.
+//! The inbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The effects are the files,
+//! setting the limits, and proposals that end trials or repair old rows. Each file has at most one effect in flight.
 //!
 //! Invariants:
-//! 1. A change of limits is saved before it takes effect, and takes effect before it is answered.
+//! 1. A change of this member's limits takes effect at once, even if the disk hangs. It is answered when it is saved.
 //! 2. A search for authors finds every write that this member has answered before.
 //! 3. At a clean stop, all records are written.
 //!
@@ -37,8 +37,8 @@ mod tests;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
 
-use actd_client::admin::limits::LimitChange;
 use actd_kit::actor::{Inbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
+use actd_store::limits::Record;
 use metrics::Counter;
 use tokio::sync::oneshot;
 
@@ -46,8 +46,8 @@ use self::{
     audit::{AuditLog, Event, Filter},
     authors::{Author, Change},
     budgets::PublishedBudgets,
-    core::{Control, Message, Queues, Refusal, Reply, Search, Update},
-    limits::stored::Document,
+    core::{Control, Message, Queues, Refusal, Search},
+    limits::local::Login,
     owners::Owners,
     prefixes::Prefixes,
     records::{Added, RecordSender},
@@ -57,9 +57,10 @@ use self::{
 const UNSAVED_CHANGES_MAX: usize = 200_000;
 /// Limit on the refusals that are noted in a second. One is enough to report a prefix as full.
 const REFUSALS_MAX: usize = 10_000;
-/// Limit on the changes of limits that wait in the inbox, and on those that wait for the disk.
+/// Limit on the changes of limits that wait in the inbox, and on those that wait for the disk or for a quorum.
 const UPDATES_MAX: usize = 100;
-const TOO_MANY_UPDATES: &str = "too many changes of limits are waiting; check the disk of this member and try again";
+const TOO_MANY_UPDATES: &str =
+    "too many changes of limits are waiting; check the disk of this member and the quorum, and try again";
 
 /// The access of requests to the actor.
 pub struct Accounts {
@@ -75,34 +76,29 @@ pub struct Accounts {
 
 impl Accounts {
     /// Also returns what the actor reads. `audit` selects the events of the audit log, and counts those that are dropped.
-    pub fn new(
-        owners: Owners,
-        budgets: Arc<PublishedBudgets>,
-        audit: Option<(Filter, Counter)>,
-    ) -> (Self, Inbox<Message, Control>, Queues) {
+    pub fn new(owners: Owners, audit: Option<(Filter, Counter)>) -> (Self, Inbox<Message, Control>, Queues) {
         let (actor, inbox) = Inbox::new("accounts", UPDATES_MAX, usize::MAX);
         let (changes, changes_rx) = records::queue(UNSAVED_CHANGES_MAX, |_| 1);
         let (refusals, refusals_rx) = records::queue(REFUSALS_MAX, |_| 1);
         let (audit_log, lines_rx) = audit.map(|(filter, dropped)| AuditLog::new(filter, dropped)).unzip();
+        let budgets = Arc::default();
         let queues = Queues { changes: changes_rx, refusals: refusals_rx, audit_lines: lines_rx };
         (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, inbox, queues)
     }
 
-    /// Saves and applies a change of limits on this member. The others follow within seconds.
-    pub async fn change_limits(&self, change: LimitChange, author: String) -> Result<(), String> {
-        self.update_limits(|reply| Update::Change { change, author, reply }).await
-    }
-
-    /// Saves and applies the later changes in the stored limits of another member.
-    pub async fn merge_limits(&self, member: u64, document: Document) -> Result<(), String> {
-        self.update_limits(|reply| Update::Merge { member, document, reply: Some(reply) }).await
-    }
-
-    async fn update_limits(&self, update: impl FnOnce(Reply) -> Update) -> Result<(), String> {
+    /// Applies and saves values that are only for this member.
+    pub async fn change_own_limits(&self, login: Login, records: Vec<Record>) -> Result<(), String> {
         let (reply, answer) = oneshot::channel();
         // A refused message is dropped, which ends the wait.
-        let _ = self.actor.try_send(Message::UpdateLimits(Box::new(update(reply))));
+        let _ = self.actor.try_send(Message::ChangeOwnLimits(login, records, reply));
         answer.await.unwrap_or_else(|_| Err(TOO_MANY_UPDATES.to_owned()))
+    }
+
+    /// Waits until the limits in the newest view are in force. This member must have caught up with its cluster.
+    pub async fn use_cluster_limits(&self) {
+        let (reply, answer) = oneshot::channel();
+        let _ = self.actor.send_unlimited(Message::ClusterLimits(Some(reply)));
+        let _ = answer.await;
     }
 
     /// Replaces the limits that come from files.

@@ -7,35 +7,69 @@ use std::{
 
 use actd_client::admin::limits::Kind as LimitKind;
 use actd_kit::actor::{Actor, Gate, Turn, tuning::Setting, turn::Request};
+use actd_store::{
+    apply::{View, ViewCell},
+    limits::{Change as LimitChange, Table, Version},
+};
 use futures_util::FutureExt;
 
 use super::{
     audit::Kind,
-    core::{Core, Effect, Peer},
-    limits::Limits,
+    core::{Core, Effect},
+    limits::{Limits, local::Local},
     *,
 };
+
+const NOW: Duration = Duration::from_secs(1_800_000_000);
 
 struct Member {
     accounts: Arc<Accounts>,
     inbox: Inbox<Message, Control>,
     core: Core,
+    view: ViewCell,
     now: Instant,
 }
 
 impl Member {
-    /// The member 2 reports budgets with this version.
-    fn new(other_version: u64) -> Self {
+    fn new() -> Self {
+        Self::with(Local::default(), Default::default())
+    }
+
+    /// Another member reports `other`: an applied index, and the version of its limits.
+    fn with(local: Local, other: (u64, Version)) -> Self {
         let audit = Some((Filter::default(), Counter::noop()));
-        let (accounts, inbox, queues) = Accounts::new(Owners::default(), Arc::default(), audit);
-        let peers = move || vec![Peer { id: 2, urls: Vec::new(), budgets_version: other_version }];
-        let core = Core::new(queues, Box::new(peers), accounts.budgets.clone(), Limits::default());
-        Self { accounts: Arc::new(accounts), inbox, core, now: Instant::now() }
+        let (accounts, inbox, queues) = Accounts::new(Owners::default(), audit);
+        let (view, limits) = (ViewCell::new(View::empty()), Limits { local, ..Limits::default() });
+        let core = Core::new(queues, view.clone(), Box::new(move || vec![other]), accounts.budgets.clone(), limits);
+        Self { accounts: Arc::new(accounts), inbox, core, view, now: Instant::now() }
+    }
+
+    /// Applies the next log entry, or a snapshot, which makes this change of the limits.
+    fn apply(&mut self, change: impl FnOnce(&mut Table, u64)) -> Vec<Effect> {
+        let mut view = View::clone(&self.view.load());
+        view.applied_index += 1;
+        change(Arc::make_mut(&mut view.limits), view.applied_index);
+        self.view.publish(view.into());
+        self.turn([Message::ClusterLimits(None)])
+    }
+
+    fn set(&mut self, record: Record) -> Vec<Effect> {
+        self.apply(|table, index| table.apply(&LimitChange::Set(vec![record]), index))
+    }
+
+    fn catch_up(&mut self) {
+        self.turn([Message::ClusterLimits(Some(oneshot::channel().0))]);
+    }
+
+    /// Returns what it proposes at its next two ticks.
+    fn proposals(&mut self) -> Vec<LimitChange> {
+        let effects = self.turn([Message::Tick, Message::Proposed, Message::Tick, Message::Proposed]).into_iter();
+        effects.filter_map(|effect| if let Effect::Propose(change) = effect { Some(change) } else { None }).collect()
     }
 
     /// Runs a turn with `messages` and the inbox. Returns the effects for files and members.
     fn turn(&mut self, messages: impl IntoIterator<Item = Message>) -> Vec<Effect> {
-        let mut turn = Turn::new(self.now);
+        let mut turn = Turn { unix_time: NOW, ..Turn::new(self.now) };
         if let Some(control) = self.inbox.try_recv_control() {
             self.core.on_control(control, &mut turn);
         }
@@ -44,9 +78,10 @@ impl Member {
         }
         self.core.on_turn_end(&mut turn);
         let effect = |request: Request<Core>| match request {
-            Request::Effect { effect: Effect::SampleOwners | Effect::RemoveExpiredTokens, .. } | Request::Wait(..) => {
-                None
+            Request::Effect {
+                effect: Effect::SampleOwners | Effect::RemoveExpiredTokens | Effect::Read(_), ..
             }
+            | Request::Wait(..) => None,
             Request::Effect { effect: Effect::ApplyLimits(_, reply), .. } => {
                 let _ = reply.map(|reply| reply.send(Ok(())));
                 None
@@ -65,85 +100,100 @@ impl Member {
     }
 }
 
-fn weight(name: &str, weight: u32) -> LimitChange {
-    let values = [("weight".to_owned(), weight.into())].into();
-    LimitChange { kind: LimitKind::Owner, name: name.to_owned(), values, ..LimitChange::default() }
+fn weight(name: &str) -> Record {
+    let setting = Setting::new(LimitKind::Owner, name, "weight");
+    Record { setting, value: Some(1), trial_ms: None, by: String::new(), unix_micros: 0 }
 }
 
-fn change(change: LimitChange) -> (Message, oneshot::Receiver<Result<(), String>>) {
+/// A trial of one minute.
+fn trial(name: &str, began: Duration) -> Record {
+    Record { trial_ms: Some(60_000), unix_micros: began.as_micros() as u64, ..weight(name) }
+}
+
+fn change(record: Record) -> (Message, oneshot::Receiver<Result<(), String>>) {
     let (reply, answer) = oneshot::channel();
-    (Message::UpdateLimits(Box::new(Update::Change { change, author: String::new(), reply })), answer)
+    (Message::ChangeOwnLimits(Login::default(), vec![record], reply), answer)
 }
 
 #[test]
-fn a_trial_ends_while_the_disk_hangs() {
-    let mut member = Member::new(0);
-    let mut trial = weight("a", 1);
-    trial.duration = Some("1m".to_owned());
-    member.turn([change(trial).0]);
-    member.turn([Message::LimitsSaved(Ok(())), change(weight("b", 1)).0]);
-    for (seconds, owners) in [(59, 1), (1, 0)] {
+fn trials_end_while_the_disk_hangs_and_whatever_the_clocks_say() {
+    let mut member = Member::new();
+    member.catch_up();
+    member.turn([change(trial("own", NOW)).0]);
+    member.set(trial("ahead", 2 * NOW));
+    member.set(trial("behind", NOW / 2));
+    for (seconds, owners) in [(59, 3), (1, 0)] {
         member.now += Duration::from_secs(seconds);
-        member.turn([Message::Tick]);
+        let proposals = member.proposals();
         assert_eq!(member.owners_with_budgets().len(), owners);
+        assert_eq!(matches!(&proposals[..], [LimitChange::EndTrials(ended), ..] if ended.len() == 2), owners == 0);
     }
-    assert!(matches!(member.turn([Message::LimitsSaved(Ok(()))])[..], [Effect::SaveLimits(_)]), "the end is saved");
-    assert_eq!(member.owners_with_budgets(), ["b"]);
+    assert!(matches!(member.turn([Message::LimitsSaved(Ok(()))])[..], [Effect::SaveLimits(..)]), "the end is saved");
 }
 
 #[test]
-fn budgets_are_published_and_answered_only_when_saved() {
-    let mut member = Member::new(0);
-    let accounts = member.accounts.clone();
-    let mut calls = [("a", 1), ("b", 0), ("c", 3)]
-        .map(|(name, n)| Box::pin(accounts.change_limits(weight(name, n), String::new())));
-    assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
-    assert!(matches!(member.turn([])[..], [Effect::SaveLimits(_)]));
-    assert!(member.turn([]).is_empty() && member.owners_with_budgets().is_empty());
-    assert!(matches!(member.turn([Message::LimitsSaved(Err("full".to_owned()))])[..], [Effect::SaveLimits(_)]));
-    assert!(member.owners_with_budgets().is_empty() && (&mut calls[2]).now_or_never().is_none());
-    assert!(member.turn([Message::LimitsSaved(Ok(()))]).is_empty());
-    assert_eq!(member.owners_with_budgets(), ["c"]);
-    let invalid = "owner b: weight must be between 1 and 10000, not 0";
-    assert_eq!(
-        calls.map(|call| call.now_or_never().unwrap()),
-        [Err("full".to_owned()), Err(invalid.to_owned()), Ok(())]
-    );
+fn a_replay_does_not_renew_a_trial() {
+    let mut member = Member::new();
+    member.set(trial("old", NOW - Duration::from_secs(60)));
+    member.set(trial("ahead", 2 * NOW));
+    assert_eq!(member.owners_with_budgets(), ["ahead"]);
+    member.now += Duration::from_secs(60);
+    let Some(Effect::SaveLimits(saved, _)) = member.turn([Message::Tick, Message::LimitsSaved(Ok(()))]).pop() else {
+        panic!("the end is not saved");
+    };
+    let mut restarted = Member::with(*saved, Default::default());
+    restarted.turn([Message::ClusterLimits(None), Message::Tick]);
+    restarted.set(trial("ahead", 2 * NOW));
+    assert!(restarted.owners_with_budgets().is_empty());
+}
+
+#[test]
+fn a_change_takes_effect_at_once_and_is_answered_when_saved() {
+    let mut member = Member::new();
+    let [(first, mut first_answer), (second, mut second_answer)] = ["a", "b"].map(weight).map(change);
+    assert!(matches!(member.turn([first])[..], [Effect::SaveLimits(..)]) && member.turn([second]).is_empty());
+    assert!(member.owners_with_budgets() == ["a", "b"] && first_answer.try_recv().is_err());
+    assert!(matches!(member.turn([Message::LimitsSaved(Err("full".to_owned()))])[..], [Effect::SaveLimits(..)]));
+    assert!(first_answer.try_recv() == Ok(Err("full".to_owned())) && second_answer.try_recv().is_err());
+    assert!(member.turn([Message::LimitsSaved(Ok(()))]).is_empty() && second_answer.try_recv() == Ok(Ok(())));
 }
 
 #[test]
 fn a_hanging_disk_limits_the_waiting_changes() {
-    let mut member = Member::new(0);
+    let mut member = Member::new();
     let mut change = || {
-        let (message, mut answer) = change(weight("a", 1));
+        let (message, mut answer) = change(weight("a"));
         member.turn([message]);
         answer.try_recv().ok()
     };
-    assert!((0..=UPDATES_MAX).all(|_| change().is_none()));
+    assert!((0..UPDATES_MAX).all(|_| change().is_none()));
     assert_eq!(change(), Some(Err(TOO_MANY_UPDATES.to_owned())));
 }
 
 #[test]
-fn other_budgets_are_fetched_until_they_are_saved() {
-    let budgets = Limits::default().changed(&weight("a", 1), "", Duration::ZERO).unwrap().stored;
-    // The versions stay different, as if this member knew more changes.
-    let mut member = Member::new(budgets.version() + 1);
-    let fetches = |member: &mut Member| member.turn([Message::Tick, Message::Tick]).len();
-    let fetched = |result| [Message::LimitsFetched { member: 2, result }];
-    assert_eq!([fetches(&mut member), fetches(&mut member)], [1, 0]);
-    member.turn(fetched(Err("timeout".to_owned())));
-    for result in [Err("full".to_owned()), Ok(())] {
-        assert_eq!(fetches(&mut member), 1);
-        assert!(matches!(member.turn(fetched(Ok(budgets.document().into())))[..], [Effect::SaveLimits(_)]));
-        member.turn([Message::LimitsSaved(result)]);
+fn limits_are_repeated_for_a_member_that_has_applied_as_much_with_an_older_result() {
+    let current = Version { index: 1, changes: 1 };
+    for (other, repeats) in [((0, Version::default()), 0), ((1, current), 0), ((1, Version::default()), 1)] {
+        let mut member = Member::with(Local::default(), other);
+        member.catch_up();
+        member.set(weight("a"));
+        assert_eq!([(); 2].map(|()| member.proposals().len()), [0, repeats], "{other:?}");
     }
-    assert_eq!((fetches(&mut member), member.owners_with_budgets()), (0, vec!["a".to_owned()]));
-    assert_eq!(fetches(&mut Member::new(0)), 0);
+}
+
+#[test]
+fn limits_that_a_snapshot_lacks_stay_in_force_and_are_repeated() {
+    let mut member = Member::new();
+    member.catch_up();
+    member.set(weight("a"));
+    member.apply(|table, _| *table = Table::default());
+    assert_eq!(member.owners_with_budgets(), ["a"]);
+    assert!(matches!(&member.proposals()[..], [LimitChange::Repeat(table)] if table.records == [weight("a")]));
 }
 
 #[test]
 fn a_prefix_is_full_for_a_minute_or_until_its_budget_changes() {
-    let mut member = Member::new(0);
+    let mut member = Member::new();
     member.accounts.add_refusal("/a/", Some(&Owner::new(1, "alice")));
     member.accounts.add_refusal("/b/", None);
     member.accounts.configure_limits(vec![(Setting::new(LimitKind::Prefix, "/b/", "keys"), "9".to_owned())]);
@@ -156,7 +206,7 @@ fn a_prefix_is_full_for_a_minute_or_until_its_budget_changes() {
 
 #[test]
 fn a_search_waits_for_all_earlier_authors() {
-    let mut member = Member::new(0);
+    let mut member = Member::new();
     let accounts = member.accounts.clone();
     accounts.add_author(1, None, None);
     assert!(member.turn([]).is_empty(), "authors wait for the tick");
@@ -171,7 +221,7 @@ fn a_search_waits_for_all_earlier_authors() {
 
 #[test]
 fn the_first_audit_line_is_written_at_once_and_later_ones_together() {
-    let mut member = Member::new(0);
+    let mut member = Member::new();
     let sizes = |effects: Vec<Effect>| -> Vec<usize> {
         effects
             .iter()
@@ -187,7 +237,7 @@ fn the_first_audit_line_is_written_at_once_and_later_ones_together() {
 
 #[test]
 fn a_stop_waits_until_all_records_are_written() {
-    let mut member = Member::new(0);
+    let mut member = Member::new();
     member.accounts.add_author(1, None, None);
     member.turn([Message::Tick]);
     member.accounts.add_author(2, None, None);

@@ -19,7 +19,10 @@ use actd_replica::backup::{
 };
 use actd_store::{
     apply::{self, LogState, View},
-    mvcc::{hash::EPOCH_KEY, store::SCHEDULED_COMPACT_KEY},
+    mvcc::{
+        hash::{EPOCH_KEY, LIMITS_KEY},
+        store::SCHEDULED_COMPACT_KEY,
+    },
     storage::{Bucket, WriteBatch},
 };
 
@@ -101,7 +104,7 @@ fn encode(from: LogState, batch: &WriteBatch, to: Position) -> Vec<u8> {
     // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
     for (bucket, key, value) in &batch.writes {
         match (*bucket, value) {
-            (Bucket::Meta, _) if key != SCHEDULED_COMPACT_KEY && key != EPOCH_KEY => {}
+            (Bucket::Meta, _) if ![SCHEDULED_COMPACT_KEY, EPOCH_KEY, LIMITS_KEY].contains(&&key[..]) => {}
             (bucket, Some(value)) => Record::Put(bucket, &key[..], &value[..]).encode(&mut records),
             (bucket, None) => Record::Delete(bucket, &key[..]).encode(&mut records),
         }

@@ -296,7 +296,6 @@ fn write(target: &Target, object: Object, records: &[Record]) -> Object {
             Record::Commit(position) => Record::Commit(*position),
             Record::Mark(mark) => Record::Mark(*mark),
             Record::RowHash(hash) => Record::RowHash(*hash),
-            Record::Budgets(json) => Record::Budgets(&json[..]),
             Record::Continues { index, hash } => Record::Continues { index: *index, hash: *hash },
         };
         // A frame for each record.

@@ -49,9 +49,6 @@ const RIVAL_SECONDS: u64 = 2 * BASE_CHECK_SECONDS;
 const BASE_PAUSE: Duration = Duration::from_millis(2);
 const BASE_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(120);
 
-/// Returns the version of the budgets and their JSON, unless their version is the given one.
-pub type BudgetsReader = Box<dyn Fn(u64) -> Option<(u64, Vec<u8>)> + Send + Sync>;
-
 /// The settings and handles that the uploader needs.
 pub struct Wiring {
     pub target: Target,
@@ -65,7 +62,6 @@ pub struct Wiring {
     pub timeline: Arc<Timeline>,
     /// Blocks until this member has applied all entries that its cluster has committed.
     pub wait_until_current: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
-    pub budgets_unless: BudgetsReader,
     pub clock_state: Box<dyn Fn() -> ClockState + Send + Sync>,
     pub metrics: Metrics,
 }
@@ -98,22 +94,17 @@ pub struct Uploader {
     member: Arc<Wiring>,
     /// The last changes that this member has uploaded.
     newest: Option<Object>,
-    /// The version of the budgets in the last object with changes. A replay may skip the other objects.
-    budgets_version: u64,
     /// The last epoch whose links are known to be in the backup.
     linked_epoch: u64,
 }
 
 impl Uploader {
     pub fn new(member: Arc<Wiring>) -> Self {
-        Self { member, newest: None, budgets_version: 0, linked_epoch: 0 }
+        Self { member, newest: None, linked_epoch: 0 }
     }
 
     pub fn upload(&mut self, changes: Changes) -> Result<Uploaded, Error> {
         let result = self.member.clone().attempt(|| self.try_upload(changes));
-        if result.is_err() {
-            self.budgets_version = 0;
-        }
         result.map(|uploaded| Uploaded { newest: self.newest, ..uploaded })
     }
 
@@ -250,12 +241,6 @@ impl Uploader {
             writer.add(&Record::RowHash(hash))?;
         }
         marks.into_iter().try_for_each(|mark| writer.add(&Record::Mark(mark)))?;
-        if let Some((version, json)) = (member.budgets_unless)(self.budgets_version) {
-            writer.add(&Record::Budgets(&json))?;
-            if object.to.index > object.from_index {
-                self.budgets_version = version;
-            }
-        }
         Ok((object, writer))
     }
 
@@ -443,9 +428,6 @@ impl Wiring {
         };
         self.upload_links()?;
         let mut writer = Writer::new(&self.target, &base)?;
-        if let Some((_, json)) = (self.budgets_unless)(0) {
-            writer.add(&Record::Budgets(&json))?;
-        }
         let mut pacer = Pacer::new(BASE_PAUSE, BASE_PAUSE_TOTAL_MAX);
         state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
         let bytes = writer.finish()?;
@@ -599,7 +581,6 @@ mod tests {
             view: ViewCell::new(View::empty()),
             timeline,
             wait_until_current: Box::new(|| Ok(())),
-            budgets_unless: Box::new(|_| None),
             clock_state: Box::new(move || clock),
             metrics: Metrics::default(),
         });

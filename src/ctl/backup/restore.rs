@@ -13,7 +13,7 @@ use actd_replica::{
     backup::{
         self,
         catalog::{Goal, Plan},
-        create_budgets_file, current_second, format_second,
+        current_second, format_second,
         replay::{Interruption, Replayed, replay},
         target::Target,
     },
@@ -27,6 +27,7 @@ use actd_store::{
     lease::Leases,
     mvcc::{
         self, Revision,
+        hash::LIMITS_KEY,
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
     storage::{Backlog, Bucket, FjallStorage, Options, Storage, StoreDir, WriteBatch, layout::RESTORE_DIR},
@@ -38,7 +39,10 @@ use super::times::{self, past_second};
 use crate::{
     backup::{Backup, FromFlags, blocking},
     connect::Call,
-    files::{export::write_database, restore::check_is_free},
+    files::{
+        export::write_database,
+        restore::{check_is_free, keep_lasting_limits},
+    },
 };
 
 pub(crate) static RESTORE: Command = Command::new(
@@ -155,7 +159,7 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
         // This removes the data directory only if it is empty.
         let _ = fs::remove_dir(dir);
     }
-    let (plan, revision) = result?;
+    let (plan, revision, limits) = result?;
     let time = format_second(plan.second);
     let mut text = match settings.goal {
         Goal::Revision(_) => format!("Restored revision {revision} (written at about {time}) from {}.\n", backup.url),
@@ -168,11 +172,11 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
     for (name, dir) in &settings.members {
         text += &format!("  --name={name} --data-dir={}\n", dir.display());
     }
-    write(text.as_bytes())
+    write((text + &limits).as_bytes())
 }
 
-/// Returns the plan that was read, and the revision in the backup.
-fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64), Exit> {
+/// Returns the plan that was read, the revision in the backup, and a text with the restored limits.
+fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64, String), Exit> {
     let new_cluster = settings.cluster.new_cluster(&settings.token);
     let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(RESTORE_DIR)).collect();
     // This directory blocks a start, so that unfinished members cannot form an empty cluster after an interruption.
@@ -181,7 +185,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         created.map_err(|e| Exit::failed(format!("cannot create {}: {e}", temp_dir.display())))?;
     }
     let store_name = new_cluster.entries().len().to_string();
-    let (plan, (stores, store, replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
+    let (plan, (stores, store, mut replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
         if settings.is_one_of_several && plan.goal != settings.goal {
             let (end, revision) = (format_second(plan.second), plan.objects.last().map_or(0, |last| last.to.revision));
             let text = format!("the backup ends at {end}; use --revision={revision} for all members");
@@ -205,13 +209,15 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         }
         Some(Interruption { has_changed_leases: true, .. }) => {
             eprintln!(
-                "Warning: the backup was interrupted at this time, so leases and v2 keys are from before the interruption"
+                "Warning: the backup was interrupted at this time, so leases, v2 keys and limits are from before the interruption"
             );
         }
         _ => {}
     }
-    let (revision, budgets) = (replayed.revision, replayed.budgets.clone());
+    let revision = replayed.revision;
     let finish = || {
+        let limits = replayed.rows.get_mut(&(Bucket::Meta, Bytes::from_static(LIMITS_KEY)));
+        let limits = limits.map(keep_lasting_limits).transpose()?.unwrap_or_default();
         add_other_rows(&store, replayed, &new_cluster, settings.revision_bump)?;
         store.sync()?;
         let first_member = temp_dirs[0].join("member");
@@ -224,9 +230,6 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             drop(store);
             stores.complete(&store_name)?;
             stores.switch_to(&store_name)?;
-        }
-        if let Some(json) = budgets {
-            create_budgets_file(&first_member, &json)?;
         }
         for temp_dir in &temp_dirs[1..] {
             let _ = fs::remove_dir_all(temp_dir.join("member"));
@@ -243,10 +246,10 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
             fs::rename(member_dir, dir.join("member"))?;
             File::open(dir)?.sync_all()?;
         }
-        anyhow::Ok(())
+        anyhow::Ok(limits)
     };
-    blocking(finish).map_err(|e| Exit::failed(format!("cannot create the data directories: {e:#}")))?;
-    Ok((plan, revision))
+    let limits = blocking(finish).map_err(|e| Exit::failed(format!("cannot create the data directories: {e:#}")))?;
+    Ok((plan, revision, limits))
 }
 
 fn load_keys(

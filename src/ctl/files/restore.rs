@@ -9,10 +9,11 @@ use std::{
 use actd_cli::{Arguments, Command, Exit, Task, exit::write, split_list};
 use actd_client::pb::record::KeyValue;
 use actd_kit::go::Url;
-use actd_replica::snapshot::{Error, download, restore::build_member, rewrite::Changes};
+use actd_replica::snapshot::{Error, bbolt::Reader, download, restore::build_member, rewrite::Changes};
 use actd_store::{
     cluster::{bootstrap::InitialCluster, ids::hex},
-    mvcc::{Revision, store::SCHEDULED_COMPACT_KEY},
+    limits::Table,
+    mvcc::{Revision, hash::LIMITS_KEY, store::SCHEDULED_COMPACT_KEY},
     storage::{Bucket, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
@@ -147,12 +148,12 @@ async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
             let _ = fs::remove_dir_all(&plan.wal_dir);
         }
     }
-    result.map_err(|e| Exit::failed(format!("cannot restore {path}: {e:#}")))?;
+    let limits = result.map_err(|e| Exit::failed(format!("cannot restore {path}: {e:#}")))?;
     if given.tool == "etcdutl" {
         print_log_lines(&plan);
         return Ok(());
     }
-    write(summary(&plan).as_bytes())
+    write((summary(&plan) + &limits).as_bytes())
 }
 
 /// Returns a text that says what was restored, and what to do next.
@@ -192,17 +193,39 @@ fn print_log_lines(plan: &RestorePlan) {
     line("restored snapshot", json!({ "path": plan.snapshot, "data-dir": plan.data_dir }));
 }
 
-fn build(plan: &RestorePlan) -> anyhow::Result<()> {
-    let mut changes = Changes::new();
+/// Removes the trials from the row with the limits, because a restored cluster does not continue them. Returns a text with the
+/// other limits.
+pub(crate) fn keep_lasting_limits(row: &mut Bytes) -> anyhow::Result<String> {
+    let mut table = Table::decode(row)?;
+    table.end_trials(|_| true);
+    *row = table.encode().into();
+    let mut text = String::new();
+    for (setting, value) in table.records.iter().filter_map(|record| Some((&record.setting, record.value?))) {
+        text += &format!("  {} {} {}={}\n", setting.kind, setting.name, setting.key, setting.format(value));
+    }
+    Ok(if text.is_empty() {
+        text
+    } else {
+        format!("\nThe cluster has these limits; `actdctl limit` changes them:\n\n{text}")
+    })
+}
+
+/// Returns a text with the restored limits.
+fn build(plan: &RestorePlan) -> anyhow::Result<String> {
+    let (mut changes, mut limits, meta) = (Changes::new(), String::new(), Bucket::Meta.name());
+    if let Some(mut row) = Reader::open(files::open_database(&plan.snapshot)?)?.get(meta.as_bytes(), LIMITS_KEY)? {
+        limits = keep_lasting_limits(&mut row)?;
+        changes.entry(meta).or_default().rows.insert(Bytes::from_static(LIMITS_KEY), Some(row));
+    }
     if plan.revision_bump > 0 {
         // Raise the current revision by adding an empty row with the higher revision. Mark all older revisions as
         // compacted, so that clients must discard their cached data.
         let newest = Revision::new(read_status(&plan.snapshot)?.revision + plan.revision_bump, 0).to_row_key(false);
-        let meta = changes.entry(Bucket::Meta.name()).or_default();
+        let meta = changes.entry(meta).or_default();
         meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(Bytes::copy_from_slice(&newest)));
         let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
         changes.entry(Bucket::Key.name()).or_default().rows.insert(Bytes::copy_from_slice(&newest), Some(placeholder));
     }
     let member = (&plan.cluster.new_cluster(&plan.token), plan.name.as_str());
-    build_member(&plan.snapshot, changes, member, &plan.data_dir, &plan.wal_dir)
+    build_member(&plan.snapshot, changes, member, &plan.data_dir, &plan.wal_dir).map(|()| limits)
 }

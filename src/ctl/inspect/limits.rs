@@ -19,7 +19,7 @@ use crate::{
 pub(crate) static LIMIT: Command = Command::new(
     "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
     "Shows the limits that differ from their defaults, or changes them.\n\n\
-     A change is for all members, is kept over restarts, and needs no quorum. For example:\n  \
+     A change is for all members, and is kept over restarts. With --member, it needs no quorum. For example:\n  \
      limit gate proposals slots=2000 bytes=32MiB --for=10m\n  \
      limit actor apply batch=100 --member=m1\n  \
      limit owner alice requests_per_second=100\n  \
@@ -87,6 +87,10 @@ fn parse_change(kind: Kind, args: &[String], flags: ScopeFlags) -> Result<LimitC
 
 async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
     let (format, admin) = (Format::of(call)?, Admin::connect(call).await?.without_quorum());
+    let send = async |path: &str, body: Value| match &change.member {
+        Some(member) => admin.request_member(member, Method::PATCH, path, body.to_string()).await,
+        None => admin.request(Method::PATCH, path, body.to_string()).await,
+    };
     let (answer, shown) = match change.values.get("state").filter(|_| change.kind == Kind::Actor) {
         Some(state) => {
             // Any of several endpoints may answer, so a pause could hit the wrong member.
@@ -95,18 +99,21 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
             }
             let own = &admin.report().member;
             let member = change.member.as_ref().or(own.name.as_ref()).unwrap_or(&own.id);
-            let (path, body) = (format!("/actors/{}", change.name), json!({ "state": state }).to_string());
-            let answer = match &change.member {
-                Some(member) => admin.request_member(member, Method::PATCH, &path, body).await?,
-                None => admin.request(Method::PATCH, &path, body).await?,
-            };
+            let answer = send(&format!("/actors/{}", change.name), json!({ "state": state })).await?;
             let shown = changed_lines(&change, &[("state".to_owned(), parse_json(&answer)?)].into());
             (answer, format!("{shown}Only on {member}, and at most until its next start.\n"))
         }
         None => {
-            let answer = admin.request(Method::PATCH, "/limits", json!(change).to_string()).await?;
-            let shown = change_text(&change, &parse_json(&answer)?);
-            (answer, shown)
+            let answer = send("/limits", json!(change)).await?;
+            let report: ChangeReport = parse_json(&answer)?;
+            let members = match &change.member {
+                Some(name) => {
+                    let own = admin.request_member(name, Method::GET, "/limits", String::new()).await?;
+                    Answers { members: vec![(name.clone(), parse_json(&own)?)], missing: Vec::new() }
+                }
+                None => admin.get_from_all("/limits").await?,
+            };
+            (answer, change_text(&change, &report, &members))
         }
     };
     write(if format == Format::Json { &answer } else { shown.as_bytes() })
@@ -122,19 +129,30 @@ fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>)
     if lines.is_empty() { format!("{kind} {name}: no value changes\n") } else { lines }
 }
 
-fn change_text(change: &LimitChange, report: &ChangeReport) -> String {
-    let mut shown = changed_lines(change, &report.changed);
-    let reached: Vec<&str> =
-        report.members.iter().filter(|member| member.error.is_none()).map(|member| &*member.name).collect();
-    if !reached.is_empty() {
-        let time = change.duration.as_ref().map(|time| format!(", for {time}")).unwrap_or_default();
-        shown += &format!("Set on {}{time}.\n", reached.join(", "));
+/// `answers` has the limits of the members after the change.
+fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<LimitReport>) -> String {
+    let (mut reached, mut notes) = (Vec::new(), String::new());
+    for (name, own) in &answers.members {
+        if own.ignores_stored {
+            notes += &format!("Not in force on {name}: it runs with --ignore-stored-limits.\n");
+        } else if own.version < report.version {
+            notes += &format!("Not set on {name} yet: it gets the change when it has caught up.\n");
+        } else {
+            reached.push(name.as_str());
+        }
+        let is_same = |limit: &&Limit| (limit.kind, &limit.name) == (change.kind, &change.name);
+        let overrides = |limit: &&Limit| change.member.is_none() && limit.source == Source::Member && limit.is_in_force;
+        for Limit { setting: key, value, .. } in own.limits.iter().filter(is_same).filter(overrides) {
+            if report.changed.contains_key(key) {
+                notes += &format!(
+                    "{name} keeps its own value of {key}, {value}. `{key}=default --member={name}` removes it.\n"
+                );
+            }
+        }
     }
-    for member in &report.members {
-        shown.extend(member.error.as_ref().map(|error| format!("Not set on {}: {error}\n", member.name)));
-    }
-    shown.extend(report.notes.iter().map(|note| format!("{note}\n")));
-    shown
+    let time = change.duration.as_ref().map(|time| format!(", for {time}")).unwrap_or_default();
+    let set = if reached.is_empty() { String::new() } else { format!("Set on {}{time}.\n", reached.join(", ")) };
+    changed_lines(change, &report.changed) + &set + &notes + &answers.missing_text()
 }
 
 /// Shows each value once, with the members that use it.

@@ -42,7 +42,7 @@ pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
 pub use jobs::Worker;
 pub use owner::Owner;
-pub use rate_limits::{RateLimits, ReachedLimit};
+pub use rate_limits::{LARGE_BYTES, RateLimits, ReachedLimit};
 pub use registry::Registry;
 pub use shell::{Actor, spawn_task};
 pub use stats::{Controls, Stats};

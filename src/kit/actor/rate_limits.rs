@@ -1,4 +1,7 @@
 //! Limits on the requests and bytes per second of an owner or a prefix.
+//!
+//! One large response can use hours of budget. So small requests only wait for small ones, and large requests and responses wait
+//! for all. The average still holds, because nothing large passes until the debt is paid.
 
 use std::{
     fmt,
@@ -6,6 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// Requests and responses are large from this size on.
+pub const LARGE_BYTES: usize = 16 << 10;
 /// A burst may use the budget for this much time at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Requests that exceed a limit wait for up to this time. Later ones are refused.
@@ -18,6 +23,8 @@ pub struct RateLimits {
     created_at: Instant,
     requests: Rate,
     bytes: Rate,
+    /// Has the same limit as `bytes`.
+    small_bytes: Rate,
 }
 
 /// The limit that has refused a request, with its value.
@@ -40,7 +47,12 @@ struct Rate {
 
 impl Default for RateLimits {
     fn default() -> Self {
-        Self { created_at: Instant::now(), requests: Rate::default(), bytes: Rate::default() }
+        Self {
+            created_at: Instant::now(),
+            requests: Rate::default(),
+            bytes: Rate::default(),
+            small_bytes: Rate::default(),
+        }
     }
 }
 
@@ -48,39 +60,58 @@ impl RateLimits {
     pub fn set(&self, requests_per_second: Option<u32>, bytes_per_second: Option<u64>) {
         self.requests.set(requests_per_second.map(u64::from));
         self.bytes.set(bytes_per_second);
+        self.small_bytes.set(bytes_per_second);
     }
 
     pub fn is_unlimited(&self) -> bool {
         self.requests.is_unlimited() && self.bytes.is_unlimited()
     }
 
-    /// Returns how long the next request must wait, or an error if this is too long.
-    pub fn check(&self, now: Instant) -> Result<Duration, ReachedLimit> {
+    /// Returns how long a request of `bytes` bytes must wait, or an error if this is too long.
+    pub fn check(&self, bytes: usize, now: Instant) -> Result<Duration, ReachedLimit> {
+        let [requests, all, small] = self.rates();
+        Ok(self.wait(requests, now)?.max(self.wait(if bytes < LARGE_BYTES { small } else { all }, now)?))
+    }
+
+    /// Like [`Self::check`], for the large response to a request that has passed.
+    pub fn check_large(&self, now: Instant) -> Result<Duration, ReachedLimit> {
+        self.wait(self.rates()[1], now)
+    }
+
+    fn wait(&self, (rate, limit): (&Rate, ReachedLimit), now: Instant) -> Result<Duration, ReachedLimit> {
         let now = now.saturating_duration_since(self.created_at);
-        self.rates().into_iter().try_fold(Duration::ZERO, |longest, (rate, limit)| match rate.wait(now) {
-            wait if wait <= WAIT_MAX => Ok(longest.max(wait)),
-            _ => {
-                rate.reported_until.store((now + REFUSAL_AGE_MAX).as_nanos() as u64, Relaxed);
-                Err(limit)
-            }
+        Some(rate.wait(now)).filter(|wait| *wait <= WAIT_MAX).ok_or_else(|| {
+            rate.reported_until.store((now + REFUSAL_AGE_MAX).as_nanos() as u64, Relaxed);
+            limit
         })
     }
 
-    /// Like [`Self::check`], but also counts the request, which has `bytes` bytes, unless it is refused.
+    /// Like [`Self::check`], but also counts the request, unless it is refused.
     pub fn take(&self, bytes: usize, now: Instant) -> Result<Duration, ReachedLimit> {
-        let wait = self.check(now)?;
-        for (rate, count) in [(&self.requests, 1), (&self.bytes, bytes as u64)] {
-            if !rate.is_unlimited() {
-                rate.take(count, now.saturating_duration_since(self.created_at));
-            }
-        }
+        let (wait, now) = (self.check(bytes, now)?, now.saturating_duration_since(self.created_at));
+        self.requests.take(1, now);
+        self.take_bytes(bytes, now);
         Ok(wait)
     }
 
     /// Counts bytes of a response. They delay the next requests.
     pub fn take_sent(&self, bytes: usize) {
         if !self.bytes.is_unlimited() {
-            self.bytes.take(bytes as u64, self.created_at.elapsed());
+            self.take_bytes(bytes, self.created_at.elapsed());
+        }
+    }
+
+    /// Makes small requests wait for a large response that has not passed [`Self::check_large`].
+    pub fn take_unchecked(&self, bytes: usize) {
+        if bytes >= LARGE_BYTES {
+            self.small_bytes.take(bytes as u64, self.created_at.elapsed());
+        }
+    }
+
+    fn take_bytes(&self, bytes: usize, now: Duration) {
+        self.bytes.take(bytes as u64, now);
+        if bytes < LARGE_BYTES {
+            self.small_bytes.take(bytes as u64, now);
         }
     }
 
@@ -90,11 +121,10 @@ impl RateLimits {
         self.rates().into_iter().find(|(rate, _)| now < rate.reported_until.load(Relaxed)).map(|(_, limit)| limit)
     }
 
-    fn rates(&self) -> [(&Rate, ReachedLimit); 2] {
-        [
-            (&self.requests, ReachedLimit::Requests(self.requests.per_second.load(Relaxed))),
-            (&self.bytes, ReachedLimit::Bytes(self.bytes.per_second.load(Relaxed))),
-        ]
+    fn rates(&self) -> [(&Rate, ReachedLimit); 3] {
+        let [requests, bytes] = [&self.requests, &self.bytes].map(|rate| rate.per_second.load(Relaxed));
+        let (requests, bytes) = (ReachedLimit::Requests(requests), ReachedLimit::Bytes(bytes));
+        [(&self.requests, requests), (&self.bytes, bytes), (&self.small_bytes, bytes)]
     }
 }
 
@@ -131,7 +161,9 @@ impl Rate {
     }
 
     fn take(&self, count: u64, now: Duration) {
-        let cost = u128::from(count) * 1_000_000_000 / u128::from(self.per_second.load(Relaxed).max(1));
+        let Some(cost) = (u128::from(count) * 1_000_000_000).checked_div(self.per_second.load(Relaxed).into()) else {
+            return;
+        };
         let (now, cost) = (now.as_nanos() as u64, u64::try_from(cost).unwrap_or(u64::MAX));
         let _ = self.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(now).saturating_add(cost)));
     }
@@ -167,8 +199,18 @@ mod tests {
         limits.set(None, Some(1_000));
         limits.take_sent(1 << 30);
         limits.set(None, Some(1_000));
-        assert_eq!(limits.take(0, Instant::now()), Err(ReachedLimit::Bytes(1_000)));
+        assert_eq!(limits.check_large(Instant::now()), Err(ReachedLimit::Bytes(1_000)));
         limits.set(None, Some(1 << 30));
-        assert_eq!(limits.take(0, Instant::now()), Ok(Duration::ZERO));
+        assert_eq!(limits.check_large(Instant::now()), Ok(Duration::ZERO));
+    }
+
+    #[test]
+    fn small_requests_pass_a_debt_at_their_rate_and_add_to_it() {
+        let limits = RateLimits::default();
+        let at = |seconds| limits.created_at + Duration::from_secs(seconds);
+        limits.set(None, Some(1_000));
+        assert_eq!(limits.take(100_000, at(0)), Ok(Duration::ZERO));
+        assert_eq!((0..10).filter(|_| limits.take(1_000, at(0)).is_ok()).count(), 3);
+        assert_eq!([100, 101].map(|second| limits.take(LARGE_BYTES, at(second)).is_ok()), [false, true]);
     }
 }

@@ -210,9 +210,6 @@ impl Chain<'_> {
                 objects.push(object);
             }
         }
-        // Budgets can change while the store does not.
-        let last = changes().next_back().filter(|last| goal == Goal::Newest && last.from_index == last.to.index);
-        objects.extend(last);
         let second = match goal {
             Goal::Second(second) => second,
             Goal::Revision(revision) => {

@@ -21,13 +21,10 @@ pub mod replay;
 pub mod settings;
 pub mod target;
 
-use std::{io, path::Path, time::Duration};
+use std::time::Duration;
 
 pub use actd_kit::actor::timers::unix_time;
-use actd_kit::{
-    disk::{RealDisk, replace_file},
-    logs::timestamp,
-};
+use actd_kit::logs::timestamp;
 use actd_store::{apply::View, storage};
 
 /// While nothing changes, an empty object is written after this number of seconds. It shows that nothing is missing.
@@ -82,34 +79,4 @@ pub fn current_second() -> u64 {
 pub fn format_second(second: u64) -> String {
     const END_OF_YEAR_9999: u64 = 253_402_300_799;
     format!("{}Z", &timestamp(Duration::from_secs(second.min(END_OF_YEAR_9999)))[..19])
-}
-
-/// The file with the stored limits and budgets, in the directory `member`. They are in the backup, but not in the store.
-pub const BUDGETS_FILE: &str = "budgets.json";
-
-/// Gives a restored member the budgets that its backup contains.
-pub fn create_budgets_file(member_dir: &Path, json: &[u8]) -> io::Result<()> {
-    let budgets: serde_json::Value = serde_json::from_slice(json)?;
-    if budgets.get("limits").is_none() {
-        return Err(io::Error::other(
-            "the backup has limits in an older format; restore it with the program that wrote it, save a snapshot of \
-             that cluster (`actdctl snapshot save`), and restore the snapshot with this program",
-        ));
-    }
-    let file = serde_json::json!({ "budgets": budgets });
-    replace_file(&RealDisk, &member_dir.join(BUDGETS_FILE), &serde_json::to_vec_pretty(&file)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limits_in_an_older_format_are_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let error = create_budgets_file(dir.path(), br#"{"owners":{"alice":{"weight":7}}}"#).unwrap_err().to_string();
-        assert!(error.contains("older format") && error.contains("snapshot save"), "{error}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-        create_budgets_file(dir.path(), br#"{"limits":[],"last_stamp":0}"#).unwrap();
-    }
 }

@@ -46,8 +46,6 @@ pub enum Record<B = Bytes> {
     /// Hash of the first row of the object's newest revision. A member compares it with its own row before it continues
     /// a backup. This is the first record of an object, unless the row was already compacted.
     RowHash(u64),
-    /// The budgets of owners and prefixes, as JSON. They are not in the store, so they belong to no commit.
-    Budgets(B),
     /// The next commit continues the state that has this log index and running hash (`apply::epochs`).
     Continues {
         index: u64,
@@ -75,7 +73,6 @@ impl Record<&[u8]> {
                 write(5, &[*second, position.index, position.revision as u64], &[])
             }
             Self::RowHash(hash) => write(6, &[*hash], &[]),
-            Self::Budgets(json) => write(7, &[], &[json]),
             Self::Continues { index, hash } => write(8, &[*index, *hash], &[]),
         }
     }
@@ -100,7 +97,6 @@ impl Record {
             4 => Self::Commit(position(input)?),
             5 => Self::Mark(Mark { second: number(input)?, position: position(input)? }),
             6 => Self::RowHash(number(input)?),
-            7 => Self::Budgets(string(input)?),
             8 => Self::Continues { index: number(input)?, hash: number(input)? },
             _ => return None,
         })

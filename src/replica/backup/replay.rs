@@ -12,7 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use actd_client::pb::{leasepb, record::KeyValue};
 use actd_store::{
     apply::LogState,
-    mvcc::{Revision, hash::EPOCH_KEY},
+    mvcc::{
+        Revision,
+        hash::{EPOCH_KEY, LIMITS_KEY},
+    },
     storage::Bucket,
 };
 use bytes::Bytes;
@@ -38,8 +41,6 @@ pub type KeyRowSink<'a> = &'a mut dyn FnMut(&Bytes, &Bytes) -> Result<(), Error>
 pub struct Replayed {
     pub revision: i64,
     pub rows: BTreeMap<(Bucket, Bytes), Bytes>,
-    /// The budgets as JSON, if there are any.
-    pub budgets: Option<Bytes>,
     /// Set if the goal lies in an interruption. Only the keys are exact then. All other rows are from before it.
     pub interruption: Option<Interruption>,
 }
@@ -50,6 +51,7 @@ pub struct Interruption {
     /// The revisions before and after it.
     pub revisions: (i64, i64),
     pub has_changed_users: bool,
+    /// Leases, v2 keys or limits.
     pub has_changed_leases: bool,
 }
 
@@ -60,24 +62,11 @@ pub fn replay(
     on_progress: impl Fn(u64) + 'static,
     sink: KeyRowSink<'_>,
 ) -> Result<Replayed, Error> {
-    // Budgets can change while the store does not. The object that has them is then not among `plan.objects`.
-    let mut budgets = None;
     let limit = match plan.goal {
         Goal::Newest => None,
         Goal::Revision(revision) => Some(Position { index: u64::MAX, revision, epoch: 0 }),
-        Goal::Second(second) => Some(position_at(target, plan, second, &mut budgets)?),
+        Goal::Second(second) => Some(position_at(target, plan, second)?),
     };
-    let replayed = replay_until(limit, target, plan, on_progress, sink)?;
-    Ok(Replayed { budgets: budgets.or(replayed.budgets), ..replayed })
-}
-
-fn replay_until(
-    limit: Option<Position>,
-    target: &Target,
-    plan: &Plan,
-    on_progress: impl Fn(u64) + 'static,
-    sink: KeyRowSink<'_>,
-) -> Result<Replayed, Error> {
     let (mut download, mut state) = (target.download(&plan.objects, on_progress), State { limit, ..State::default() });
     let mut hashes = HashCheck::default();
     for object in &plan.objects {
@@ -96,7 +85,6 @@ fn replay_until(
                     }
                 }
                 Record::Mark(_) | Record::RowHash(_) | Record::Continues { .. } => {}
-                Record::Budgets(json) => state.budgets = Some(copy(&json)),
                 other => state.uncommitted.push(other),
             }
         }
@@ -144,8 +132,8 @@ impl HashCheck {
 }
 
 /// Returns the state at the beginning of `second`. If objects disagree, the newest state wins, because a member may
-/// have lagged. Sets `budgets` if the objects of this second have them.
-fn position_at(target: &Target, plan: &Plan, second: u64, budgets: &mut Option<Bytes>) -> Result<Position, Error> {
+/// have lagged.
+fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Error> {
     let (base, mut newest) = (plan.objects[0], Position::default());
     for object in &plan.with_marks {
         let mut download = target.download(&[*object], drop);
@@ -157,7 +145,6 @@ fn position_at(target: &Target, plan: &Plan, second: u64, budgets: &mut Option<B
                     position.get_or_insert(mark.position);
                 }
                 Some(Record::Mark(_) | Record::RowHash(_)) => {}
-                Some(Record::Budgets(json)) => break *budgets = Some(copy(&json)),
                 _ => break,
             }
         }
@@ -192,7 +179,6 @@ struct State {
     uncommitted: Vec<Record>,
     /// The leases of the keys that were accepted since the last commit. Only collected if there is a limit.
     uncommitted_leases: BTreeSet<i64>,
-    budgets: Option<Bytes>,
     interruption: Option<Interruption>,
 }
 
@@ -227,7 +213,7 @@ impl State {
             self.interruption = (is_inside && records.contains(&Record::Reset)).then(|| Interruption {
                 revisions: (self.revision, to.revision),
                 has_changed_users: self.differs(&records, &[Bucket::Auth, Bucket::AuthRoles, Bucket::AuthUsers]),
-                has_changed_leases: self.differs(&records, &[Bucket::Lease, Bucket::V2]),
+                has_changed_leases: self.differs(&records, &[Bucket::Lease, Bucket::V2, Bucket::Meta]),
             });
             self.keep_leases(records, leases);
             return Ok(Step::Done);
@@ -248,15 +234,15 @@ impl State {
         Ok(if is_done { Step::Done } else { Step::Continue })
     }
 
-    /// Returns whether `all_rows` and the replayed state differ in these buckets.
+    /// Returns whether `all_rows` and the replayed state differ in these buckets. Of `Bucket::Meta`, only the limits count.
     fn differs(&self, all_rows: &[Record], buckets: &[Bucket]) -> bool {
+        let counts =
+            |bucket: &Bucket, key: &Bytes| buckets.contains(bucket) && (*bucket != Bucket::Meta || key == LIMITS_KEY);
         let new = all_rows.iter().filter_map(|record| match record {
-            Record::Put(bucket, key, value) if buckets.contains(bucket) => {
-                Some(((*bucket, key.clone()), value.clone()))
-            }
+            Record::Put(bucket, key, value) if counts(bucket, key) => Some(((*bucket, key.clone()), value.clone())),
             _ => None,
         });
-        !new.collect::<BTreeMap<_, _>>().iter().eq(self.rows.iter().filter(|((bucket, _), _)| buckets.contains(bucket)))
+        !new.collect::<BTreeMap<_, _>>().iter().eq(self.rows.iter().filter(|((bucket, key), _)| counts(bucket, key)))
     }
 
     /// Adds the leases of restored keys, which would otherwise never expire. Needed if the replay stops inside a
@@ -278,12 +264,7 @@ impl State {
     }
 
     fn finish(self) -> Replayed {
-        Replayed {
-            revision: self.revision.max(self.last_row.main),
-            rows: self.rows,
-            budgets: self.budgets,
-            interruption: self.interruption,
-        }
+        Replayed { revision: self.revision.max(self.last_row.main), rows: self.rows, interruption: self.interruption }
     }
 }
 

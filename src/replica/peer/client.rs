@@ -169,12 +169,8 @@ const ERROR_TEXT_CHARS_MAX: usize = 1_000;
 pub const STATUS_PATH: &str = "/members/status";
 /// Path of requests for the authors of changes. Members that run etcd do not know this path.
 pub const AUTHORS_PATH: &str = "/members/authors";
-/// HTTP path with the member's stored limits and budgets. Members that run etcd do not know this path.
-pub const BUDGETS_PATH: &str = "/members/budgets";
 /// HTTP path with the incidents that the member has recorded. It does not exist on members that run etcd.
 pub const INCIDENTS_PATH: &str = "/members/incidents";
-/// HTTP path that asks a member to fetch the stored limits of another one now.
-pub const FETCH_LIMITS_PATH: &str = "/members/limits/fetch";
 /// HTTP path through which a member joins the cluster. It does not exist on members that run etcd.
 pub const JOIN_PATH: &str = "/members/join";
 /// HTTP path with the records of replaced members. It does not exist on members that run etcd.
@@ -295,30 +291,10 @@ impl Client {
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 
-    /// Returns the budgets of the member. Members that run etcd have none.
-    pub async fn budgets<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
-        let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(BUDGETS_PATH) }, timeout).await?;
-        serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
-    }
-
     /// Returns the incidents that the member has recorded. `secret` is [`super::MemberConnections::own_secret`].
     pub async fn incidents<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
         let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(INCIDENTS_PATH) }, timeout).await?;
         from_json(url, &body)
-    }
-
-    /// Asks the member to fetch the stored limits of the member `from`. It answers when they are in force.
-    pub async fn announce_limits<T: DeserializeOwned>(
-        &self,
-        url: &str,
-        secret: &str,
-        from: u64,
-        timeout: Duration,
-    ) -> Result<T, Error> {
-        let (body, token) = (from.to_string().into(), Some(secret.to_owned()));
-        let call = Call { method: Method::POST, token, body, ..get(FETCH_LIMITS_PATH) };
-        let (_, body) = self.call(url, call, timeout).await?;
-        serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 
     /// Returns the records of the members that the cluster has replaced. Members that run etcd have none.

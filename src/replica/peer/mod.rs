@@ -140,8 +140,8 @@ pub struct MemberReport {
     pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `admin::problems`.
     pub problems: Vec<String>,
-    /// Version of the member's stored limits and budgets.
-    pub budgets_version: u64,
+    /// The member's applied index, and the version of the limits in its store at that index.
+    pub limits: (u64, actd_store::limits::Version),
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
     /// The name of the last object that the member has uploaded.
@@ -178,8 +178,8 @@ pub struct Speed {
 
 impl MemberReport {
     /// Creates the report of this member.
-    pub fn new(is_disk_full: bool, problems: Vec<String>, budgets_version: u64) -> Self {
-        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, budgets_version, ..Self::default() }
+    pub fn new(is_disk_full: bool, problems: Vec<String>) -> Self {
+        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, ..Self::default() }
     }
 }
 

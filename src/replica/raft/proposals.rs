@@ -113,6 +113,7 @@ impl Proposals {
 
     /// Rejects queued proposals if the applier is too far behind: more than `lag_max` entries, or more than
     /// `revoke_lag_max` entries for lease revocations. Revocations have the higher limit, because they free resources.
+    /// A change of limits always passes, because it may be what ends the overload.
     pub(crate) fn reject_if_applier_lags(
         &mut self,
         lag: u64,
@@ -121,7 +122,8 @@ impl Proposals {
         answers: &mut Vec<Answer>,
     ) {
         if lag > lag_max {
-            let is_rejected = |p: &Proposal| lag > revoke_lag_max || !p.ticket.is_lease_revocation();
+            let is_rejected =
+                |p: &Proposal| !p.ticket.is_limit_change() && (lag > revoke_lag_max || !p.ticket.is_lease_revocation());
             self.reject_queued(is_rejected, &Error::TooManyRequests, answers);
         }
     }
@@ -416,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn revocations_are_accepted_at_a_higher_lag() {
+    fn revocations_are_accepted_at_a_higher_lag_and_changes_of_limits_always() {
         let now = Instant::now();
         let (mut proposals, mut answers) = (queue_three_proposals(now), Vec::new());
         proposals.queue(proposal(4, LeaseRevokeRequest::default(), now));
@@ -424,6 +426,7 @@ mod tests {
         assert!(answers.is_empty());
         proposals.reject_if_applier_lags(12, 10, 12, &mut answers);
         assert_eq!((answers.len(), proposals.count()), (3, 1));
+        proposals.queue(proposal(5, actd_store::limits::Change::Set(Vec::new()), now));
         proposals.reject_if_applier_lags(13, 10, 12, &mut answers);
         assert_eq!(errors(answers), vec![Error::TooManyRequests; 4]);
     }

@@ -22,6 +22,7 @@ use actd_store::{
     cluster::{Change, Members, Version, ids::hex},
     mvcc::{
         Revision,
+        hash::LIMITS_KEY,
         store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     },
     storage::{Bucket, Options, RowWriter, Storage, StoreDir, WriteBatch},
@@ -318,6 +319,7 @@ impl<'a> Importer<'a> {
                         Ok(false)
                     });
                 }
+                LIMITS_KEY => _ = actd_store::limits::Table::decode(value).ok()?,
                 CONSISTENT_INDEX => self.index = u64::from_be_bytes(value.as_ref().try_into().ok()?),
                 TERM => self.term = u64::from_be_bytes(value.as_ref().try_into().ok()?),
                 SCHEDULED_COMPACT_KEY | FINISHED_COMPACT_KEY => {

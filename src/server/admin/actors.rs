@@ -3,7 +3,7 @@
 //!
 //! Every client that can read `/metrics` can read these endpoints. Seeing names of keys and making changes need the
 //! role `root`, but clients on this machine may always resume a paused actor. While authentication is disabled, only
-//! clients on this machine can make changes. Changes by web pages of other sites are always refused.
+//! clients on this machine and those with a verified certificate can make changes. Changes by web pages of other sites are always refused.
 
 use std::{
     net::IpAddr,
@@ -133,7 +133,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             }
             match name {
                 "budgets" => limits::check_joined(node).map(|()| budgets_json(node)),
-                "limits" => limits::check_joined(node).map(|()| json!(limits::report(node))),
+                "limits" => Ok(json!(limits::report(node).await?)),
                 _ => Ok(json!(node.keys_behind_problems())),
             }
         }
@@ -167,8 +167,8 @@ where
     })?;
     let node = &handler.node;
     let answer = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
-        ["", "limits"] => json!(limits::change(node, parse(&body)?, author).await?),
-        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, &author)?),
+        ["", "limits"] => json!(limits::change(node, &caller, parse(&body)?, author).await?),
+        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, &author.text)?),
         _ => {
             return Err((
                 StatusCode::NOT_FOUND,
@@ -197,7 +197,6 @@ fn budgets_json(node: &Node) -> Value {
         !is_self && node.replica.member_connections().report(member.id).release.is_none()
     };
     json!(BudgetReport {
-        version: budgets.version,
         owners: budgets.owners.iter().map(owner).collect(),
         prefixes: budgets.prefixes.iter().map(prefix).collect(),
         members_without_budgets: view.members.iter().filter(is_etcd).map(|member| member.name.clone()).collect(),
@@ -208,13 +207,20 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(body).map_err(|e| (StatusCode::BAD_REQUEST, format!("the request is invalid: {e}")))
 }
 
-/// Checks that the client may change settings. Returns a description of the client for the log. `only_resumes` is true
-/// if the change only resumes a paused actor.
+/// A client that may change settings.
+pub(crate) struct Author {
+    /// Empty if no login was needed.
+    pub user: String,
+    /// A description for the log.
+    pub text: String,
+}
+
+/// Checks that the client may change settings. `only_resumes` is true if the change only resumes a paused actor.
 pub(crate) async fn authorized_client(
     handler: &Handler,
     request: &Request<()>,
     only_resumes: bool,
-) -> Result<String, String> {
+) -> Result<Author, String> {
     let client = handler.caller.address.map_or("a local socket".to_owned(), |address| address.to_string());
     // Such pages cannot change settings even if `--cors` allows them to use keys.
     if allow_lists::is_from_other_site(request) {
@@ -241,15 +247,17 @@ pub(crate) async fn authorized_client(
             None => handler.node.replica.root_name(&caller).await,
         };
         let name = checked.map_err(|e| format!("{e}; log in as a user with the role root"))?;
-        return Ok(format!("{name} at {client}"));
+        return Ok(Author { text: format!("{name} at {client}"), user: name });
     }
-    if !is_local {
-        return Err(
-            "changes must come from this machine, through a loopback address, while authentication is disabled"
-                .to_owned(),
-        );
+    match &handler.caller.certificate_name {
+        Some(name) => Ok(Author { text: format!("{name} at {client}"), user: String::new() }),
+        None if is_local => Ok(Author { text: client, user: String::new() }),
+        None => {
+            Err("while authentication is disabled, changes must come from this machine, through a loopback address, \
+                     or from a client with a certificate (--client-cert-auth)"
+                .to_owned())
+        }
     }
-    Ok(client)
 }
 
 fn is_loopback_name(host: &str) -> bool {

@@ -19,7 +19,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         response
     };
     let client = match authorized_client(handler, request, false).await {
-        Ok(client) => client,
+        Ok(client) => client.text,
         Err(reason) => return refused(StatusCode::FORBIDDEN, reason),
     };
     let replica = &handler.node.replica;

@@ -3,33 +3,40 @@
 //! `PATCH /limits` changes all kinds of limits, in all scopes. `PATCH /actors/NAME` pauses or resumes an actor of this member.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     ops::Range,
     time::{Duration, Instant},
 };
 
-use actd_client::admin::limits::{ChangeReport, ChangedValue, Delivery, Kind, Limit, LimitChange, LimitReport};
+use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source};
 use actd_control::{
-    accounts::limits::{Limits, Row},
+    accounts::limits::{Limits, Row, local::Login},
     monitor::{
         incidents::Event,
         problems::{format_bytes, format_time},
     },
 };
-use actd_kit::actor::tuning::{self, ActorState, Setting};
-use actd_store::{
-    cluster::{Member, ids::hex},
-    mvcc::prefix_sizes::prefix_summary,
+use actd_kit::actor::{
+    timers::unix_time,
+    tuning::{self, ActorState, Setting},
 };
-use futures_util::future::join_all;
+use actd_store::{
+    cluster::ids::hex,
+    limits::{Change, Record},
+    mvcc::prefix_sizes::prefix_summary,
+    request,
+};
 use http::StatusCode;
 use serde::Deserialize;
 
-use super::actors::Refusal;
-use crate::node::{
-    Node,
-    limit_exchange::{IGNORES_STORED, NOT_JOINED, has_caught_up_once},
-};
+use super::actors::{Author, Refusal};
+use crate::node::{Caller, Error, Node};
+
+/// Timeout for a change of the whole cluster. `actdctl` waits 5 s for the answer.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Without a quorum, a report shows after this time what this member knows.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+const NOT_JOINED: &str = "the member that has received the request has not joined its cluster yet, so it does not know \
+     whether a login is needed; use another member";
 
 /// In seconds since 1970. Another member can send any time, but only years with four digits can be formatted.
 const PLAUSIBLE_TIMES: Range<u64> = 1..1 << 37;
@@ -51,7 +58,9 @@ fn current(node: &Node) -> Limits {
 
 /// Fails until a new member has caught up. Before that, it may not know that authentication is enabled.
 pub(super) fn check_joined(node: &Node) -> Result<(), Refusal> {
-    let has_caught_up = has_caught_up_once(&node.replica.view().load(), node.replica.settings().member_id);
+    // A member publishes its client URLs through the log, so it has applied all earlier entries when it sees them.
+    let (view, own_id) = (node.replica.view().load(), node.replica.settings().member_id);
+    let has_caught_up = view.members.get(own_id).is_some_and(|own| !own.client_urls.is_empty());
     match has_caught_up || node.has_joined.initialized() {
         true => Ok(()),
         false => Err((StatusCode::SERVICE_UNAVAILABLE, NOT_JOINED.to_owned())),
@@ -59,7 +68,11 @@ pub(super) fn check_joined(node: &Node) -> Result<(), Refusal> {
 }
 
 /// Handles `GET /limits`.
-pub(super) fn report(node: &Node) -> LimitReport {
+pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
+    check_joined(node)?;
+    if let Ok(Ok(_)) = tokio::time::timeout(READ_TIMEOUT, node.replica.linearizable_view(&Caller::MEMBER)).await {
+        node.replica.accounts().use_cluster_limits().await;
+    }
     let (limits, view) = (current(node), node.replica.view().load());
     let used = |Setting { kind, name, key }: &Setting| {
         let sum = || prefix_summary(&view.kv.index, name.as_bytes());
@@ -78,99 +91,81 @@ pub(super) fn report(node: &Node) -> LimitReport {
             None if error.is_some() => "invalid".to_owned(),
             None => "default".to_owned(),
         },
-        default: node.registry.format(setting, None),
+        default: node.registry.format(&setting, None),
         source,
-        member: record.and_then(|record| record.member.clone()),
-        by: record.map(|record| record.by.clone()).unwrap_or_default(),
-        time: record
-            .map(|record| record.unix_secs)
+        member: (source == Source::Member).then(|| limits.member.clone()),
+        time: (record.as_ref().map(|record| record.unix_micros / 1_000_000))
             .filter(|secs| PLAUSIBLE_TIMES.contains(secs))
-            .map(Duration::from_secs)
-            .map(format_time),
-        remaining_seconds: record.and_then(|record| record.remaining_ms).map(|ms| ms.div_ceil(1_000)),
+            .map(|secs| format_time(Duration::from_secs(secs))),
+        remaining_seconds: record
+            .as_ref()
+            .and_then(|record| limits.local.remaining_ms(record))
+            .map(|ms| ms.div_ceil(1_000)),
+        by: record.map(|record| record.by).unwrap_or_default(),
         is_in_force,
         error,
-        used: used(setting),
+        used: used(&setting),
     };
-    LimitReport {
+    Ok(LimitReport {
         member: limits.member.clone(),
-        version: limits.stored.version(),
+        version: limits.cluster.version.index,
         ignores_stored: limits.ignores_stored,
         limits: limits.rows().into_iter().map(limit).collect(),
-    }
-}
-
-/// Handles `PATCH /limits`.
-pub(super) async fn change(node: &Node, change: LimitChange, author: String) -> Result<ChangeReport, Refusal> {
-    let (before, after, settings) = store(node, &change, author).await?;
-    let (view, scope) = (node.replica.view().load_full(), change.member.as_deref());
-    let deliver = async |member: &Member| {
-        let error = match member.id == node.replica.settings().member_id {
-            true => after.ignores_stored.then(|| IGNORES_STORED.to_owned()),
-            false => node.replica.deliver_limits(member).await.err(),
-        };
-        Delivery { name: if member.name.is_empty() { hex(member.id) } else { member.name.clone() }, error }
-    };
-    let meant = view.members.iter().filter(|member| scope.is_none_or(|name| name == member.name));
-    let mut members = join_all(meant.map(deliver)).await;
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-
-    // The other members may have answered with changes that this one did not know.
-    let (merged, mut notes) = (current(node), BTreeSet::new());
-    for setting in &settings {
-        let (key, format) = (&setting.key, |value| node.registry.format(setting, value));
-        let value = merged.value_for(scope, setting);
-        if !merged.stored.has_same_changes(&after.stored, setting, scope) {
-            let value = format(value);
-            notes.insert(format!(
-                "A change through another member has set {key} to {value}. Repeat the command to replace it."
-            ));
-        }
-        for member in view.members.iter().filter(|_| scope.is_none()) {
-            let (name, own) = (&member.name, merged.value_for(Some(&member.name), setting));
-            if own != value {
-                let (own, undo) = (format(own), format!("{key}=default --member={name}"));
-                notes.insert(format!("{name} keeps its own value of {key}, {own}. `{undo}` removes it."));
-            }
-        }
-    }
-    Ok(ChangeReport {
-        changed: changed_values(node, [&before, &after], scope, &settings),
-        members,
-        notes: notes.into_iter().collect(),
     })
 }
 
-/// Saves and applies a change on this member. Returns the limits before and after it, and its settings.
-async fn store(node: &Node, change: &LimitChange, author: String) -> Result<(Limits, Limits, Vec<Setting>), Refusal> {
+/// Handles `PATCH /limits`.
+pub(super) async fn change(
+    node: &Node,
+    caller: &Caller,
+    change: LimitChange,
+    author: Author,
+) -> Result<ChangeReport, Refusal> {
     check_joined(node)?;
-    let before = current(node);
-    let values = before.values_in(change).map_err(invalid)?;
-    // The values of a member that has left can still be removed.
-    let is_stored = before.stored.records().any(|record| record.member == change.member);
-    let only_removes = values.values().all(Option::is_none);
-    if let Some(name) = change.member.as_ref().filter(|_| !(only_removes && is_stored)) {
-        check_member(node, name)?;
+    let (replica, before) = (&node.replica, current(node));
+    if let Some(name) = change.member.as_ref().filter(|name| **name != before.member) {
+        return Err(invalid(format!("this member is {}; send a change for {name:?} to that member", before.member)));
     }
-    if !only_removes && change.kind == Kind::Actor && change.name.contains('-') {
-        let own_peer = format!("peer-{}", hex(node.replica.settings().member_id));
-        // Another member can have more threads than this one, and so more watch hubs.
-        let is_for_other = change.member.as_ref().is_some_and(|name| *name != before.member);
-        if change.name != own_peer && !(is_for_other && change.name.starts_with("watch_hub-")) {
-            check_actor(node, &change.name)?;
-        }
+    let records = before.records_for(&change, &author.text, unix_time()).map_err(invalid)?;
+    let is_own_peer = change.name == format!("peer-{}", hex(replica.settings().member_id));
+    let sets_value = records.iter().any(|record| record.value.is_some());
+    if sets_value && change.kind == Kind::Actor && change.name.contains('-') && !is_own_peer {
+        check_actor(node, &change.name)?;
     }
-    node.replica.accounts().change_limits(change.clone(), author).await.map_err(invalid)?;
-    Ok((before, current(node), values.into_keys().collect()))
+    if change.member.is_some() {
+        let login = Login::new(&author.user, &replica.view().load().auth);
+        let saved = replica.accounts().change_own_limits(login, records.clone()).await;
+        saved.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e))?;
+    } else {
+        let mut caller = caller.clone();
+        caller.deadline = Some(Instant::now() + CHANGE_TIMEOUT);
+        replica.change_limits(&caller, &author.user, Change::Set(records.clone())).await.map_err(explain)?;
+        replica.accounts().use_cluster_limits().await;
+    }
+    let in_scope = |limits: Limits| match change.member {
+        Some(_) => Limits { ignores_stored: false, ..limits },
+        None => limits.of_cluster(),
+    };
+    let both = [before, current(node)].map(in_scope);
+    let changed = |Record { setting, .. }: Record| {
+        let [old, new] = both.each_ref().map(|limits| node.registry.format(&setting, limits.value(&setting)));
+        (setting.key, ChangedValue { old, new })
+    };
+    Ok(ChangeReport { changed: records.into_iter().map(changed).collect(), version: both[1].cluster.version.index })
 }
 
-fn check_member(node: &Node, name: &str) -> Result<(), Refusal> {
-    let view = node.replica.view().load();
-    let names: Vec<&str> = view.members.iter().map(|member| &*member.name).filter(|name| !name.is_empty()).collect();
-    match names.iter().filter(|known| **known == name).count() {
-        0 => Err(invalid(format!("there is no member {name:?}; there are {}", names.join(", ")))),
-        1 => Ok(()),
-        _ => Err(invalid(format!("several members have the name {name:?}; start each with a --name of its own"))),
+fn explain(error: Error) -> Refusal {
+    match error {
+        Error::Request(request::Error::Auth(e)) => {
+            (StatusCode::FORBIDDEN, format!("{e}; log in again as a user with the role root"))
+        }
+        e => {
+            let text = format!(
+                "the cluster has not confirmed the change ({e}), but may still apply it; without a quorum, add \
+                 --member=NAME to change the limit of one member"
+            );
+            (StatusCode::SERVICE_UNAVAILABLE, text)
+        }
     }
 }
 
@@ -180,19 +175,6 @@ fn check_actor(node: &Node, name: &str) -> Result<(), Refusal> {
         true => Ok(()),
         false => Err((StatusCode::NOT_FOUND, tuning::unknown(Kind::Actor, name, known.into_iter()))),
     }
-}
-
-fn changed_values(
-    node: &Node,
-    before_and_after: [&Limits; 2],
-    scope: Option<&str>,
-    settings: &[Setting],
-) -> BTreeMap<String, ChangedValue> {
-    let changed = |setting: &Setting| {
-        let [old, new] = before_and_after.map(|limits| node.registry.format(setting, limits.value_for(scope, setting)));
-        (setting.key.clone(), ChangedValue { old, new })
-    };
-    settings.iter().map(changed).collect()
 }
 
 /// Handles `PATCH /actors/NAME`. A change of the state needs no disk, so it also works while the disk hangs.

@@ -7,6 +7,7 @@ use actd_client::pb::etcdserverpb::{
     response_op,
 };
 use actd_control::accounts::prefixes::Count;
+use actd_kit::actor::LARGE_BYTES;
 use actd_store::{
     apply::View,
     auth::Access,
@@ -53,7 +54,7 @@ impl Handler {
     pub(super) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let caller = self.caller(&request);
         let request = request.into_inner();
-        self.node.keys.check_txn(&caller, &request)?;
+        self.node.keys.check_txn(&caller, &request).await?;
         if txn::is_read_only(&request) {
             return read_only_txn(self, &caller, request).await;
         }
@@ -94,6 +95,9 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
         caller.note_list(&request.key, &request.range_end);
     }
     // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
+    if is_large(&short_read, load::row_bytes) {
+        Box::pin(replica.admit_large_response(caller, &request.key)).await?;
+    }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => Box::pin(send_long_range(replica, caller, view, request)).await,
         result => result.map_err(to_status).and_then(|(view, response)| {
@@ -142,6 +146,7 @@ async fn range_stream(
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
     caller.note_list(&request.key, &request.range_end);
+    replica.admit_large_response(caller, &request.key).await?;
     let read = LongRead::start(replica, caller, KeyUse::range(&request));
     if !range::RangeCursor::supports(&request) {
         // Sorting by anything but the key needs the whole range in memory (KV-38).
@@ -197,7 +202,13 @@ async fn read_only_txn(
     let read = |view: &View| {
         txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request)
     };
-    let result = match replica.read(view.clone(), read) {
+    let short_read = replica.read(view.clone(), read);
+    if is_large(&short_read, |(response, _)| response.encoded_len()) {
+        let mut first_key = None;
+        KeyUse::of_txn(&request, false, &mut |range| _ = first_key.get_or_insert(range.key));
+        Box::pin(replica.admit_large_response(caller, first_key.unwrap_or_default())).await?;
+    }
+    let result = match short_read {
         Err(mvcc::Error::TooLong) => {
             let (request_to_estimate, request_to_read, replica_clone) =
                 (request.clone(), request.clone(), replica.clone());
@@ -234,6 +245,11 @@ async fn read_only_txn(
     replica.metrics().store.ranges.increment(lookups);
     replica.metrics().store.txns.increment(u64::from(lookups > 1));
     Ok(response)
+}
+
+/// Returns whether a short read has shown that its response is large, or may be.
+fn is_large<T>(read: &Result<(Arc<View>, T), mvcc::Error>, bytes: impl Fn(&T) -> usize) -> bool {
+    read.as_ref().map_or_else(|e| matches!(e, mvcc::Error::TooLong), |(_, response)| bytes(response) >= LARGE_BYTES)
 }
 
 /// Counts all ranges of a read-only transaction but the first. Returns the first, which is charged for the whole

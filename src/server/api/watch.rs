@@ -193,6 +193,10 @@ async fn permission_error(node: &Node, caller: &Caller, request: &WatchRequest) 
         Ok(Some(delay)) => delay.await,
         Err(e) => return Some(status::to_text(&to_status(e))),
     }
+    // The events of a watch can be large. Only owners have a budget for them.
+    if let Err(e) = node.replica.admit_large_response(caller, &[]).await {
+        return Some(status::to_text(&to_status(e)));
+    }
     let Err(error) = node.replica.check_watch(caller, range.key, range.end).await else {
         caller.owner.iter().for_each(|owner| owner.usage.watched_prefix.add(range.key, range.end));
         return None;

@@ -5,141 +5,114 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use actd_client::admin::limits::Kind;
 use actd_config::{self as config, Config};
-use actd_control::accounts::{
-    Accounts,
-    audit::Filter,
-    authors::{Change, Files},
-    budgets::PublishedBudgets,
-    core::{Core, Effect, FETCH_TIMEOUT, Message, Peer, Search},
-    limits::{
-        Difference, Limits,
-        stored::{Saved, Stored},
+use actd_control::{
+    accounts::{
+        Accounts,
+        audit::Filter,
+        authors::{Change, Files},
+        core::{Control, Core, Effect, Message, Queues, Search},
+        limits::{Difference, Limits, local::Local},
+        owners::Owners,
     },
-    owners::Owners,
+    monitor::incidents::Event,
 };
-use actd_control::monitor::{self, incidents::Event};
 use actd_kit::{
-    actor::{Environment, Registry, Worker, placement::ActorThreads, timers::unix_time, tuning::Tuning},
+    actor::{Environment, Inbox, Registry, Worker, placement::ActorThreads, timers::unix_time, tuning::Tuning},
     disk::{RealDisk, replace_file},
     logs::{RotatingFile, Rotation},
 };
-use actd_replica::{
-    backup::BUDGETS_FILE,
-    peer::{
-        MemberConnections,
-        client::{Client, ask_member},
-    },
-};
-use actd_store::{
-    apply::ViewCell,
-    auth::{Logins, TokenProvider},
-    cluster::Member,
-};
+use actd_store::auth::{Logins, ROOT, TokenProvider};
 use anyhow::{Context, anyhow};
-use metrics::Counter;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::node::limit_exchange::trusted_urls;
+use crate::node::{Caller, Handles, Replica};
 
-pub(crate) struct Wiring {
-    pub budgets: Arc<PublishedBudgets>,
-    pub member_id: u64,
-    pub registry: Registry,
-    pub monitor: Arc<monitor::Handle>,
-    pub view: ViewCell,
-    pub member_connections: Arc<dyn MemberConnections>,
-    pub peer_client: Client,
-    pub logins: Arc<Logins>,
-    /// Counts the events that are missing in the audit log.
-    pub audit_dropped: Counter,
-}
+/// In the directory `member`.
+const LIMITS_FILE: &str = "limits.json";
+
+/// What the actor needs besides the node, which needs the handle of the actor first.
+pub(crate) struct Unstarted(Inbox<Message, Control>, Queues, Option<RotatingFile>);
 
 struct ServerEnvironment {
-    accounts: Arc<Accounts>,
-    wiring: Wiring,
-    budgets_path: PathBuf,
+    replica: Arc<Replica>,
+    registry: Registry,
+    logins: Arc<Logins>,
+    limits_path: PathBuf,
     /// Empty while a job uses the files, and if they could not be opened.
     author_files: Cell<Option<Files>>,
     /// Empty while a job uses the file, and without `--audit-log`.
     audit_file: Cell<Option<RotatingFile>>,
     audit_worker: Worker,
-    budgets_worker: Worker,
+    limits_worker: Worker,
     authors_worker: Worker,
     tokens_worker: Worker,
 }
 
-/// Opens the files, applies the limits, and starts the actor.
+pub(crate) fn open(config: &Config, handles: &Handles) -> anyhow::Result<(Arc<Accounts>, Unstarted)> {
+    let (audit_file, filter) = open_audit_log(config)?.unzip();
+    let audit = filter.map(|filter| (filter, handles.metrics.control.audit_dropped.clone()));
+    let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
+    let (accounts, inbox, queues) = Accounts::new(owners, audit);
+    Ok((Arc::new(accounts), Unstarted(inbox, queues, audit_file)))
+}
+
+/// Applies the limits, and starts the actor.
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
-    wiring: Wiring,
-    file_limits: Tuning,
-) -> anyhow::Result<Arc<Accounts>> {
-    let (audit_file, filter) = open_audit_log(config)?.unzip();
+    (handles, replica): (&Handles, &Arc<Replica>),
+    Unstarted(inbox, queues, audit_file): Unstarted,
+    file: Tuning,
+) -> anyhow::Result<()> {
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =
         audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
-    let audit = filter.map(|filter| (filter, wiring.audit_dropped.clone()));
-    let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
-    let budgets_path = config.member_path().join(BUDGETS_FILE);
-    let limits = Limits {
-        member: config.name.clone(),
-        ignores_stored: config.ignore_stored_limits,
-        verifies_members: config.peer_tls.has_certificate() && config.peer_tls.verifies_clients(),
-        file: file_limits,
-        stored: read_stored_limits(&budgets_path),
-        counted_at: Some(Instant::now()),
-    };
-    if limits.ignores_stored {
+    let (limits_path, view) = (config.member_path().join(LIMITS_FILE), handles.view.clone());
+    let (cluster, mut local) = (view.load().limits.clone(), read_local_limits(&limits_path));
+    local.begin_trials(&cluster.records, Some(unix_time()));
+    let (member, ignores_stored) = (config.name.clone(), config.ignore_stored_limits);
+    let limits = Limits { member, ignores_stored, file, cluster, local, counted_at: Some(Instant::now()) };
+    if ignores_stored {
         tracing::warn!("this member uses none of the limits of `actdctl limit`, because of --ignore-stored-limits");
     }
-
-    let (accounts, inbox, queues) = Accounts::new(owners, wiring.budgets.clone(), audit);
-    let (view, connections) = (wiring.view.clone(), wiring.member_connections.clone());
-    let (own_id, verifies_members) = (wiring.member_id, limits.verifies_members);
-    let peers = move || {
-        let view = view.load();
-        let peer = |member: &Member| {
-            let urls = trusted_urls(&view, own_id, verifies_members, member).ok()?;
-            Some(Peer { id: member.id, urls, budgets_version: connections.report(member.id).budgets_version })
-        };
-        view.members.iter().filter_map(peer).collect()
-    };
     for (setting, value) in limits.values() {
         tracing::info!(%setting, value = setting.format(value), "a limit differs from its default");
     }
-    let (accounts, core) = (Arc::new(accounts), Core::new(queues, Box::new(peers), wiring.budgets.clone(), limits));
+    let (members, connections) = (view.clone(), replica.member_connections().clone());
+    let peers = move || members.load().members.iter().map(|member| connections.report(member.id).limits).collect();
+    let core = Core::new(queues, view, Box::new(peers), replica.accounts().budgets.clone(), limits);
     let environment = ServerEnvironment {
-        accounts: accounts.clone(),
-        wiring,
-        budgets_path,
+        replica: replica.clone(),
+        registry: handles.registry.clone(),
+        logins: handles.logins.clone(),
+        limits_path,
         author_files: Cell::new(open_authors(&config.member_path().join("authors"))),
         audit_file: Cell::new(audit_file),
         audit_worker,
-        budgets_worker: Worker::default(),
+        limits_worker: Worker::default(),
         authors_worker: Worker::default(),
         tokens_worker: Worker::default(),
     };
     environment.apply_limits();
     actor_threads.start(inbox, environment, move || core);
-    Ok(accounts)
+    Ok(())
 }
 
 impl ServerEnvironment {
     fn apply_limits(&self) {
-        let Wiring { registry, budgets, .. } = &self.wiring;
-        registry.set_limits(budgets.limits().values());
-        self.accounts.prefixes.set_budgets(&budgets.current().prefixes);
-        self.accounts.owners.set_budgets(budgets.current().owners.clone());
+        let Accounts { budgets, prefixes, owners, .. } = &**self.replica.accounts();
+        self.registry.set_limits(budgets.limits().values());
+        prefixes.set_budgets(&budgets.current().prefixes);
+        owners.set_budgets(budgets.current().owners.clone());
     }
 
     fn report(&self, Difference { setting, old, new, author, member }: Difference) {
-        let [old, new] = [old, new].map(|value| self.wiring.registry.format(&setting, value));
+        let [old, new] = [old, new].map(|value| self.registry.format(&setting, value));
         let place = member.map(|member| format!(" on {member}")).unwrap_or_default();
         let text = format!("Limit changed{place}: {setting} is {new} (was {old})");
         let public_text = match setting.kind {
@@ -149,7 +122,7 @@ impl ServerEnvironment {
             }
         };
         let text = format!("{text}, by {author}");
-        self.wiring.monitor.report(Event::Setting { text, public_text });
+        self.replica.report_event(Event::Setting { text, public_text });
         let (kind, name) = (setting.kind.to_string(), setting.name);
         tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
     }
@@ -158,14 +131,14 @@ impl ServerEnvironment {
 impl Environment<Core> for ServerEnvironment {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
-            Effect::FetchLimits { member, urls } => {
-                let Wiring { peer_client, member_connections, .. } = &self.wiring;
-                let ask = |url| peer_client.budgets(url, member_connections.own_secret(), FETCH_TIMEOUT);
-                Message::LimitsFetched { member, result: ask_member(&urls, ask).await.map_err(|e| e.to_string()) }
+            Effect::Propose(change) => {
+                let _ = self.replica.change_limits(&Caller::MEMBER, ROOT, change).await;
+                Message::Proposed
             }
-            Effect::SaveLimits(saved) => {
-                let path = self.budgets_path.clone();
-                Message::LimitsSaved(self.budgets_worker.run(move || save_limits(&path, &saved)).await)
+            Effect::Read(count) => Message::Read(count, self.replica.linearizable_view(&Caller::MEMBER).await.ok()),
+            Effect::SaveLimits(local, time) => {
+                let path = self.limits_path.clone();
+                Message::LimitsSaved(self.limits_worker.run(move || save_limits(&path, &local, time)).await)
             }
             Effect::ApplyLimits(differences, reply) => {
                 self.apply_limits();
@@ -181,11 +154,11 @@ impl Environment<Core> for ServerEnvironment {
                 Message::AuthorsSaved(result.map_err(|e| e.to_string()))
             }
             Effect::WriteAudit(lines) => {
+                let dropped = self.replica.metrics().control.audit_dropped.clone();
                 let Some(mut file) = self.audit_file.take() else {
-                    self.wiring.audit_dropped.increment(lines.records.len() as u64);
+                    dropped.increment(lines.records.len() as u64);
                     return Message::AuditWritten(Err("an earlier write has not ended".to_owned()));
                 };
-                let dropped = self.wiring.audit_dropped.clone();
                 let write = move || {
                     let errors = lines.records.iter().filter_map(|(time, line)| file.write(line, *time).err());
                     (errors.inspect(|_| dropped.increment(1)).last(), file)
@@ -195,11 +168,11 @@ impl Environment<Core> for ServerEnvironment {
                 Message::AuditWritten(last_error.map_or(Ok(()), |e| Err(e.to_string())))
             }
             Effect::SampleOwners => {
-                self.accounts.owners.sample(Instant::now());
+                self.replica.accounts().owners.sample(Instant::now());
                 Message::Done
             }
             Effect::RemoveExpiredTokens => {
-                let logins = self.wiring.logins.clone();
+                let logins = self.logins.clone();
                 // Without this check, an idle member would start a thread each time.
                 if matches!(&logins.tokens, TokenProvider::Simple(tokens) if !tokens.is_empty()) {
                     let remove = move || {
@@ -233,42 +206,40 @@ fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) ->
     tuning.map_err(|e| anyhow!("cannot read the limits in {path}: {e}"))
 }
 
-/// Reads the stored limits. The file is missing until the first change. A damaged file is kept under another name.
-fn read_stored_limits(path: &Path) -> Stored {
-    match fs::read(path).and_then(|content| decode_limits(&content)) {
-        Ok(saved) => return saved.into_stored(unix_time()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => {
+/// The file is missing until the first change. A damaged file is kept under another name.
+fn read_local_limits(path: &Path) -> Local {
+    fs::read(path).and_then(|content| decode_limits(&content)).unwrap_or_else(|e| {
+        if e.kind() != io::ErrorKind::NotFound {
             let copy = path.with_extension("damaged");
             tracing::warn!(
                 path = %path.display(),
                 moved_to = fs::rename(path, &copy).ok().map(|()| copy.display().to_string()),
-                "cannot read the stored limits: {e}; this member takes those of the other members, if there are any"
+                "cannot read the limits of this member: {e}; set them again with `actdctl limit … --member`"
             );
         }
-    }
-    Stored::default()
+        Local::default()
+    })
 }
 
-/// Verifies the checksum, because a damaged value would spread to all members. A file that a restore has created
-/// has no checksum.
-fn decode_limits(content: &[u8]) -> io::Result<Saved> {
+fn decode_limits(content: &[u8]) -> io::Result<Local> {
     let file: Value = serde_json::from_slice(content)?;
-    if file.get("checksum").is_some_and(|checksum| *checksum != limits_checksum(&file)) {
+    if file["checksum"] != limits_checksum(&file["limits"]) {
         return Err(io::Error::other("the checksum is wrong"));
     }
-    Ok(serde_json::from_value(file)?)
+    let mut local: Local = serde_json::from_value(file["limits"].clone())?;
+    local.count_down(unix_time().saturating_sub(Duration::from_millis(file["saved_at_unix_ms"].as_u64().unwrap_or(0))));
+    Ok(local)
 }
 
-fn limits_checksum(file: &Value) -> Value {
-    crc32c::crc32c(file["budgets"].to_string().as_bytes()).into()
+fn limits_checksum(limits: &Value) -> Value {
+    crc32c::crc32c(limits.to_string().as_bytes()).into()
 }
 
-fn save_limits(path: &Path, saved: &Saved) -> Result<(), String> {
-    let mut file = serde_json::to_value(saved).map_err(|e| e.to_string())?;
-    file["checksum"] = limits_checksum(&file);
-    let content = format!("{file:#}").into_bytes();
-    replace_file(&RealDisk, path, &content).map_err(|e| format!("cannot save the limits in {}: {e}", path.display()))
+fn save_limits(path: &Path, local: &Local, unix_time: Duration) -> Result<(), String> {
+    let (limits, time) = (json!(local), unix_time.as_millis() as u64);
+    let file = json!({ "checksum": limits_checksum(&limits), "limits": limits, "saved_at_unix_ms": time });
+    replace_file(&RealDisk, path, format!("{file:#}").as_bytes())
+        .map_err(|e| format!("cannot save the limits in {}, so a restart may lose a change: {e}", path.display()))
 }
 
 fn open_authors(path: &Path) -> Option<Files> {

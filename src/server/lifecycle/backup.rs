@@ -125,8 +125,7 @@ pub(crate) async fn finish(backup: BackupSender) {
 
 fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> uploader::Wiring {
     let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
-    let (budgets, identified, clock) =
-        (replica.accounts().budgets.clone(), replica.clone(), ReplicaHost(replica.clone()));
+    let (identified, clock) = (replica.clone(), ReplicaHost(replica.clone()));
     uploader::Wiring {
         target,
         rule,
@@ -141,11 +140,6 @@ fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> up
             let read = async move { reader.linearizable_view(&Caller::MEMBER).await.map_err(|e| e.to_string()) };
             let view = jobs::block_on(run_on(&runtime, read)).unwrap_or_else(|e| Err(e.to_string()));
             view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
-        }),
-        budgets_unless: Box::new(move |version| {
-            let current = budgets.current().version;
-            let document = || budgets.limits().stored.document_without_trials();
-            (current != version).then(|| (current, serde_json::to_vec(&document()).expect("limits are valid JSON")))
         }),
         clock_state: Box::new(move || clock.clock_state()),
         metrics: replica.metrics().control.clone(),

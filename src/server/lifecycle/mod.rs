@@ -183,6 +183,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     tokio::select! {
         joined = async {
             startup::publish_name_and_urls(node, config).await?;
+            node.replica.accounts().use_cluster_limits().await;
             root_user::enable_authentication(node, root.as_ref()).await;
             created_alone::listen(config, has_created_alone, &membership).await;
             auto_join::record_pod(config);
@@ -300,7 +301,6 @@ fn start_actors(
     let pipeline = Pipeline {
         answer_queues,
         identity: OwnIdentity::new(&config.member_path(), opened.identity.clone()),
-        budgets: Arc::default(),
         backup: backup.map(|backup| backup.sender.clone()),
         applied: Arc::new(opened.apply_core.applied_index().into()),
         store_options,
@@ -310,12 +310,9 @@ fn start_actors(
     };
     let StartedPipeline { wal, apply, transport, admission, checkpoints } =
         pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
-    let Pipeline { identity, budgets, tls, .. } = pipeline;
-    let [peer_client, accounts_client] = [peer_client, Client::new(tls)]
-        .map(|client| client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current()));
-
-    let accounts = wiring::accounts(&handles, budgets, transport.clone(), accounts_client);
-    let accounts = accounts::start(&mut actor_threads, config, accounts, prepared.file_limits.clone())?;
+    let identity = pipeline.identity;
+    let peer_client = peer_client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current());
+    let (accounts, unstarted_accounts) = accounts::open(config, &handles)?;
 
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(
@@ -327,6 +324,8 @@ fn start_actors(
         peer_client,
         accounts,
     )?;
+    let file_limits = prepared.file_limits.clone();
+    accounts::start(&mut actor_threads, config, (&handles, &node.replica), unstarted_accounts, file_limits)?;
     // IMPORTANT: the disk guard must be in effect before other members can send log entries.
     let monitor = monitor::start(&mut actor_threads, config, &handles, &node);
     let (snapshotter, store) =

@@ -272,7 +272,7 @@ fn observe(node: &Node) -> Observation {
     let members = view.members.iter().map(|member| {
         let is_self = member.id == replica.settings().member_id;
         let report = match is_self {
-            true => MemberReport::new(false, Vec::new(), 0),
+            true => MemberReport::new(false, Vec::new()),
             false => replica.member_connections().report(member.id),
         };
         let latency = replica.member_connections().latency(member.id);

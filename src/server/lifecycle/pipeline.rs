@@ -8,7 +8,6 @@ use std::sync::{
 use actd_client::{pb::raftpb::MessageType, tls::Connector};
 use actd_config::Config;
 use actd_control::{
-    accounts::budgets::PublishedBudgets,
     backup::recorder::BackupSender,
     membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
 };
@@ -31,7 +30,6 @@ use crate::node::Handles;
 pub(crate) struct Pipeline {
     pub answer_queues: AnswerQueues,
     pub identity: OwnIdentity,
-    pub budgets: Arc<PublishedBudgets>,
     /// `None` if there is no continuous backup.
     pub backup: Option<BackupSender>,
     /// Index of the newest entry whose effects are visible.

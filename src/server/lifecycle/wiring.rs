@@ -10,7 +10,7 @@ use std::{
 
 use actd_config::Config;
 use actd_control::{
-    accounts::{Accounts, budgets::PublishedBudgets},
+    accounts::Accounts,
     backup::{BackupState, recorder::Recorder},
     membership::V2Admission,
 };
@@ -227,19 +227,21 @@ pub(crate) fn transport(
         incoming_file: config.member_path().join("incoming.db"),
     };
     let monitor = handles.monitor.clone();
-    let (budgets, backup, view) = (pipeline.budgets.clone(), handles.backup.clone(), view.clone());
+    let (backup, view) = (handles.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
     let learners_max = Some(config.learners_max());
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
-            let report = MemberReport::new(health.is_disk_full, health.reported_problems(), budgets.current().version);
+            let report = MemberReport::new(health.is_disk_full, health.reported_problems());
             let report = MemberReport { learners_max, snapshot_bytes, accepts_records: true, ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
-            let revisions = view.revisions.newest(view.load().applied_index);
+            let current = view.load();
+            let (revisions, limits) =
+                (view.revisions.newest(current.applied_index), (current.applied_index, current.limits.version));
             let (status, backup_settings) = (backup.status.load(), Some(backup.settings));
             let report = MemberReport { backup: status.state, backup_newest: status.newest.clone(), ..report };
-            MemberReport { is_standby, is_stopping, revisions, backup_settings, speed: health.speed, ..report }
+            MemberReport { is_standby, is_stopping, revisions, limits, backup_settings, speed: health.speed, ..report }
         }),
         cluster_id: handles.settings.cluster_id,
         member_id: handles.settings.member_id,
@@ -416,25 +418,6 @@ fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
         fragment_bytes: config.max_request_bytes as usize + (512 << 10),
         progress_interval_ms: config.watch_progress_interval().as_millis() as u64,
         ..watch::HubConfig::default()
-    }
-}
-
-pub(crate) fn accounts(
-    handles: &Handles,
-    budgets: Arc<PublishedBudgets>,
-    transport: Arc<Transport>,
-    peer_client: Client,
-) -> super::accounts::Wiring {
-    super::accounts::Wiring {
-        budgets,
-        member_id: handles.settings.member_id,
-        registry: handles.registry.clone(),
-        monitor: handles.monitor.clone(),
-        view: handles.view.clone(),
-        member_connections: transport,
-        peer_client,
-        logins: handles.logins.clone(),
-        audit_dropped: handles.metrics.control.audit_dropped.clone(),
     }
 }
 

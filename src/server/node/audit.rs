@@ -46,6 +46,8 @@ pub(super) fn describe(request: &Request) -> Option<Event> {
         | Request::AuthRoleList(_) => administration(""),
         // The login itself is audited, see `Replica::audit`.
         Request::Authenticate(_) => None,
+        // The admin API audits the changes of operators.
+        Request::LimitChange(_) => None,
         // These change no key.
         Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Range(_) => None,
     }

@@ -32,7 +32,9 @@ pub struct Keys {
 
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
-        self.check_budgets(caller, |view, prefix| Growth::of_put(view, prefix, &request))?;
+        if let Some(prefix) = self.full_prefix(|view, prefix| Growth::of_put(view, prefix, &request)) {
+            Box::pin(self.replica.refuse_full_prefix(caller, &prefix, |access| access.check_put(&request))).await?;
+        }
         self.replica.check_quota(txn::put_cost(&request))?;
         validate::put(&request)?;
         let put = KeyUse::put(&request);
@@ -62,22 +64,19 @@ impl Keys {
     }
 
     /// Checks a transaction, which may be read-only.
-    pub fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
-        self.check_budgets(caller, |view, prefix| Growth::of_txn(view, prefix, request))?;
+    pub async fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
+        if let Some(prefix) = self.full_prefix(|view, prefix| Growth::of_txn(view, prefix, request)) {
+            Box::pin(self.replica.refuse_full_prefix(caller, &prefix, |access| access.check_txn(request))).await?;
+        }
         self.replica.check_quota(txn::txn_cost(request))?;
         validate::txn(request, self.replica.settings.max_txn_ops)?;
         Ok(())
     }
 
-    /// Refuses a request that would exceed the budget of a prefix.
-    fn check_budgets(&self, caller: &Caller, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Result<(), Error> {
-        let budgets = self.replica.accounts.budgets.current();
-        if !budgets.prefixes.is_empty()
-            && let Some(prefix) = budgets.exceeded_prefix(&self.replica.view.load().kv, growth)
-        {
-            return Err(self.replica.refuse_full_prefix(caller, prefix));
-        }
-        Ok(())
+    /// Returns a prefix whose budget a request would exceed.
+    fn full_prefix(&self, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Option<String> {
+        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| !budgets.prefixes.is_empty())?;
+        budgets.exceeded_prefix(&self.replica.view.load().kv, growth).map(str::to_owned)
     }
 
     /// Executes a transaction that writes. The caller must have checked it with [`Self::check_txn`].
@@ -104,15 +103,18 @@ impl Keys {
         let response = self.replica.propose(&caller, request).await?;
         if let Some((key, kind)) = if response.succeeded { success_read } else { failure_read } {
             let uncounted = (!response.succeeded && !is_failure_counted).then_some(kind);
-            let prefixes = &self.replica.accounts.prefixes;
-            prefixes.count_response(caller.runtime_number(), &key, uncounted, response.encoded_len());
+            let (prefixes, bytes) = (&self.replica.accounts.prefixes, response.encoded_len());
+            prefixes.count_response(caller.runtime_number(), &key, uncounted, bytes);
+            // It is too late to refuse a large response, so small requests must wait for it.
+            prefixes.for_each_limited(&key, |prefix| prefix.limits.take_unchecked(bytes));
+            caller.owner.iter().for_each(|owner| owner.limits.take_unchecked(bytes));
         }
         Ok(response)
     }
 
     /// Checks and executes a transaction that writes.
     pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.check_txn(caller, &request)?;
+        self.check_txn(caller, &request).await?;
         self.write_txn(caller, request).await
     }
 

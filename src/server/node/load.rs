@@ -145,15 +145,11 @@ impl Replica {
 
     fn take_limited(&self, caller: &Caller, owner: &Owner, limited: &[LimitedUse<'_>]) -> Result<Option<Sleep>, Error> {
         let now = Instant::now();
-        owner.limits.check(now).map_err(|limit| refuse_owner(owner, limit))?;
-        let refuse = |prefix: &Prefix, key: &[u8], limit| {
-            prefix.note_refusal(owner);
-            self.accounts.prefixes.count(caller.runtime_number(), key, [(Count::Refusals, 1)]);
-            rate_limit_error(prefix.describe(limit), owner)
-        };
+        owner.limits.check(0, now).map_err(|limit| refuse_owner(owner, limit))?;
+        let refuse = |prefix: &Prefix, key: &[u8], limit| self.refuse(caller, owner, prefix, key, limit);
         // If one prefix refuses the request, the others keep their budget.
-        for (prefix, key, _) in limited {
-            prefix.limits.check(now).map_err(|limit| refuse(prefix, key, limit))?;
+        for (prefix, key, bytes) in limited {
+            prefix.limits.check(*bytes, now).map_err(|limit| refuse(prefix, key, limit))?;
         }
         let mut wait = Duration::ZERO;
         for (prefix, key, bytes) in limited {
@@ -170,12 +166,42 @@ impl Replica {
         Some(tokio::time::sleep(wait))
     }
 
-    /// Returns the error for a write below a prefix that has all the keys or bytes that it may have.
-    pub(super) fn refuse_full_prefix(&self, caller: &Caller, prefix: &str) -> Error {
+    /// Waits until the owner and the prefixes of `key` have the budget for a large response. Fails if this would take too long.
+    pub(crate) async fn admit_large_response(&self, caller: &Caller, key: &[u8]) -> Result<(), Error> {
+        let (Some(owner), now) = (caller.limited_owner(), Instant::now()) else { return Ok(()) };
+        let mut wait = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit));
+        self.accounts.prefixes.for_each_limited(key, |prefix| {
+            let check =
+                || prefix.limits.check_large(now).map_err(|limit| self.refuse(caller, owner, prefix, key, limit));
+            wait = wait.clone().and_then(|wait| Ok(wait.max(check()?)));
+        });
+        if let Some(delay) = self.delay(wait?) {
+            delay.await;
+        }
+        Ok(())
+    }
+
+    fn refuse(&self, caller: &Caller, owner: &Owner, prefix: &Prefix, key: &[u8], limit: ReachedLimit) -> Error {
+        prefix.note_refusal(owner);
+        self.accounts.prefixes.count(caller.runtime_number(), key, [(Count::Refusals, 1)]);
+        rate_limit_error(prefix.describe(limit), owner)
+    }
+
+    /// Refuses a write below a prefix that has all the keys or bytes that it may have. A caller without the permission goes on
+    /// and is refused by the applier, so that it cannot tell whether its key exists.
+    pub(super) async fn refuse_full_prefix(
+        &self,
+        caller: &Caller,
+        prefix: &str,
+        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error>,
+    ) -> Result<(), Error> {
+        if self.check_permission(caller, is_allowed).await.is_err() {
+            return Ok(());
+        }
         self.accounts.add_refusal(prefix, caller.owner.as_ref());
         self.accounts.prefixes.count(caller.runtime_number(), prefix.as_bytes(), [(Count::Refusals, 1)]);
         log_refusal(&format!("the prefix {prefix} is full"), caller.owner.as_ref());
-        Error::PrefixFull { prefix: prefix.to_owned() }
+        Err(Error::PrefixFull { prefix: prefix.to_owned() })
     }
 }
 

@@ -20,7 +20,6 @@ mod kv;
 mod leader;
 pub(crate) mod lease;
 mod leave;
-pub(crate) mod limit_exchange;
 pub(crate) mod limits;
 pub(crate) mod load;
 mod maintenance;

@@ -12,6 +12,7 @@ use actd_store::{
     apply,
     auth::{ROOT, User},
     cluster::{Change, Members, Version, learners},
+    limits,
     request::{
         self, LoggedRequest, Replicated, Request, Response, Ticket, durations::RequestKind, log_format::Mark,
         stages::Stage,
@@ -69,6 +70,16 @@ impl Replica {
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: Some(term), ticket };
         self.raft.send_unlimited(Input::Propose(proposal)).map_err(|_| request::Error::Stopped)?;
         Ok(())
+    }
+
+    /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget, and is
+    /// the first at the gate.
+    pub(crate) async fn change_limits(&self, caller: &Caller, user: &str, change: limits::Change) -> Result<(), Error> {
+        let (caller, user) = (&caller.ahead_of_clients(), User::Named { name: user.into(), revision: None });
+        let logged = self.logged_request(&user, change.into());
+        let (id, data) = (logged.header.id, Bytes::from(logged.encode(Version::RELEASE_3_5)));
+        let mut write = PendingWrite::new(self, caller, &logged.request);
+        self.propose_entry(caller, &mut write, id, data, Some(Box::new(logged)), None).await.map(drop)
     }
 
     /// Proposes a membership change. Returns the new member list after this member has applied the change (C-28). The

@@ -40,6 +40,7 @@ pub(crate) fn logged(request: &Request) -> Option<(&'static str, Vec<KeyValue>)>
         | Request::AuthRoleGrantPermission(_)
         | Request::AuthRoleRevokePermission(_)
         | Request::V2(_)
+        | Request::LimitChange(_)
         | Request::Range(_)
         | Request::AuthStatus(_)
         | Request::AuthUserGet(_)

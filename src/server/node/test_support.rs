@@ -90,7 +90,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
     let wiring = Wiring {
         apply: Inbox::new("apply", 1, 1).0,
         hubs: vec![watch::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
-        accounts: Arc::new(Accounts::new(Owners::default(), Arc::default(), None).0),
+        accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
         defragmenter,

@@ -16,10 +16,11 @@ use crate::{
     auth::{self, Auth, TokenChange},
     cluster::{Change as MemberChange, Members, Version},
     lease::{self, LeaseNotice, Leases},
+    limits,
     mvcc::{
         self,
         change::Change,
-        hash::{CompactionHashJob, EPOCH_KEY, EPOCH_LINKS_KEY, HashKv},
+        hash::{CompactionHashJob, EPOCH_KEY, EPOCH_LINKS_KEY, HashKv, LIMITS_KEY},
         saved_index::SavedIndex,
         store::{OperationCounts, Store},
     },
@@ -83,6 +84,7 @@ pub struct Core {
     members: Members,
     auth: Auth,
     v2: Arc<v2::Store>,
+    limits: Arc<limits::Table>,
     settings: Settings,
     applied_index: u64,
     applied_term: u64,
@@ -119,6 +121,7 @@ impl Core {
         let members = Members::load(&*storage)?;
         let mut auth = Auth::load(&*storage)?;
         let v2 = Arc::new(v2::Store::load(&*storage)?);
+        let limits = Arc::new(limits::Table::load(&*storage)?);
         let mut batch = WriteBatch::default();
         auth.initialize(&mut batch);
         let applied_index = read_meta_number(&*storage, APPLIED_INDEX_KEY)?;
@@ -133,6 +136,7 @@ impl Core {
             members,
             auth,
             v2,
+            limits,
             settings,
             applied_index,
             applied_term,
@@ -290,6 +294,13 @@ impl Core {
             Request::DowngradeInfoSet(set) => {
                 self.members.set_downgrade(&set, batch);
                 set.outcome(DONE)
+            }
+            Request::LimitChange(change) => {
+                // The proposing member may have checked a password that has changed since.
+                auth.check_unchanged(header.auth_revision)?;
+                Arc::make_mut(&mut self.limits).apply(&change, index);
+                batch.put(Bucket::Meta, LIMITS_KEY, self.limits.encode());
+                change.outcome(DONE)
             }
             Request::Authenticate(login) => login.outcome(self.log_in(&login, index)),
             Request::AuthEnable(enable) => enable.outcome(auth.enable(batch)),
@@ -564,6 +575,7 @@ impl Core {
             members: self.members.clone(),
             auth: self.auth.clone(),
             v2: self.v2.clone(),
+            limits: self.limits.clone(),
             applied_index: self.applied_index,
             applied_term: self.applied_term,
             epochs: self.epochs.clone(),

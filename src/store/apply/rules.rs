@@ -28,7 +28,8 @@ pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
         Request::LeaseGrant(_) => data(Ok(()), LEASE_GRANT_COST),
         Request::V2(request) => data(Ok(()), request.cost()),
         Request::Compaction(_) => data(Ok(()), 0),
-        Request::AuthEnable(_)
+        Request::LimitChange(_)
+        | Request::AuthEnable(_)
         | Request::AuthDisable(_)
         | Request::AuthUserAdd(_)
         | Request::AuthUserDelete(_)

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
 use super::{Alarms, Epochs, RevisionMarks};
-use crate::{auth::Auth, cluster::Members, lease::LeaseSet, mvcc, v2};
+use crate::{auth::Auth, cluster::Members, lease::LeaseSet, limits, mvcc, v2};
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
 #[derive(Clone, Debug)]
@@ -17,6 +17,7 @@ pub struct View {
     pub members: Members,
     pub auth: Auth,
     pub v2: Arc<v2::Store>,
+    pub limits: Arc<limits::Table>,
     pub applied_index: u64,
     pub applied_term: u64,
     pub epochs: Epochs,
@@ -50,6 +51,7 @@ pub struct ViewCell {
     subscribers: Arc<Subscribers>,
     /// Wakes the tasks that wait for changes of v2 keys.
     v2_changed: Arc<Notify>,
+    limits_changed: Arc<Notify>,
     /// The revisions after recent entries, including those between two views.
     pub revisions: Arc<RevisionMarks>,
 }
@@ -66,7 +68,8 @@ impl ViewCell {
         let revisions = Arc::<RevisionMarks>::default();
         revisions.add(view.applied_index, view.kv.revision);
         let current = Arc::new(ArcSwap::from_pointee(view));
-        Self { current, subscribers: Arc::default(), v2_changed: Arc::default(), revisions }
+        let (v2_changed, limits_changed) = Default::default();
+        Self { current, subscribers: Arc::default(), v2_changed, limits_changed, revisions }
     }
 
     pub fn load(&self) -> arc_swap::Guard<Arc<View>> {
@@ -81,7 +84,11 @@ impl ViewCell {
         let old = self.current.load();
         assert_not_older(&old, &view);
         let has_v2_changes = !Arc::ptr_eq(&old.v2, &view.v2);
+        let has_new_limits = old.limits.version != view.limits.version;
         self.current.store(view);
+        if has_new_limits {
+            self.limits_changed.notify_waiters();
+        }
         if has_v2_changes {
             self.v2_changed.notify_waiters();
         }
@@ -108,6 +115,10 @@ impl ViewCell {
     /// Like [`Self::until`], but new views are only checked if v2 keys have changed.
     pub async fn until_v2_keys_match(&self, condition: impl FnMut(&View) -> bool) -> Arc<View> {
         self.wait(&self.v2_changed, condition).await
+    }
+
+    pub async fn until_limits_differ(self, known: limits::Version) {
+        self.wait(&self.limits_changed, |view| view.limits.version != known).await;
     }
 
     /// Waits for the next event of a watch on v2 keys. Fails if the watch is so far behind that its next event was

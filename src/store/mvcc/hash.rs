@@ -205,11 +205,13 @@ fn hash_rows(
     Ok(hash)
 }
 
-/// Keys of `Bucket::Meta` that etcd does not know. `apply::epochs` describes them.
+/// Keys of `Bucket::Meta` that etcd does not know. `apply::epochs` and `limits` describe them.
 pub const EPOCH_KEY: &[u8] = b"epoch";
 pub const EPOCH_LINKS_KEY: &[u8] = b"epoch_links";
+pub const LIMITS_KEY: &[u8] = b"limits";
 /// Keys of `Bucket::Meta` whose values may differ between members with the same state.
-const LOCAL_META_KEYS: [&[u8]; 5] = [b"term", b"consistent_index", b"storageVersion", EPOCH_KEY, EPOCH_LINKS_KEY];
+const LOCAL_META_KEYS: [&[u8]; 6] =
+    [b"term", b"consistent_index", b"storageVersion", EPOCH_KEY, EPOCH_LINKS_KEY, LIMITS_KEY];
 
 /// Computes a hash of all rows in storage. Members with the same data may have different hashes, because they delete
 /// obsolete rows at different times.

@@ -35,6 +35,7 @@ pub enum RequestKind {
     AuthRoleGrantPermission,
     AuthRoleRevokePermission,
     V2,
+    LimitChange,
     Range,
     AuthStatus,
     AuthUserGet,

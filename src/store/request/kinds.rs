@@ -11,6 +11,7 @@ use actd_client::pb::{etcdserverpb as pb, membershippb as members};
 use super::{Error, Outcome};
 use crate::{
     cluster::{self, Members},
+    limits,
     request::durations::RequestKind,
     v2,
 };
@@ -121,6 +122,7 @@ requests! {
     // A change of v2 keys. The response has no event if the request deletes all expired keys, because these are several
     // changes.
     V2: Box<v2::Request> => Option<Arc<v2::Event>>,
+    LimitChange: limits::Change => (),
     // Requests that only read and have no effect. Older releases of etcd write them into the log, too.
     Range: Box<pb::RangeRequest> => (),
     AuthStatus: pb::AuthStatusRequest => (),

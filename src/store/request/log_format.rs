@@ -52,6 +52,10 @@ const HEADER_FIELD: u32 = 100;
 const TXN_FIELD: u32 = 6;
 /// Only actd has this field. Its number is far above those of etcd.
 const MARK_FIELD: u32 = 30_000;
+/// Only actd has this field, too. etcd would crash at an entry without a known request, so the entry also has
+/// [`SKIPPED_FIELD`]: an `AuthRoleGet`, which all releases of etcd skip unless one of their own clients waits for it.
+const LIMITS_FIELD: u32 = 30_001;
+const SKIPPED_FIELD: u32 = 1202;
 /// The field of v2 requests that contains the method, for example `PUT`.
 const V2_METHOD_FIELD: u32 = 2;
 
@@ -63,6 +67,12 @@ macro_rules! fields {
                 match &self.request {
                     $(Request::$kind(request) => encode_fields($number, request, &self.header),)*
                     Request::V2(request) => v2::encode_keys_request(self.header.id, request),
+                    Request::LimitChange(change) => {
+                        let mut data = encode_fields(SKIPPED_FIELD, &(), &self.header);
+                        let json = serde_json::to_vec(change).expect("texts and numbers always encode");
+                        encoding::bytes::encode(LIMITS_FIELD, &json, &mut data);
+                        data
+                    }
                 }
             }
         }
@@ -134,9 +144,12 @@ impl LoggedRequest {
         if is_v2_request(data.clone()) {
             return v2::decode(data);
         }
-        let (header, request, mark) = decode_fields(data.clone())
+        let Fields { header, mut request, mark, limits } = decode_fields(data.clone())
             .or_else(|_| decode_rejected_by_prost(data))
             .map_err(|e| Error::Invalid(e.to_string()))?;
+        if !limits.is_empty() {
+            request = serde_json::from_slice(&limits).ok().map(Request::LimitChange);
+        }
         Ok(Self { header, request: request.ok_or(Error::Unknown)?, mark })
     }
 }
@@ -170,27 +183,34 @@ fn encode_fields(field: u32, request: &impl Message, header: &RequestHeader) -> 
     data
 }
 
-type Fields = (RequestHeader, Option<Request>, Option<Mark>);
+#[derive(Default)]
+struct Fields {
+    header: RequestHeader,
+    request: Option<Request>,
+    mark: Option<Mark>,
+    limits: Bytes,
+}
 
-/// Decodes the header, the request and the mark. Skips unknown fields, as etcd does.
+/// Skips unknown fields, as etcd does.
 fn decode_fields(mut data: Bytes) -> Result<Fields, DecodeError> {
-    let (mut id, mut header, mut found, mut mark) = (0, RequestHeader::default(), None, None::<Mark>);
+    let (mut id, mut fields) = (0, Fields::default());
     while data.has_remaining() {
         let ((field, wire_type), context) = (decode_key(&mut data)?, DecodeContext::default());
         match field {
             ID_FIELD => encoding::uint64::merge(wire_type, &mut id, &mut data, context)?,
-            HEADER_FIELD => message::merge(wire_type, &mut header, &mut data, context)?,
-            MARK_FIELD => message::merge(wire_type, mark.get_or_insert_default(), &mut data, context)?,
+            HEADER_FIELD => message::merge(wire_type, &mut fields.header, &mut data, context)?,
+            MARK_FIELD => message::merge(wire_type, fields.mark.get_or_insert_default(), &mut data, context)?,
+            LIMITS_FIELD => encoding::bytes::merge(wire_type, &mut fields.limits, &mut data, context)?,
             _ => match decode_request(field, wire_type, &mut data, context.clone())? {
-                Some(request) => found = Some(request),
+                Some(request) => fields.request = Some(request),
                 None => skip_field(wire_type, field, &mut data, context)?,
             },
         }
     }
-    if header.id == 0 {
-        header.id = id;
+    if fields.header.id == 0 {
+        fields.header.id = id;
     }
-    Ok((header, found, mark))
+    Ok(fields)
 }
 
 /// Decodes a request that prost rejects because its text is not valid UTF-8 or its transactions are nested deeply.
@@ -200,8 +220,7 @@ fn decode_rejected_by_prost(data: &Bytes) -> Result<Fields, DecodeError> {
         let (rest, txn) = deep_txn::split_fields(&data, &[TXN_FIELD])?;
         // If there is no transaction, deep nesting cannot be the reason for the error.
         let [(_, txn)] = &txn[..] else { return Err(e) };
-        let (header, _, mark) = decode_fields(rest)?;
-        Ok((header, Some(Request::Txn(deep_txn::decode(txn)?)), mark))
+        Ok(Fields { request: Some(Request::Txn(deep_txn::decode(txn)?)), ..decode_fields(rest)? })
     })
 }
 

@@ -53,6 +53,10 @@ impl Ticket {
     pub fn is_lease_revocation(&self) -> bool {
         matches!(self.request.as_deref(), Some(LoggedRequest { request: Request::LeaseRevoke(_), .. }))
     }
+
+    pub fn is_limit_change(&self) -> bool {
+        matches!(self.request.as_deref(), Some(LoggedRequest { request: Request::LimitChange(_), .. }))
+    }
 }
 
 /// An answer that is queued for the runtime of its caller, with the channel on which the caller waits and its permit.

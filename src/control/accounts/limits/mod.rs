@@ -6,26 +6,21 @@
 //! |---|---|---|
 //! | default | the release | |
 //! | file | `--limits-file`, `--config-file` | only that file |
-//! | cluster | `actdctl limit` | [`stored`], on all members and in the backup |
-//! | member | `actdctl limit --member` | the same, under the member's name |
+//! | cluster | `actdctl limit` | the store (`actd_store::limits`), through the log |
+//! | member | `actdctl limit --member` | a file of that member ([`local`]), so it needs no quorum |
 //!
-//! **Spreading.** Changes are not in the log, because they must work without a quorum and while the log is the problem. The
-//! member that receives a change saves it, and then asks the others to fetch its stored limits. Members also report the version
-//! of their stored limits every few seconds, and fetch those with another version. So a member that was away catches up.
-//! Nobody can send limits to a member: it only fetches them from the peer URLs of its members, and with authentication only if
-//! certificates prove who answers there.
-//!
-//! **Failures.** A value that this release refuses is never in force, wherever it comes from. It stays stored and is passed
-//! on, because it may be meant for a newer release. A value for a limited time ends even if the disk hangs.
+//! **Failures.** A value that this release refuses is never in force, wherever it comes from. It stays stored,
+//! because it may be meant for a newer release. A value for a limited time ends even if the disk hangs.
 //!
 //! Pausing an actor does not count as a limit: it is neither stored nor passed on.
 
-pub mod stored;
+pub mod local;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -37,9 +32,12 @@ use actd_kit::{
     },
     go::GoDuration,
 };
+use actd_store::limits::{Record, Table};
 
-use self::stored::{Document, Record, Stored};
+use self::local::Local;
 
+/// All values of the cluster must fit into one log entry.
+const TABLE_BYTES_MAX: usize = 1 << 20;
 /// The range of `--for`.
 const TRIAL_MIN: Duration = Duration::from_secs(1);
 const TRIAL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -49,25 +47,25 @@ const TRIAL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 pub struct Limits {
     /// The name of this member.
     pub member: String,
-    /// Whether stored values are only kept and passed on, but not used.
+    /// Whether stored values are only kept, but not used.
     pub ignores_stored: bool,
-    /// Whether this member has a certificate, and verifies those of other members.
-    pub verifies_members: bool,
     pub file: Tuning,
-    pub stored: Stored,
-    /// The moment to which the remaining times in `stored` refer.
+    /// The newest row that this member has seen since its start.
+    pub cluster: Arc<Table>,
+    pub local: Local,
+    /// The moment to which the remaining times in `local` refer.
     pub counted_at: Option<Instant>,
 }
 
 /// A value from one source.
 #[derive(Debug)]
-pub struct Row<'a> {
-    pub setting: &'a Setting,
+pub struct Row {
+    pub setting: Setting,
     pub source: Source,
     /// `None` if a file has an invalid value, or if a stored value is lifted for a limited time.
     pub value: Option<u64>,
     /// `None` for a value from a file.
-    pub record: Option<&'a Record>,
+    pub record: Option<Record>,
     /// Why the value is refused.
     pub error: Option<String>,
     pub is_in_force: bool,
@@ -88,106 +86,62 @@ impl Limits {
     /// Returns these limits at a later moment, at which values for a limited time may have ended.
     pub fn at(&self, now: Instant) -> Self {
         let mut later = Self { counted_at: Some(now), ..self.clone() };
-        later.stored.count_down(self.counted_at.map_or(Duration::ZERO, |then| now.saturating_duration_since(then)));
+        later.local.count_down(self.counted_at.map_or(Duration::ZERO, |then| now.saturating_duration_since(then)));
         later
     }
 
-    /// Returns the limits after the change of an operator. If one value is invalid, nothing is changed.
-    pub fn changed(&self, change: &LimitChange, author: &str, unix_time: Duration) -> Result<Self, String> {
-        let mut new = self.clone();
-        let stamp = self.stored.next_stamp(unix_time);
-        let remaining_ms = change.duration.as_deref().map(parse_trial_time).transpose()?;
-        for (setting, value) in self.values_in(change)? {
-            new.stored.insert(Record {
-                setting,
-                member: change.member.clone(),
-                value,
-                remaining_ms,
-                stamp,
-                via: self.member.clone(),
-                by: author.to_owned(),
-                unix_secs: unix_time.as_secs(),
-            });
-        }
-        new.stored.check_growth(&self.stored).map(|()| new)
+    /// Returns these limits as a member without values of its own would use them.
+    pub fn of_cluster(&self) -> Self {
+        Self { local: self.local.without_values(), ignores_stored: false, ..self.clone() }
     }
 
-    /// Returns the limits with the later changes that another member knows.
-    pub fn merged(&self, other: Document) -> Self {
-        let mut new = self.clone();
-        new.stored.merge(other);
-        new
-    }
-
-    /// Returns the checked values of a change. `None` removes a value.
-    pub fn values_in(&self, change: &LimitChange) -> Result<BTreeMap<Setting, Option<u64>>, String> {
-        let setting = |key: &str| Setting::new(change.kind, &change.name, key);
-        // An operator must also be able to remove a stored value that this release does not know.
-        let stored = || self.stored.records().map(|record| &record.setting);
-        let mut values = BTreeMap::new();
-        if change.reset {
-            let all = keys_of(change.kind).iter().map(|key| setting(key)).filter(|setting| setting.range().is_ok());
-            let known = stored().filter(|known| known.kind == change.kind && known.name == change.name);
-            values.extend(all.chain(known.cloned()).map(|setting| (setting, None)));
-            if values.is_empty() {
-                setting(keys_of(change.kind)[0]).range()?;
-            }
+    /// Returns the records for the change of an operator. Fails if one value is invalid.
+    pub fn records_for(&self, change: &LimitChange, author: &str, unix_time: Duration) -> Result<Vec<Record>, String> {
+        let mut table = if change.member.is_some() { self.local.table() } else { Table::clone(&self.cluster) };
+        let trial_ms = change.duration.as_deref().map(parse_trial_time).transpose()?;
+        let (by, unix_micros) = (author.to_owned(), unix_time.as_micros() as u64);
+        let record = |(setting, value)| Record { setting, value, trial_ms, by: by.clone(), unix_micros };
+        let records: Vec<Record> = values_in(change, &table)?.into_iter().map(record).collect();
+        let count = table.records.len();
+        table.set(&records);
+        if table.records.len() > count && table.encode().len() > TABLE_BYTES_MAX {
+            return Err(format!("cannot store more than {count} limits; put further ones into --limits-file"));
         }
-        for (key, value) in &change.values {
-            let (setting, text) = (setting(key), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-            let value = match text.as_str() {
-                "default" if stored().any(|known| *known == setting) => None,
-                "default" => setting.range().map(|_| None)?,
-                text => Some(setting.parse(text)?),
-            };
-            values.insert(setting, value);
-        }
-        match values.is_empty() {
-            true => Err(format!("nothing to change: set at least one of {}", keys_of(change.kind).join(", "))),
-            false => Ok(values),
-        }
-    }
-
-    /// Returns all values. Later ones override earlier ones.
-    pub fn rows(&self) -> Vec<Row<'_>> {
-        self.rows_for(Some(&self.member), !self.ignores_stored)
+        Ok(records)
     }
 
     /// Returns the values that are in force on this member.
     pub fn values(&self) -> Values {
         let in_force = self.rows().into_iter().filter(|row| row.is_in_force);
-        in_force.filter_map(|row| Some((row.setting.clone(), row.value?))).collect()
+        in_force.filter_map(|row| Some((row.setting, row.value?))).collect()
     }
 
-    /// Returns a setting's value for `member` (`None`: for the cluster). Assumes that all members have the same file.
-    pub fn value_for(&self, member: Option<&str>, setting: &Setting) -> Option<u64> {
-        let rows = self.rows_for(member, true);
-        rows.iter().rev().filter(|row| row.is_in_force && row.setting.covers(setting)).find_map(|row| row.value)
+    pub fn value(&self, setting: &Setting) -> Option<u64> {
+        self.values().into_iter().rev().find(|(known, _)| known.covers(setting)).map(|(_, value)| value)
     }
 
-    fn rows_for(&self, member: Option<&str>, uses_stored: bool) -> Vec<Row<'_>> {
+    /// Returns all values. Later ones override earlier ones.
+    pub fn rows(&self) -> Vec<Row> {
         let mut rows = Vec::new();
-        for (setting, text) in &self.file {
-            let parsed = setting.parse(text);
+        for (setting, text) in self.file.iter().cloned() {
+            let parsed = setting.parse(&text);
             let (value, is_in_force) = (parsed.as_ref().ok().copied(), parsed.is_ok());
             rows.push(Row { setting, source: Source::File, value, record: None, error: parsed.err(), is_in_force });
         }
         let refusal = |record: &Record| record.value.and_then(|value| record.setting.check(value).err());
-        for record in self.stored.records().filter(|record| record.is_trial() || record.is_lasting_value()) {
-            let is_suspended = self.stored.trial_over(record).is_some_and(|trial| refusal(trial).is_none());
-            let is_meant = record.member.is_none() || record.member.as_deref() == member;
-            let error = refusal(record);
-            rows.push(Row {
-                setting: &record.setting,
-                source: if record.member.is_some() { Source::Member } else { Source::Cluster },
-                value: record.value,
-                record: Some(record),
-                is_in_force: uses_stored && is_meant && !is_suspended && error.is_none(),
-                error,
-            });
+        for (source, table) in [(Source::Cluster, &*self.cluster), (Source::Member, &self.local.table())] {
+            let records = || table.records.iter().filter(|record| self.local.remaining_ms(record) != Some(0));
+            let trials = records().filter(|record| record.trial_ms.is_some() && refusal(record).is_none());
+            let suspended: BTreeSet<&Setting> = trials.map(|trial| &trial.setting).collect();
+            for record in records() {
+                let (setting, value, error) = (record.setting.clone(), record.value, refusal(record));
+                let is_suspended = record.trial_ms.is_none() && suspended.contains(&setting);
+                let is_in_force = !self.ignores_stored && !is_suspended && error.is_none();
+                rows.push(Row { setting, source, value, record: Some(record.clone()), error, is_in_force });
+            }
         }
         // The name of one actor is sorted behind the name of its kind, so it overrides that.
-        rows.sort_by_key(|row| (row.source, row.setting));
+        rows.sort_by(|a, b| (a.source, &a.setting).cmp(&(b.source, &b.setting)));
         let mut decided = BTreeSet::new();
         for row in rows.iter_mut().rev().filter(|row| row.is_in_force && row.value.is_some()) {
             let is_decided_for_all = row.setting.of_all_instances().is_some_and(|all| decided.contains(&all));
@@ -196,24 +150,23 @@ impl Limits {
         rows
     }
 
-    /// Returns how the values in force differ from those in `old`.
-    pub fn differences(&self, old: &Self) -> Vec<Difference> {
+    /// Returns how the values in force differ from those in `old`. `cause` is the author of those without a new record.
+    pub fn differences(&self, old: &Self, cause: &str) -> Vec<Difference> {
         let [before, after] = [old, self].map(|limits| limits.values().into_iter().collect::<BTreeMap<_, _>>());
         let settings: BTreeSet<&Setting> = before.keys().chain(after.keys()).collect();
-        let author_and_member = |setting: &Setting| {
-            let is_meant = |record: &&Record| record.member.as_ref().is_none_or(|member| *member == self.member);
-            let is_cause = |record: &&Record| record.setting.covers(setting) && !old.stored.contains(record);
-            match self.stored.records().filter(is_meant).filter(is_cause).max_by_key(|record| record.stamp) {
-                Some(record) if record.remaining_ms == Some(0) => {
-                    ("the end of --for".to_owned(), record.member.clone())
-                }
-                Some(record) => (record.by.clone(), record.member.clone()),
-                None => ("the file with limits".to_owned(), Some(self.member.clone())),
-            }
-        };
+        let (rows, old_rows) = (self.rows(), old.rows());
         let difference = |setting: &Setting| {
             let (old, new) = (before.get(setting).copied(), after.get(setting).copied());
-            let (author, member) = (old != new).then(|| author_and_member(setting))?;
+            (old != new).then_some(())?;
+            let only_in = |rows: &[Row], others: &[Row]| {
+                let is_known = |row: &Row| others.iter().any(|other| other.record == row.record);
+                let row = rows.iter().rfind(|row| row.setting.covers(setting) && !is_known(row))?;
+                Some((row.source, row.record.as_ref()?.by.clone()))
+            };
+            let added = only_in(&rows, &old_rows);
+            let source = added.clone().or_else(|| only_in(&old_rows, &rows)).map(|(source, _)| source);
+            let member = (source != Some(Source::Cluster)).then(|| self.member.clone());
+            let author = added.map_or_else(|| cause.to_owned(), |(_, by)| by);
             Some(Difference { setting: setting.clone(), old, new, author, member })
         };
         settings.into_iter().filter_map(difference).collect()
@@ -222,6 +175,35 @@ impl Limits {
     /// Returns why values are refused.
     pub fn errors(&self) -> BTreeSet<String> {
         self.rows().into_iter().filter_map(|row| row.error).collect()
+    }
+}
+
+/// Returns the checked values of a change. `None` removes a value.
+fn values_in(change: &LimitChange, table: &Table) -> Result<BTreeMap<Setting, Option<u64>>, String> {
+    let setting = |key: &str| Setting::new(change.kind, &change.name, key);
+    // An operator must also be able to remove a stored value that this release does not know.
+    let stored = || table.records.iter().map(|record| &record.setting);
+    let mut values = BTreeMap::new();
+    if change.reset {
+        let all = keys_of(change.kind).iter().map(|key| setting(key)).filter(|setting| setting.range().is_ok());
+        let known = stored().filter(|known| known.kind == change.kind && known.name == change.name);
+        values.extend(all.chain(known.cloned()).map(|setting| (setting, None)));
+        if values.is_empty() {
+            setting(keys_of(change.kind)[0]).range()?;
+        }
+    }
+    for (key, value) in &change.values {
+        let (setting, text) = (setting(key), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let value = match text.as_str() {
+            "default" if stored().any(|known| *known == setting) => None,
+            "default" => setting.range().map(|_| None)?,
+            text => Some(setting.parse(text)?),
+        };
+        values.insert(setting, value);
+    }
+    match values.is_empty() {
+        true => Err(format!("nothing to change: set at least one of {}", keys_of(change.kind).join(", "))),
+        false => Ok(values),
     }
 }
 

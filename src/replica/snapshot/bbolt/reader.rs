@@ -138,6 +138,27 @@ impl Reader {
         }
     }
 
+    /// Returns one row, without reading the other buckets.
+    pub fn get(mut self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
+        struct Search<'a>(&'a [u8], Option<Bytes>);
+        impl Visitor for Search<'_> {
+            fn on_bucket(&mut self, _: &[u8]) -> Result<(), Error> {
+                Ok(())
+            }
+
+            fn on_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
+                self.1 = (key == self.0).then_some(value).or(self.1.take());
+                Ok(())
+            }
+        }
+        let mut search = Search(key, None);
+        self.visit_tree(self.meta.root, &mut |reader, page, element| {
+            let is_wanted = element.flags == BUCKET_ELEMENT && page.key(element) == bucket;
+            if is_wanted { reader.visit_bucket(page, element, &mut search) } else { Ok(()) }
+        })?;
+        Ok(search.1)
+    }
+
     /// Visits the rows of a bucket. `element` is the element of `page` that contains the header of the bucket.
     fn visit_bucket(&mut self, page: &Page, element: &Element, visitor: &mut dyn Visitor) -> Result<(), Error> {
         let mut rows = |_: &mut Self, page: &Page, element: &Element| {

@@ -124,7 +124,8 @@ async function change(kind, name, title, texts, current, firstMember = null) {
       : `now ${current[setting]}${changed ? `, default ${changed.default}` : ""}`;
     return { name: setting, label: SETTINGS[kind][setting], value: "", hint, placeholder: setting.startsWith("bytes") ? "such as 64 MiB" : "" };
   });
-  const members = state.own.members.filter(member => member.name).map(({ name }) => [name, `only ${name}`]);
+  // A value for one member must be sent to that member.
+  const members = state.own.members.filter(member => member.name && member.is_self).map(({ name }) => [name, `only ${name}`]);
   const submit = entered => {
     if (!(name ?? entered.name)) throw new Error(`Enter the name of the ${kind}.`);
     const values = Object.keys(current).flatMap(setting => {
@@ -152,10 +153,7 @@ async function change(kind, name, title, texts, current, firstMember = null) {
   showStored();
 }
 
-/** Sends a change. If it has not reached all members, another dialog says so. */
 async function send(change) {
-  const { members, notes } = await api("/limits", { method: "PATCH", body: JSON.stringify(change) });
-  const missed = members.filter(member => member.error).map(({ name, error }) => `${name} does not use the change: ${error}`);
+  await api("/limits", { method: "PATCH", body: JSON.stringify(change) });
   await loadLimits();
-  if (missed.length || notes.length) ask("The limit is changed", [...missed, ...notes].map(withCode), [], "Close", null);
 }
