@@ -125,9 +125,8 @@ impl World {
             Change::Replace(record) => {
                 let is_gone = silence(changed) + ms(400) > replace_after || !record.reason.starts_with("was gone");
                 // Its first response may still be on its way.
-                let has_just_returned = self.machines.iter().any(|other| {
-                    other.disk.member_id == Some(changed)
-                        && (other.disturbed_until..other.disturbed_until + ms(300)).contains(&now())
+                let has_just_returned = delays().silence.get(&(changed, leader)).is_some_and(|silence| {
+                    silence.end - silence.start + ms(400) > replace_after && now() < silence.end + ms(300)
                 });
                 assert!(
                     is_gone || has_just_returned || !is_timely(replace_after),
@@ -242,7 +241,10 @@ impl World {
                     // The names of the objects cannot tell this.
                     Err(e) if e.to_string().contains("whose clock was not confirmed") => None,
                     Err(e) if self.had_wrong_clock && e.to_string().contains("occurred twice") => None,
-                    Err(e) => panic!("the backup offers second {second} of {}, but fails: {e}", series.name()),
+                    Err(e) => {
+                        series.changes.iter().for_each(|object| crate::log::detail(|| format!("{object:x?}")));
+                        panic!("the backup offers second {second} of {}, but fails: {e}", series.name())
+                    }
                 })
                 .collect();
             // The cluster may have gone on after the end of its series.

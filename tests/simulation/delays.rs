@@ -39,12 +39,14 @@ pub struct State {
     pub slow_actors: BTreeMap<(usize, &'static str), Duration>,
     /// When each follower has last responded to each leader, by their ids.
     pub responded_at: BTreeMap<(u64, u64), Duration>,
+    /// The last pause of more than a second between these responses.
+    pub silence: BTreeMap<(u64, u64), std::ops::Range<Duration>>,
 }
 
 pub fn delays() -> MutexGuard<'static, State> {
     static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
-        let (settings, slow_actors, responded_at) = Default::default();
-        Mutex::new(State { rng: StdRng::seed_from_u64(0), settings, slow_actors, responded_at })
+        let (settings, slow_actors, responded_at, silence) = Default::default();
+        Mutex::new(State { rng: StdRng::seed_from_u64(0), settings, slow_actors, responded_at, silence })
     });
     lock(&STATE)
 }
@@ -98,7 +100,11 @@ impl State {
         });
         let delays: Vec<_> = delays.collect();
         if matches!(kind, MsgAppResp | MsgHeartbeatResp) {
-            self.responded_at.insert((message.from(), message.to()), now());
+            let link = (message.from(), message.to());
+            let last = self.responded_at.insert(link, now()).unwrap_or_default();
+            if now() - last > Duration::from_secs(1) {
+                self.silence.insert(link, last..now());
+            }
         }
         delays
     }

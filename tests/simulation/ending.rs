@@ -73,8 +73,9 @@ impl World {
         if clients().had_budget {
             let has_limits = |machine: &Machine| {
                 machine.node().is_some_and(|node| {
-                    let in_force = node.replica.accounts().budgets.limits().values();
-                    !in_force.is_empty() || !node.replica.view().load().limits.records.is_empty()
+                    let is_stored =
+                        node.replica.accounts().budgets.limits().rows().iter().any(|row| row.record.is_some());
+                    is_stored || !node.replica.view().load().limits.records.is_empty()
                 })
             };
             let have_ended = |world: &Self| !world.serving_voters().iter().any(|m| has_limits(&world.machines[*m]));
@@ -187,9 +188,10 @@ impl World {
             assert!(now() < end, "disk or memory do not return after a compaction: {kept}");
             self.run_for(ms(700));
         }
-        // A member holds a permit for its own read once a second.
+        // A member holds a permit for its own read once a second, and that of a lost proposal until its timeout.
         for machine in self.find(|machine| machine.node().is_some()) {
-            self.run_until(secs(3), |world| busy_gate(&world.machines[machine]).is_none());
+            let timeout = self.machines[machine].node().map_or(secs(0), |node| node.replica.settings().request_timeout);
+            self.run_until(timeout + secs(1), |world| busy_gate(&world.machines[machine]).is_none());
             assert_eq!(busy_gate(&self.machines[machine]), None, "m{machine} keeps permits of a gate");
         }
         // Only a checkpoint truncates the log, and not for 30 s after a snapshot was sent.

@@ -135,6 +135,14 @@ fn the_seconds_over_which_a_clock_has_stepped_back_are_refused() {
 }
 
 #[test]
+fn a_member_that_continues_changes_with_an_old_time_has_no_wrong_clock() {
+    // The other member's upload has waited since second 12.
+    let late = Object { member_id: 77, ..changes((8, 9), (12, 12)) };
+    let objects = [base(5, 11), changes((5, 8), (10, 18)), late, changes((9, 9), (12, 20))];
+    assert!((11..=20).all(|second| planned(&objects, Goal::Second(second)).is_ok()));
+}
+
+#[test]
 fn the_newest_changes_with_an_old_time_do_not_replace_known_seconds() {
     // The last object comes from a member that was paused, so it has the newest changes but an old time.
     let objects = [base(5, 11), changes((5, 8), (10, 15)), changes((8, 9), (12, 12))];

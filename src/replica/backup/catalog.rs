@@ -402,7 +402,15 @@ impl Series {
         let goes_back = |first: &Object, again: &Object| {
             let is_idle = first.from_index == first.to.index;
             let is_far_back = again.to_second + CLOCK_TOLERANCE_SECONDS < first.to_second;
+            // An object begins at the time of the one before it. That time is old if it is from another member's late upload.
+            let is_late_upload = |other: &Object| {
+                let times = [other.from_second, other.to_second];
+                other.member_id != again.member_id
+                    && other.to.index == again.from_index
+                    && times == [again.from_second; 2]
+            };
             match again.member_id == first.member_id {
+                true if again.to_second >= first.to_second && self.changes.iter().any(is_late_upload) => false,
                 // The branch of a copied disk keeps the idle seconds that the original has confirmed just after the copy began.
                 true if is_idle && again.to.epoch != first.to.epoch => is_far_back,
                 true => again.from_second < first.to_second,
