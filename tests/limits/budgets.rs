@@ -2,7 +2,7 @@
 
 use std::{fs, time::Instant};
 
-use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, WatchCreateRequest};
 use common::{
     Client, Server,
     calls::{Op, WatchStream, block_on, etcd_error, get, put, refusal, unconditional_txn},
@@ -83,9 +83,11 @@ fn a_large_response_holds_up_large_ones_but_no_small_requests_renewals_or_other_
         let renewal = limited.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await;
         let renewed = renewal.expect("the stream opens").into_inner().message().await.expect("no error");
         assert_eq!(renewed.map(|response| response.ttl), Some(600));
-        // A write cannot be refused when its response turns out to be large. Then small requests wait, too.
-        limited.txn(unconditional_txn(vec![put("/a", "").op(), get("/large").op()])).await.expect("a small write");
-        assert_eq!(refusal(limited.range(get("/a")).await), too_many);
+        let nested = unconditional_txn(vec![get("/large").op()]).op();
+        assert_eq!(refusal(limited.txn(unconditional_txn(vec![put("/a", "").op(), nested])).await), too_many);
+        let touch = PutRequest { ignore_value: true, prev_kv: true, ..put("/large", "") };
+        assert_eq!(refusal(limited.put(touch).await), too_many);
+        limited.txn(unconditional_txn(vec![put("/a", "").op(), get("/a").op()])).await.expect("a small write");
         other.set("/a", "").await;
         run_successfully(&server, "limit owner 127.0.0.2 bytes_per_second=100000000");
         limited.set("/a", "").await;

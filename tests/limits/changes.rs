@@ -108,6 +108,8 @@ fn a_change_passes_budgets_and_a_full_store() {
     eventually("a refusal", || !run(&server, "get key").status.success());
     run_successfully(&server, "limit owner 127.0.0.1 default");
     run_successfully(&server, "get key");
+    run_successfully(&server, "limit actor apply state=paused");
+    assert_has(&error_of(&server, "limit gate reads slots=5"), &["may still apply it"]);
 }
 
 #[test]
@@ -203,6 +205,7 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
         ("gate peer_control slots=1", "must be between 256 and"),
         ("gate proposals slots=5 bytes=lots", "must be a size, such as 64MiB"),
         ("gate proposals slots=5 --member=m9", "there is no member \"m9\"; there are m0"),
+        ("gate proposals slots=5 --member=", "there is no member \"\""),
         ("gate proposals slots=5 --for=10", "--for must be a duration"),
         ("gate proposal default", "there is no gate"),
         ("actor peer-1234 batch=1", "there is no actor"),
@@ -262,7 +265,7 @@ fn the_changes_of_a_deleted_administrator_on_a_cut_off_member_do_not_last() {
     members[1..].iter_mut().for_each(Server::kill);
     start_alone(&mut members[0]);
     let as_eve = |args: &str| run(&members[0], &format!("--user=eve:pw --dial-timeout=200ms limit {args}")).status;
-    assert!(!as_eve("prefix / keys=0").success());
+    assert!(!as_eve("prefix / keys=0").success() && !as_eve("actor apply state=paused").success());
     assert!(as_eve("prefix / keys=0 --member=n0").success() && as_eve("gate proposals default --member=n0").success());
     assert_eq!(slots(&members[0]), DEFAULT_SLOTS);
 

@@ -117,7 +117,7 @@ impl World {
             if id == leader {
                 Duration::ZERO
             } else {
-                now() - delays().responded_at.get(&(id, leader)).copied().unwrap_or_default()
+                now() - delays().responded_at.get(&(own.id.site, id, leader)).copied().unwrap_or_default()
             }
         };
         let mut voters = members.conf_state().voters;
@@ -125,7 +125,7 @@ impl World {
             Change::Replace(record) => {
                 let is_gone = silence(changed) + ms(400) > replace_after || !record.reason.starts_with("was gone");
                 // Its first response may still be on its way.
-                let has_just_returned = delays().silence.get(&(changed, leader)).is_some_and(|silence| {
+                let has_just_returned = delays().silence.get(&(own.id.site, changed, leader)).is_some_and(|silence| {
                     silence.end - silence.start + ms(400) > replace_after && now() < silence.end + ms(300)
                 });
                 assert!(

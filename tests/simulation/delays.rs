@@ -37,10 +37,10 @@ pub struct State {
     pub settings: Delays,
     /// The longest delay of a turn, by machine and actor.
     pub slow_actors: BTreeMap<(usize, &'static str), Duration>,
-    /// When each follower has last responded to each leader, by their ids.
-    pub responded_at: BTreeMap<(u64, u64), Duration>,
+    /// When each follower has last responded to each leader, by their site and ids. A twin has the same ids.
+    pub responded_at: BTreeMap<(usize, u64, u64), Duration>,
     /// The last pause of more than a second between these responses.
-    pub silence: BTreeMap<(u64, u64), std::ops::Range<Duration>>,
+    pub silence: BTreeMap<(usize, u64, u64), std::ops::Range<Duration>>,
 }
 
 pub fn delays() -> MutexGuard<'static, State> {
@@ -100,7 +100,7 @@ impl State {
         });
         let delays: Vec<_> = delays.collect();
         if matches!(kind, MsgAppResp | MsgHeartbeatResp) {
-            let link = (message.from(), message.to());
+            let link = (crate::process::current().map_or(0, |own| own.site), message.from(), message.to());
             let last = self.responded_at.insert(link, now()).unwrap_or_default();
             if now() - last > Duration::from_secs(1) {
                 self.silence.insert(link, last..now());

@@ -1,4 +1,4 @@
-//! The model. Each write puts its own number into one key, so the value before it is its parent. The writes form a tree, which
+//! The history of writes. Each write puts its own number into one key, so the value before it is its parent. The writes form a tree, which
 //! has several branches only if the data of a cluster has forked.
 
 use std::{collections::BTreeMap, time::Duration};

@@ -39,7 +39,7 @@ pub(crate) static LIMIT: Command = Command::new(
 #[derive(Args)]
 struct ScopeFlags {
     /// change the limit only for the member with this name
-    member: String,
+    member: Option<String>,
     /// go back to the previous value after this time, such as 10m
     r#for: Option<String>,
 }
@@ -52,7 +52,7 @@ async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
         let kind = Kind::ALL.into_iter().find(|known| known.to_string() == *kind);
         return change(&call, parse_change(kind.ok_or_else(|| Exit::bad_args(USAGE))?, rest, flags)?).await;
     }
-    if !flags.member.is_empty() || flags.r#for.is_some() {
+    if flags.member.is_some() || flags.r#for.is_some() {
         return Err(Exit::bad_args("--member and --for are only for changes"));
     }
     let format = Format::of(&call)?;
@@ -69,7 +69,10 @@ fn parse_change(kind: Kind, args: &[String], flags: ScopeFlags) -> Result<LimitC
     let Some((name, settings)) = args.split_first().filter(|(_, settings)| !settings.is_empty()) else {
         return Err(Exit::bad_args(USAGE));
     };
-    let member = Some(flags.member).filter(|member| !member.is_empty());
+    if name.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(Exit::bad_args("the name must be valid UTF-8"));
+    }
+    let member = flags.member;
     let mut change = LimitChange { kind, name: name.clone(), member, duration: flags.r#for, ..LimitChange::default() };
     for setting in settings {
         match setting.split_once('=') {
@@ -213,7 +216,7 @@ mod tests {
     #[test]
     fn changes_are_parsed() {
         let parse = |args: &str, time: Option<&str>| {
-            let flags = ScopeFlags { member: String::new(), r#for: time.map(str::to_owned) };
+            let flags = ScopeFlags { member: None, r#for: time.map(str::to_owned) };
             let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
             parse_change(Kind::Actor, &args, flags).ok().map(|change| (json!(change.values), change.reset))
         };

@@ -101,13 +101,6 @@ impl RateLimits {
         }
     }
 
-    /// Makes small requests wait for a large response that has not passed [`Self::check_large`].
-    pub fn take_unchecked(&self, bytes: usize) {
-        if bytes >= LARGE_BYTES {
-            self.small_bytes.take(bytes as u64, self.created_at.elapsed());
-        }
-    }
-
     fn take_bytes(&self, bytes: usize, now: Duration) {
         self.bytes.take(bytes as u64, now);
         if bytes < LARGE_BYTES {

@@ -168,7 +168,7 @@ where
     let node = &handler.node;
     let answer = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
         ["", "limits"] => json!(limits::change(node, &caller, parse(&body)?, author).await?),
-        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, &author.text)?),
+        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, author).await?),
         _ => {
             return Err((
                 StatusCode::NOT_FOUND,

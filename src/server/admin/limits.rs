@@ -139,7 +139,10 @@ pub(super) async fn change(
     } else {
         let mut caller = caller.clone();
         caller.deadline = Some(Instant::now() + CHANGE_TIMEOUT);
-        replica.change_limits(&caller, &author.user, Change::Set(records.clone())).await.map_err(explain)?;
+        // Raft no longer watches the deadline of an entry that waits for the applier.
+        let proposal = replica.change_limits(&caller, &author.user, Change::Set(records.clone()));
+        let outcome = tokio::time::timeout(CHANGE_TIMEOUT, proposal).await;
+        outcome.unwrap_or(Err(request::Error::Timeout.into())).map_err(explain)?;
         replica.accounts().use_cluster_limits().await;
     }
     let in_scope = |limits: Limits| match change.member {
@@ -178,13 +181,22 @@ fn check_actor(node: &Node, name: &str) -> Result<(), Refusal> {
 }
 
 /// Handles `PATCH /actors/NAME`. A change of the state needs no disk, so it also works while the disk hangs.
-pub(super) fn change_state(
+pub(super) async fn change_state(
     node: &Node,
     name: &str,
     StateChange { state }: StateChange,
-    author: &str,
+    Author { user, text: author }: Author,
 ) -> Result<ChangedValue, Refusal> {
     check_actor(node, name)?;
+    // A paused applier never learns that the author was deleted, so the login cannot be checked later.
+    if state != ActorState::Running && !user.is_empty() {
+        let login = Login::new(&user, &node.replica.view().load().auth);
+        let read = tokio::time::timeout(CHANGE_TIMEOUT, node.replica.linearizable_view(&Caller::MEMBER)).await;
+        if !read.is_ok_and(|view| view.is_ok_and(|view| login.is_root(&view.auth))) {
+            let text = "cannot confirm the login with a quorum; with authentication, a pause needs this";
+            return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
+        }
+    }
     let text = |state: ActorState| format!("{state:?}").to_lowercase();
     let (old, new) = (text(node.registry.set_state(name, state).map_err(invalid)?), text(state));
     if old != new {

@@ -146,7 +146,9 @@ async fn range_stream(
     let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
     caller.note_list(&request.key, &request.range_end);
-    replica.admit_large_response(caller, &request.key).await?;
+    if replica.has_rate_limits(caller) {
+        replica.admit_reads(caller, std::slice::from_ref(&request), may_read).await?;
+    }
     let read = LongRead::start(replica, caller, KeyUse::range(&request));
     if !range::RangeCursor::supports(&request) {
         // Sorting by anything but the key needs the whole range in memory (KV-38).

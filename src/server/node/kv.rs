@@ -43,6 +43,10 @@ impl Keys {
         {
             limited.await?;
         }
+        if request.prev_kv && self.replica.has_rate_limits(caller) {
+            let reads = [previous_rows(&request.key, &Bytes::new())];
+            Box::pin(self.replica.admit_reads(caller, &reads, |access| access.check_put(&request))).await?;
+        }
         self.replica.count_use(caller, put);
         self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
     }
@@ -58,6 +62,10 @@ impl Keys {
             self.replica.take_prefix_budgets(caller, |visit| visit(delete), |access| access.check_delete(&request))
         {
             limited.await?;
+        }
+        if request.prev_kv && self.replica.has_rate_limits(caller) {
+            let reads = [previous_rows(&request.key, &request.range_end)];
+            Box::pin(self.replica.admit_reads(caller, &reads, |access| access.check_delete(&request))).await?;
         }
         self.replica.count_use(caller, delete);
         self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
@@ -92,6 +100,10 @@ impl Keys {
         if let Some(limited) = self.replica.take_txn_budgets(caller, &request) {
             limited.await?;
         }
+        if self.replica.has_rate_limits(caller) {
+            Box::pin(self.replica.admit_reads(caller, &all_reads(&request), |access| access.check_txn(&request)))
+                .await?;
+        }
         let mut first_key = None;
         KeyUse::of_txn(&request, false, &mut |op| {
             self.replica.count_use(caller, op);
@@ -103,11 +115,8 @@ impl Keys {
         let response = self.replica.propose(&caller, request).await?;
         if let Some((key, kind)) = if response.succeeded { success_read } else { failure_read } {
             let uncounted = (!response.succeeded && !is_failure_counted).then_some(kind);
-            let (prefixes, bytes) = (&self.replica.accounts.prefixes, response.encoded_len());
-            prefixes.count_response(caller.runtime_number(), &key, uncounted, bytes);
-            // It is too late to refuse a large response, so small requests must wait for it.
-            prefixes.for_each_limited(&key, |prefix| prefix.limits.take_unchecked(bytes));
-            caller.owner.iter().for_each(|owner| owner.limits.take_unchecked(bytes));
+            let prefixes = &self.replica.accounts.prefixes;
+            prefixes.count_response(caller.runtime_number(), &key, uncounted, response.encoded_len());
         }
         Ok(response)
     }
@@ -149,6 +158,24 @@ impl Keys {
         self.replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&answer));
         Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
     }
+}
+
+fn previous_rows(key: &Bytes, range_end: &Bytes) -> RangeRequest {
+    RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() }
+}
+
+/// Returns ranges with all rows that the response to a transaction can contain.
+fn all_reads(txn: &TxnRequest) -> Vec<RangeRequest> {
+    let reads = |op: &RequestOp| match &op.request {
+        Some(request_op::Request::RequestRange(range)) => vec![range.clone()],
+        Some(request_op::Request::RequestPut(put)) if put.prev_kv => vec![previous_rows(&put.key, &Bytes::new())],
+        Some(request_op::Request::RequestDeleteRange(delete)) if delete.prev_kv => {
+            vec![previous_rows(&delete.key, &delete.range_end)]
+        }
+        Some(request_op::Request::RequestTxn(txn)) => all_reads(txn),
+        _ => Vec::new(),
+    };
+    txn.success.iter().chain(&txn.failure).flat_map(reads).collect()
 }
 
 /// Returns the key and the kind of the first range in a branch of a transaction.

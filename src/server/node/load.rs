@@ -18,14 +18,20 @@ use actd_control::accounts::{
     prefixes::{Count, Prefix},
 };
 use actd_kit::{
-    actor::{Owner, ReachedLimit},
+    actor::{LARGE_BYTES, Owner, ReachedLimit},
     logs::PerCauseLogLimiter,
 };
-use actd_store::auth::{self, Access};
+use actd_store::{
+    auth::{self, Access},
+    mvcc::range,
+};
 use futures_util::future::BoxFuture;
 use tokio::time::Sleep;
 
 use super::{Caller, Error, Replica};
+
+/// A read of more keys counts as large, because an estimate of its size would take too long.
+const ESTIMATED_KEYS_MAX: u64 = 1_000;
 
 /// One operation of a request: its first key, its kind, and the number of bytes that it writes.
 #[derive(Clone, Copy)]
@@ -164,6 +170,32 @@ impl Replica {
         }
         self.metrics.budget_delays.increment(1);
         Some(tokio::time::sleep(wait))
+    }
+
+    pub(crate) fn has_rate_limits(&self, caller: &Caller) -> bool {
+        caller
+            .limited_owner()
+            .is_some_and(|owner| !owner.limits.is_unlimited() || self.accounts.prefixes.has_rate_limits())
+    }
+
+    /// Like [`Self::admit_large_response`], but only if the rows of `reads` are large. This is for responses that cannot be
+    /// refused once their size is known, such as those to writes.
+    pub(crate) async fn admit_reads(
+        &self,
+        caller: &Caller,
+        reads: &[RangeRequest],
+        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error>,
+    ) -> Result<(), Error> {
+        let view = self.view.load().kv.clone();
+        let keys: u64 = reads.iter().map(|read| range::count_visited_keys(&view, read)).sum();
+        let bytes = || reads.iter().map(|read| range::estimate_bytes(&view, read)).sum::<usize>();
+        // Callers must not learn the size of rows that they may not read.
+        if (keys > ESTIMATED_KEYS_MAX || bytes() >= LARGE_BYTES)
+            && self.check_permission(caller, is_allowed).await.is_ok()
+        {
+            self.admit_large_response(caller, &reads[0].key).await?;
+        }
+        Ok(())
     }
 
     /// Waits until the owner and the prefixes of `key` have the budget for a large response. Fails if this would take too long.
