@@ -81,7 +81,9 @@ fn run(steps: &[Step]) -> Result<(), String> {
     symlink(common::actd(), test_dir.join("actd")).expect("create a link");
     symlink(common::actdctl(), test_dir.join("actdctl")).expect("create a link");
     symlink(common::tool("etcd"), test_dir.join("etcd")).expect("create a link");
-    let mut script = format!("ip link set lo up\nTEST={}\nPATH=$TEST:$PATH\n", test_dir.display());
+    // The kernel would otherwise give the ports of m4 to outgoing connections.
+    let network = "ip link set lo up\necho 42379-42380 >/proc/sys/net/ipv4/ip_local_reserved_ports";
+    let mut script = format!("{network}\nTEST={}\nPATH=$TEST:$PATH\n", test_dir.display());
     for (n, Step { command, output }) in steps.iter().enumerate() {
         let (begin, end) = if output.is_none() { ("set -e", "set +e") } else { ("", "") };
         script += &format!("{begin}\n{{ {command}\n}} >$TEST/{n}.out 2>&1\necho $? >$TEST/{n}.status\n{end}\n");

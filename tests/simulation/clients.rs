@@ -114,7 +114,9 @@ impl Clients {
 
     /// Checks that a call may fail. It must not if only the leader was lost, unless the call went to the leader.
     pub fn check_failure<T>(&self, answer: &Answer<T>, describe: impl FnOnce() -> String) {
-        let was_lost = answer.began_at < self.members[answer.machine].disturbed_until + RETURN_TIME;
+        // A member that starts again serves only when it has caught up, and so not while the next leader is lost.
+        let Member { process, disturbed_until, .. } = self.members[answer.machine];
+        let was_lost = process.is_none() || answer.began_at < disturbed_until + RETURN_TIME;
         assert!(
             self.mix.focus != Focus::Failover || was_lost,
             "a call at m{} that began at {:?} fails although only the leader was lost: {}",
