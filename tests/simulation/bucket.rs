@@ -8,6 +8,7 @@ use std::{
 };
 
 use actd_kit::sim::Machine;
+use actd_replica::backup::catalog::Object;
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
@@ -87,6 +88,7 @@ impl ObjectStore for Access {
             Some(Fault::Slow(time)) => CurrentMachine.sleep(time),
             _ => {}
         }
+        crate::log::detail(|| format!("site {} uploads {path}", self.site()));
         bucket().written.insert(path.clone(), (now(), self.site()));
         // The bucket has a clock of its own.
         let clock = set_clock(Clock::default());
@@ -110,9 +112,20 @@ impl ObjectStore for Access {
         let access = *self;
         let note = move |path: Path| {
             access.fault()?;
+            crate::log::detail(|| format!("site {} deletes {path}", access.site()));
             let mut bucket = bucket();
             if let Some((time, site)) = bucket.written.remove(&path) {
-                let (name, age, is_from_other_site) = (path.to_string(), now() - time, site != access.site());
+                let series = Object::parse(path.as_ref(), 0).map(|object| object.series);
+                let changes_of = |site: usize| {
+                    let written = bucket.written.iter().filter(move |(_, (_, writer))| *writer == site);
+                    let objects = written.filter_map(|(path, _)| Object::parse(path.as_ref(), 0));
+                    objects.filter(|object| Some(object.series) == series && !object.is_base)
+                };
+                // A copy that has all changes in the backup cannot be told from a restart of the original.
+                let first_own = changes_of(access.site()).map(|object| object.from_index).min();
+                let is_continued = first_own.is_some_and(|own| changes_of(site).all(|object| object.to.index <= own));
+                let (name, age) = (path.to_string(), now() - time);
+                let is_from_other_site = site != access.site() && !is_continued;
                 bucket.deletions.push(Deletion { name, age, is_from_other_site });
             }
             Ok(path)
