@@ -106,7 +106,12 @@ impl World {
         let granted_at = now();
         let has_ended = |world: &Self| !world.newest_member().unwrap().replica.view().load().leases.contains(1);
         while !has_ended(self) && now() <= granted_at + time_max {
-            self.run_with_fault(fault, self.leader_and_term().0, length);
+            let leader = self.leader_and_term().0;
+            if fault == Fault::Pause {
+                // It may extend the lease by this time.
+                self.machines[leader].disturbed_until = now() + length;
+            }
+            self.run_with_fault(fault, leader, length);
             self.run_until(interval, has_ended);
         }
         let lifetime = now() - granted_at;
