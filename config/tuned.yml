@@ -59,7 +59,7 @@ log-outputs: [stderr]
 gates:
   proposals: {slots: 10000, bytes: 64MiB} # writes in progress
 actors:
-  watch_hub: {capacity: 256} # batches of changes that may wait for the watchers of one thread
+  snapshotter: {bytes_per_second: 100MB} # leaves a part of a 1 Gbit/s link to other traffic
 
 # What single users, certificates or addresses may send, and how much data prefixes may have.
 owners:

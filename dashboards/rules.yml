@@ -148,7 +148,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdactorpaused
           summary: "{{ $labels.instance }}: An operator has paused an actor"
-          description: "The work of this actor waits. Resume it on the dashboard, or with `actdctl limit actor NAME state=running`."
+          description: "The work of this actor waits. Resume it with `actdctl limit actor NAME state=running`."
       - alert: actdInboxFull
         expr: instance_actor:actd_actor_inbox:usage > 0.8
         for: 5m
@@ -308,7 +308,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdwritespaused
           summary: "{{ $labels.instance }}: An operator has paused an actor that all writes need"
-          description: "Writes wait, and fail after their timeout. Resume it on the dashboard, or with `actdctl limit actor NAME state=running`."
+          description: "Writes wait, and fail after their timeout. Resume it with `actdctl limit actor NAME state=running`."
       - alert: actdCertificateExpired
         expr: actd_problem{problem="certificate_expired"} == 1
         for: 1m
@@ -341,6 +341,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdbudgetreached
           summary: "{{ $labels.instance }}: A budget refuses requests"
           description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
+      - alert: actdLimitTooLow
+        expr: actd_problem{problem="limit_too_low"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdlimittoolow
+          summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
+          description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
       - alert: actdVoterMissing
         expr: actd_problem{problem="voter_missing"} == 1
         for: 5m

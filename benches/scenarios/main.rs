@@ -3,6 +3,7 @@
 mod beside_lists;
 #[path = "../harness/mod.rs"]
 mod harness;
+mod knobs;
 mod large_cluster;
 mod logins;
 mod scale;
@@ -10,10 +11,11 @@ mod storms;
 
 use harness::{Options, Scenario};
 
-const SCENARIOS: [Scenario; 5] = [
+const SCENARIOS: [Scenario; 6] = [
     ("storms", storms::run),
     ("beside_lists", beside_lists::run),
     ("logins", logins::run),
+    ("knobs", knobs::run),
     ("scale", scale::run),
     ("large_cluster", large_cluster::run),
 ];

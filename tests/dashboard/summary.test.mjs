@@ -10,7 +10,7 @@ function cluster(change = () => {}) {
     id: name, name, role: index ? "follower" : "leader", is_self: !index, answers: true, connected: true, problems: [],
     requests_per_second: 100, failed_per_second: 0, write_p99_seconds: .005, store_bytes: 512, quota_bytes: 1024,
   }));
-  const own = { member: {}, members, problems: [], actors: [{ name: "wal", settings: { state: "running" } }] };
+  const own = { member: {}, members, problems: [], actors: [{ name: "wal", is_paused: false }] };
   change(...members, own);
   return [own, members];
 }
@@ -25,7 +25,7 @@ test("requests are fast only if nothing speaks against it", () => {
     "No problems. There are no requests at the moment.": (a, b, c) => [a, b, c].forEach(one => { one.requests_per_second = 0; }),
     "This member knows no leader.": a => { a.role = "follower"; },
     "No answer from b, c.": (_, b, c) => { b.connected = c.answers = false; },
-    "The actor wal is paused.": (_a, _b, _c, own) => { own.actors[0].settings.state = "paused"; },
+    "The actor wal is paused.": (_a, _b, _c, own) => { own.actors[0].is_paused = true; },
     "c: The disk does not respond": (_a, _b, c) => c.problems.push({ severity: "critical", text: "The disk does not respond" }),
     "10 % of the requests fail.": (_, b) => { b.failed_per_second = 30; },
     "Some writes through b are slow: their p99 is 2 s.": (_, b) => { b.write_p99_seconds = 2; },

@@ -22,6 +22,8 @@ use tokio::task::JoinSet;
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
+use crate::support::knob;
+
 pub fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
 }
@@ -78,29 +80,20 @@ fn actors_and_gates_are_shown() {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
-    assert_eq!((&apply["state"]["revision"], &apply["settings"]["state"]), (&json!(2), &json!("running")));
+    assert_eq!((&apply["state"]["revision"], &apply["is_paused"]), (&json!(2), &json!(false)));
     assert!(apply["types"]["committed"]["messages"].as_u64().is_some_and(|n| n > 0), "{apply}");
-    assert_eq!(get(&server, "/gates/proposals")["settings"]["slots"], json!(10_000));
-    for item in ["actors", "gates"].iter().flat_map(|list| all[list].as_array().expect("a list")) {
-        assert!(["protects", "too_low", "too_high"].iter().all(|field| item[field].as_str() > Some("")), "{item}");
-    }
-    // Operators can set exactly the limits that a gate has, and `lists` can get one on bytes.
-    for info in actd_kit::actor::gate_table::GATES.iter().filter(|info| info.name != "lists") {
-        let limits = &get(&server, &format!("/gates/{}", info.name))["settings"];
-        for (limit, range) in [(&limits["slots"], info.slots), (&limits["bytes"], info.bytes)] {
-            assert_eq!(
-                limit.as_u64().map(|limit| Some(limit) >= range.map(|(min, _)| min)),
-                range.map(|_| true),
-                "{info:?}"
-            );
-        }
+    assert_eq!(get(&server, "/gates/proposals")["slots"], json!(10_000));
+    for info in actd_kit::actor::knobs::KNOBS {
+        let is_it = |knob: &&Value| knob["key"] == info.key && knob["name"].as_str().unwrap().starts_with(info.name);
+        assert!(all["knobs"].as_array().unwrap().iter().any(|knob| is_it(&knob)), "{info:?} belongs to nothing");
     }
     assert_eq!(send(server.client_port, "GET", "/actors/nobody", "", "").0, 404);
 
     // The metrics port returns the same content, but refuses changes.
     let (status, shown) = send(metrics_port, "GET", "/actors", "", "");
     assert_eq!((status, &shown["may_change"]), (200, &json!(false)));
-    let (status, refused) = send(metrics_port, "PATCH", "/limits", "", &actor_change("wal", json!({ "batch": 1 })));
+    let (status, refused) =
+        send(metrics_port, "PATCH", "/limits", "", &actor_change("wal", json!({ "syncs_per_second": 10 })));
     assert_eq!(status, 403, "{refused}");
 }
 
@@ -188,13 +181,13 @@ fn changed_settings_take_effect_without_losing_requests() {
         patch(
             &server,
             "/limits",
-            &json!({ "kind": "actor", "name": "apply", "values": { "batch": 1 }, "member": "m0" }),
+            &json!({ "kind": "actor", "name": "apply", "values": { "test_batch": 1 }, "member": "m0" }),
         );
         let resume_time = Instant::now();
         patch(&server, "/actors/apply", &json!({ "state": "running" }));
         waiting_put.await.expect("no panic").expect("the put that waited");
         println!("the waiting put finished {:?} after the actor was resumed", resume_time.elapsed());
-        assert_eq!(get(&server, "/actors/apply")["settings"]["batch"], json!(1));
+        assert_eq!(get(&server, "/limits")["limits"][0]["is_in_force"], json!(true));
         let log = server.log();
         assert!(log.contains(r#""setting":"state","old":"running","new":"paused","author":"127.0.0.1:"#), "{log}");
 
@@ -217,14 +210,15 @@ fn changed_settings_take_effect_without_losing_requests() {
 fn invalid_changes_are_refused_with_the_reason() {
     let server = start(&[]);
     for (path, body, status, text) in [
-        ("/limits", &*actor_change("wall", json!({ "batch": 1 })), 400, "there is no actor \"wall\"; there are "),
-        ("/limits", &actor_change("wal", json!({ "batch": -1 })), 400, "must be a whole number"),
-        ("/limits", &actor_change("wal", json!({ "speed": 1 })), 400, "has no setting \"speed\""),
+        ("/limits", &*actor_change("wall", json!({ "syncs_per_second": 10 })), 400, "of the actor wall; actors have: "),
+        ("/limits", &actor_change("wal", json!({ "syncs_per_second": -1 })), 400, "must be a whole number"),
+        ("/limits", &actor_change("wal", json!({ "speed": 1 })), 400, "no setting \"speed\""),
         ("/limits", &actor_change("wal", json!({})), 400, "nothing to change"),
-        ("/limits", &actor_change("wal", json!({ "capacity": 0 })), 400, "capacity must be between 1 and "),
-        ("/limits", &actor_change("raft", json!({ "capacity": 5 })), 400, "gates limit its messages"),
+        ("/limits", &actor_change("wal", json!({ "syncs_per_second": 0 })), 400, "must be at least 10"),
+        ("/limits", &actor_change("snapshotter", json!({ "capacity": 5 })), 400, "snapshotter bytes_per_second"),
+        ("/limits", &actor_change("monitor", json!({})), 400, "actors have: "),
         ("/limits", r#"{"kind":"gate","name":"proposals","values":{"slots":0}}"#, 400, "slots must be between 1 and "),
-        ("/actors/wall", r#"{"state":"paused"}"#, 404, "there is no actor \"wall\"; there are "),
+        ("/actors/wall", r#"{"state":"paused"}"#, 400, "there is no actor \"wall\"; there are "),
         ("/actors/wal", r#"{"batch":1}"#, 400, "unknown field `batch`"),
         ("/actors/wal", "", 400, "the request is invalid: "),
         ("/actors/wal", "{}", 400, "missing field `state`"),
@@ -246,7 +240,7 @@ fn invalid_changes_are_refused_with_the_reason() {
 #[test]
 fn foreign_web_pages_and_ordinary_users_cannot_change_limits() {
     let server = start(&[]);
-    let change = actor_change("wal", json!({ "batch": 7 }));
+    let change = actor_change("wal", json!({ "syncs_per_second": 70 }));
     let send = |headers: &str| send(server.client_port, "PATCH", "/limits", headers, &change).0;
     assert_eq!(send("Host: evil.example\r\n"), 403);
     assert_eq!(send("Origin: http://evil.example\r\n"), 403);
@@ -295,39 +289,35 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
         );
         std::fs::write(&file, settings).expect("write the file");
     };
-    write("actors:\n  wal: {batch: 5}\ngates:\n  proposals: {slots: 50}\n");
+    write("actors:\n  wal: {syncs_per_second: 50}\ngates:\n  proposals: {slots: 50}\n");
     let mut server = std::process::Command::new(program)
         .arg(format!("--config-file={}", file.display()))
         .stderr(std::fs::File::create(&log).expect("create the log"))
         .spawn()
         .expect("the program starts");
-    let wait_for = |path: &str, setting: &str, value: u64| {
-        eventually(&format!("{setting} of {path} is {value}"), || {
-            let found = common::http_get(client, path).and_then(|text| serde_json::from_str::<Value>(&text).ok());
-            found.is_some_and(|found| found["settings"][setting] == value)
-        });
-    };
-    wait_for("/actors/wal", "batch", 5);
-    wait_for("/gates/proposals", "slots", 50);
+    let wait_for =
+        |key: &str, value: &str| eventually(&format!("{key} is {value}"), || knob(client, key)["value"] == value);
+    wait_for("syncs_per_second", "50");
+    wait_for("slots", "50");
     let hangup = || {
         let pid = rustix::process::Pid::from_raw(server.id() as i32).expect("a process id");
         rustix::process::kill_process(pid, rustix::process::Signal::HUP).expect("the process runs");
     };
     // The section for an unknown actor must not prevent the other changes.
-    write("actors:\n  wal: {batch: 6}\n  nobody: {batch: 1}\n");
+    write("actors:\n  wal: {syncs_per_second: 60}\n  nobody: {batch: 1}\n");
     hangup();
-    wait_for("/actors/wal", "batch", 6);
+    wait_for("syncs_per_second", "60");
     // If the file is invalid, the server keeps its current limits.
     write("actors: 7\n");
     hangup();
     eventually("the server has not read the invalid file", || {
         std::fs::read_to_string(&log).expect("read the log").contains("cannot read the limits again")
     });
-    write("actors:\n  apply: {batch: 9}\n");
+    write("actors:\n  apply: {compaction_percent: 9}\n");
     hangup();
-    wait_for("/actors/apply", "batch", 9);
+    wait_for("compaction_percent", "9");
     // A limit that is removed from the file goes back to its default.
-    wait_for("/actors/wal", "batch", 0);
+    wait_for("syncs_per_second", "no limit");
     server.kill().expect("the process runs");
     server.wait().expect("it has ended");
 }
@@ -349,15 +339,12 @@ fn a_sighup_during_the_start_does_not_end_the_server() {
     server.spawn();
     // The start does not end before the other member runs.
     eventually("the server listens", || std::net::TcpStream::connect(("127.0.0.1", server.peer_port)));
-    std::fs::write(&file, settings + "actors:\n  wal: {batch: 6}\n").expect("write the file");
+    std::fs::write(&file, settings + "actors:\n  wal: {syncs_per_second: 60}\n").expect("write the file");
     let pid = rustix::process::Pid::from_raw(server.pid() as i32).expect("a process id");
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).expect("the process runs");
     other.add_flags(&[format!("--initial-cluster={cluster}")]);
     other.restart();
-    eventually("the new limit", || {
-        let row: Value = serde_json::from_str(&common::http_get(server.client_port, "/actors/wal")?).expect("JSON");
-        (row["settings"]["batch"] == 6).then_some(())
-    });
+    eventually("the new limit", || knob(server.client_port, "syncs_per_second")["value"] == "60");
 }
 
 /// Waits until `/actors`, `/metrics` and the web page report `actor` as the bottleneck.

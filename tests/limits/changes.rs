@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::codegen::Service;
 
-use crate::support::{enable_auth, get_json, run, run_successfully, start};
+use crate::support::{enable_auth, get_json, knob, run, run_successfully, start};
 
 const DEFAULT_SLOTS: u64 = 10_000;
 
 fn slots(member: &Server) -> Value {
-    get_json(member, "/gates/proposals")["settings"]["slots"].clone()
+    get_json(member, "/gates/proposals")["slots"].clone()
 }
 
 fn wait_for_slots(members: &[Server], expected: &[u64]) {
@@ -41,6 +41,11 @@ fn error_of(member: &Server, args: &str) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+fn gate_limits(member: &Server) -> Value {
+    let gate = get_json(member, "/gates/proposals");
+    json!({ "slots": gate["slots"], "bytes": gate["bytes"] })
+}
+
 #[test]
 fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_restart() {
     let mut members = common::start_cluster(&common::server_under_test(), 3);
@@ -58,12 +63,12 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     );
     tool("limit gate proposals slots=3000 --member=n2");
     assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot ask member n0"]);
-    tool("limit actor peer capacity=999");
+    tool("limit actor watch_hub catch_up_percent=99");
     assert_has(&tool("limit actor verifier state=paused"), &["add --member=NAME"]);
     assert_has(&tool("limit actor verifier state=paused --member=n2"), &["Only on n2"]);
     members[0].restart();
     wait_for_slots(&members, &[2000, 2000, 3000]);
-    let is_paused = |member: &Server| get_json(member, "/actors/verifier")["settings"]["state"] == "paused";
+    let is_paused = |member: &Server| get_json(member, "/actors/verifier")["is_paused"] == true;
     assert_eq!([1, 2].map(|i| is_paused(&members[i])), [false, true]);
 
     for (member, expected) in members.iter_mut().zip([2000, 2000, 3000]) {
@@ -71,8 +76,8 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
         member.restart();
         assert_eq!(slots(member), expected);
         let actors = get_json(member, "/actors")["actors"].as_array().cloned().unwrap_or_default();
-        assert_eq!(actors.iter().filter(|actor| actor["settings"]["capacity"] == 999).count(), 2);
-        assert!(actors.iter().all(|actor| actor["settings"]["state"] == "running"), "a pause has stayed");
+        assert_eq!(knob(member.client_port, "catch_up_percent")["value"], "99");
+        assert!(actors.iter().all(|actor| actor["is_paused"] == false), "a pause has stayed");
     }
     let table = eventually("all members", || Some(tool("limit")).filter(|table| !table.contains("Cannot ask")));
     assert_has(&table, &["32 MiB", " n0, n1 │", "member n2", " 127.0.0.1:"]);
@@ -88,7 +93,7 @@ fn without_a_quorum_only_the_limits_of_one_member_change() {
     let mut members = common::start_cluster(&common::server_under_test(), 3);
     run_successfully(&members[0], "limit gate proposals slots=5");
     members[1..].iter_mut().for_each(Server::kill);
-    assert_has(&error_of(&members[0], "limit gate reads slots=6"), &["--member=NAME"]);
+    assert_has(&error_of(&members[0], "limit gate lists slots=6"), &["--member=NAME"]);
     run_successfully(&members[0], "limit gate proposals slots=6 --member=n0");
     members[0].terminate();
     start_alone(&mut members[0]);
@@ -109,7 +114,7 @@ fn a_change_passes_budgets_and_a_full_store() {
     run_successfully(&server, "limit owner 127.0.0.1 default");
     run_successfully(&server, "get key");
     run_successfully(&server, "limit actor apply state=paused");
-    assert_has(&error_of(&server, "limit gate reads slots=5"), &["may still apply it"]);
+    assert_has(&error_of(&server, "limit gate lists slots=5"), &["may still apply it"]);
 }
 
 #[test]
@@ -179,20 +184,23 @@ fn a_file_beside_flags_is_overridden_by_stored_values_unless_these_are_ignored()
 
     write("gates: {proposals: {slots: 1, bytes: 2MiB}, peer_control: {slots: 1}}\nactors: {apply: {state: paused}}");
     server.restart();
-    assert_eq!(get_json(&server, "/gates/proposals")["settings"], json!({ "slots": 1, "bytes": 2 << 20 }));
-    assert_has(&run_successfully(&server, "limit"), &["slots must be between 256 and", "a pause is never stored"]);
+    assert_eq!(gate_limits(&server), json!({ "slots": 1, "bytes": 2 << 20 }));
+    assert_has(
+        &run_successfully(&server, "limit"),
+        &["\"slots\" of the gate peer_control", "\"state\" of the actor apply"],
+    );
     run_successfully(&server, "limit gate proposals slots=2");
     write("gates: {proposals: {slots: 3}}");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
     let expected = json!({ "slots": 2, "bytes": 64 << 20 });
-    eventually("the new file", || get_json(&server, "/gates/proposals")["settings"] == expected);
+    eventually("the new file", || gate_limits(&server) == expected);
 
     for (flag, expected) in [("--ignore-stored-limits", 3), ("--ignore-stored-limits=false", 2)] {
         server.kill();
         server.add_flags(&[flag]);
         server.restart();
         assert_eq!(slots(&server), expected);
-        let answer = run_successfully(&server, "limit gate reads slots=5");
+        let answer = run_successfully(&server, "limit gate lists slots=5");
         assert_eq!(answer.contains("runs with --ignore-stored-limits"), expected == 3, "{answer}");
     }
     assert_has(&run_successfully(&server, "limit gate proposals slots=default"), &["slots is 3 (was 2)"]);
@@ -202,18 +210,18 @@ fn a_file_beside_flags_is_overridden_by_stored_values_unless_these_are_ignored()
 fn mistakes_are_refused_and_a_damaged_file_is_kept() {
     let mut server = start(&[]);
     for (args, error) in [
-        ("gate peer_control slots=1", "must be between 256 and"),
+        ("gate peer_control slots=1", "gates have: proposals slots"),
         ("gate proposals slots=5 bytes=lots", "must be a size, such as 64MiB"),
         ("gate proposals slots=5 --member=m9", "there is no member \"m9\"; there are m0"),
         ("gate proposals slots=5 --member=", "there is no member \"\""),
         ("gate proposals slots=5 --for=10", "--for must be a duration"),
-        ("gate proposal default", "there is no gate"),
-        ("actor peer-1234 batch=1", "there is no actor"),
+        ("gate proposal default", "gates have: proposals slots"),
+        ("actor watch_hub-0 catch_up_percent=1", "watch_hub catch_up_percent"),
     ] {
         assert_has(&error_of(&server, &format!("limit {args}")), &[error]);
     }
-    assert_has(&run_successfully(&server, "gates lists"), &["Protects: The cores", "Too high: ", "no limit"]);
-    assert_has(&run_successfully(&server, "actors watch_hub"), &["Too low:  Watchers", "watch_hub-0"]);
+    assert_has(&run_successfully(&server, "gates lists"), &["slots: Long lists in progress.", "gate lists slots"]);
+    assert_has(&run_successfully(&server, "actors watch_hub"), &["catch_up_percent: The share", "watch_hub-0"]);
     assert_eq!(run_successfully(&server, "limit"), "All limits have their defaults.\n");
     server.kill();
     let path = server.data_dir().join("member/limits.json");
@@ -337,7 +345,7 @@ fn limits_survive_a_snapshot_from_etcd_and_restores() {
     members[0].kill();
     members[1].kill();
     members[1].restart();
-    assert_eq!(get_json(&members[1], "/gates/proposals")["settings"], json!({ "slots": 5, "bytes": 32 << 20 }));
+    assert_eq!(gate_limits(&members[1]), json!({ "slots": 5, "bytes": 32 << 20 }));
 
     let snapshot = members[1].dir().join("snapshot.db");
     run_successfully(&members[1], &format!("snapshot save {}", snapshot.display()));

@@ -3,5 +3,6 @@
 mod budgets;
 mod causes;
 mod changes;
+mod knobs;
 mod owners;
 mod tuning;

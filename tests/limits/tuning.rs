@@ -1,4 +1,4 @@
-//! The recipes of `config/manual/tuning.md`. Each test causes a symptom, waits for the advice, runs its command, and checks
+//! The advice about gates. Each test causes a symptom, waits for the advice, runs its command, and checks
 //! that the metric of the recipe improves. The metrics are counts for each request, so they do not depend on the speed of the
 //! machine.
 
@@ -9,11 +9,11 @@ use std::sync::{
 
 use actd_client::{
     admin::load::{Advice, LoadReport},
-    pb::etcdserverpb::{RangeRequest, WatchCreateRequest},
+    pb::etcdserverpb::RangeRequest,
 };
 use common::{
     Client, Server,
-    calls::{WatchStream, get, get_all, put},
+    calls::{get_all, put},
     disk::SlowSyncs,
     eventually,
 };
@@ -24,7 +24,7 @@ use crate::support::{get_json, run_successfully, start};
 const CLIENTS: usize = 24;
 
 /// Clients that repeat a request until this value is dropped.
-struct Load<'a> {
+pub struct Load<'a> {
     server: &'a Server,
     answered: Arc<AtomicU64>,
     _runtime: Runtime,
@@ -46,7 +46,7 @@ impl<'a> Load<'a> {
         Self { server, answered, _runtime: runtime }
     }
 
-    fn of_puts(server: &'a Server) -> Self {
+    pub fn of_puts(server: &'a Server) -> Self {
         Self::start(server, |mut client| async move { client.put(put("key", vec![0; 1_000])).await.is_ok() })
     }
 
@@ -67,7 +67,7 @@ impl<'a> Load<'a> {
         (after.0 - before.0) / (after.1 - before.1) as f64
     }
 
-    fn wait_for_answers(&self, count: u64) {
+    pub fn wait_for_answers(&self, count: u64) {
         let goal = self.answered.load(Relaxed) + count;
         eventually("answers", || self.answered.load(Relaxed) >= goal);
     }
@@ -127,16 +127,6 @@ fn writes_that_wait_for_bytes() {
 
 #[test]
 #[ignore = "slow"]
-fn reads_that_wait_for_slots() {
-    // A single member needs no read rounds.
-    let members = common::start_cluster(common::actd(), 3);
-    run_successfully(&members[0], "limit gate reads slots=1");
-    let load = Load::start(&members[0], |mut client| async move { client.range(get("key")).await.is_ok() });
-    load.check_recipe("gate reads slots=", &gate_waits("reads"));
-}
-
-#[test]
-#[ignore = "slow"]
 fn sorted_lists_that_wait_for_memory() {
     let server = start(&[]);
     for n in 0..6 {
@@ -151,32 +141,11 @@ fn sorted_lists_that_wait_for_memory() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_watch_hub_that_drops_changes() {
-    let server = start(&[]);
-    let runtime = Runtime::new().unwrap();
-    let watcher = WatchCreateRequest { key: "key".into(), ..Default::default() };
-    let mut watch =
-        runtime.block_on(async { WatchStream::with_watcher(&Client::connect(&server).await, watcher).await });
-    runtime.spawn(async move { while watch.message().await.is_ok_and(|response| response.is_some()) {} });
-    let report: LoadReport = serde_json::from_value(get_json(&server, "/actors")).unwrap();
-    for hub in report.actors.iter().filter(|actor| actor.name.starts_with("watch_hub")) {
-        run_successfully(&server, &format!("limit actor {} capacity=1", hub.name));
-    }
-    Load::of_puts(&server).check_recipe("limit actor watch_hub", "actd_actor_refusals_total{actor=\"watch_hub");
-}
-
-#[test]
 #[ignore = "needs strace"]
-fn a_log_writer_with_small_batches_and_then_a_slow_disk() {
+fn a_slow_disk() {
     let server = start(&[]);
-    run_successfully(&server, "limit actor wal batch=1");
-    // Otherwise raft combines the writes that arrive together, and on a busy machine most of them do.
-    run_successfully(&server, "limit actor raft batch=1");
     let _slow_disk = SlowSyncs::start(&common::tool("strace"), &server, 20_000);
     let load = Load::of_puts(&server);
-    load.check_recipe("actor wal batch=", "etcd_disk_wal_fsync_duration_seconds_count");
-    run_successfully(&server, "limit actor raft default");
     let advice = load.wait_for_advice("Use a faster disk");
     assert!(advice.command.is_empty() && advice.text.contains("No limit would help"), "{advice:?}");
 }

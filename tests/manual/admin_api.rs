@@ -40,7 +40,7 @@ const REQUESTS: &[(&str, &str, &str)] = &[
     (
         "PATCH /actors/wal",
         "ChangedValue",
-        "Sets the `state` of an actor of this member: `running`, `paused` or `draining`.",
+        "Sets the `state` of an actor of this member: `running` or `paused`. This is meant for tests.",
     ),
     ("GET /gates", "GateLoad", "A list of all gates."),
     ("GET /gates/proposals", "GateLoad", "One gate."),

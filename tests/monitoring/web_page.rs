@@ -16,7 +16,7 @@ use common::{
 };
 use serde_json::{Value, json};
 
-use crate::support::get_json;
+use crate::support::{get_json, knob, run_successfully};
 
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
@@ -95,19 +95,19 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
 
     browser.click("#tab-limits");
     browser.wait_for_text("#limit-note", "All limits have their defaults.");
-    browser.click("#inbox-table [data-name=wal] button");
-    browser.wait_for_text("dialog", "Too low: ");
-    submit(&browser, &[("batch", "many")]);
+    browser.click("#knob-table [data-name=syncs_per_second] button");
+    browser.wait_for_text("dialog", "Syncs of the log.");
+    submit(&browser, &[("syncs_per_second", "many")]);
     browser.wait_for_text("dialog .error", "many");
-    submit(&browser, &[("batch", "3"), ("for", "10m")]);
+    submit(&browser, &[("syncs_per_second", "30"), ("for", "10m")]);
     browser.wait_for(DIALOG_IS_CLOSED);
-    assert_eq!(get_json(&server, "/actors/wal")["settings"]["batch"], 3);
+    assert_eq!(knob(server.client_port, "syncs_per_second")["value"], "30");
     browser.wait_for_text("#limit-table", "minutes left");
     browser.click("#limit-table [aria-label^=Keep]");
     submit(&browser, &[]);
     browser.wait_for("!document.querySelector('#limit-table').innerText.includes('minutes left')");
     let limit = &get_json(&server, "/limits")["limits"][0];
-    assert_eq!((&limit["value"], &limit["remaining_seconds"]), (&json!("3"), &Value::Null), "{limit}");
+    assert_eq!((&limit["value"], &limit["remaining_seconds"]), (&json!("30"), &Value::Null), "{limit}");
     // The server has refused the value `many`.
     assert_eq!(browser.errors().len(), 1);
 
@@ -115,13 +115,8 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     for actor in ["rpc", "raft", "wal", "apply", "watch_hub"] {
         browser.wait_for(&format!("document.querySelector('#flow [data-actor={actor}]')"));
     }
-    // The page says what a pause stops for clients, and asks first.
     let mut pending_puts = None;
-    browser.click("#actor-table [data-name=apply] button");
-    browser.wait_for("document.querySelector('dialog').innerText.includes('All writes and linearizable reads')");
-    let apply = common::http_get(server.client_port, "/actors/apply").expect("a response");
-    assert!(apply.contains(r#""state":"running""#), "{apply}");
-    click_in_dialog(&browser, "Pause");
+    run_successfully(&server, "limit actor apply state=paused");
     // While an actor is paused, the page must report it as the reason for slow requests.
     browser.wait_for("document.querySelector('[data-name=apply] .pill').innerText === 'paused'");
     let endpoint = server.endpoint();
@@ -135,8 +130,8 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     browser.click("#tab-overview");
     browser.wait_for_text("#status", "slow because of apply");
     browser.click("#tab-internals");
-    browser.click("[aria-label='Resume apply']");
-    browser.wait_for("document.querySelector('[data-name=apply] .pill').innerText === 'running'");
+    run_successfully(&server, "limit actor apply state=running");
+    browser.wait_for("!document.querySelector('[data-name=apply] .pill, [data-name=verifier]')");
     drop(pending_puts);
     assert_eq!(browser.errors(), [] as [Value; 0]);
 }
@@ -456,9 +451,9 @@ fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
     let [metrics, _] = common::free_ports();
     let _server = start(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
     browser.open(&format!("http://127.0.0.1:{metrics}/dashboard"));
-    for (tab, table) in [("limits", "inbox"), ("internals", "actor")] {
+    for (tab, table, row) in [("limits", "knob", "slots"), ("internals", "actor", "wal")] {
         browser.click(&format!("#tab-{tab}"));
-        browser.wait_for(&format!("document.querySelector('#{table}-table [data-name=wal]')"));
+        browser.wait_for(&format!("document.querySelector('#{table}-table [data-name={row}]')"));
     }
     assert_eq!(browser.run("return document.querySelectorAll('table button').length"), json!(0));
     assert_eq!(browser.run("return document.querySelector('#tab-keys').hidden"), json!(true));

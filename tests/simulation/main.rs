@@ -161,8 +161,8 @@ fn run_in_this_process() {
 
 fn run_and_exit(seed: u64, dir: PathBuf) {
     let (focus, is_short_fault) = (Focus::of(seed), seed >= short_faults::LEASE_BESIDE_PAUSES);
-    let mix =
-        if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, &mut StdRng::seed_from_u64(!seed)) };
+    let rng = &mut StdRng::seed_from_u64(!seed);
+    let mix = if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, rng).with_extreme_knobs(rng) };
     let mut world = World::new(seed, mix, dir);
     let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
         (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),

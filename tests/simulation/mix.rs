@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use actd_client::admin::limits::Kind;
+use actd_kit::actor::knobs::KNOBS;
 use actd_kit::actor::tuning::{Setting, Tuning};
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
@@ -232,18 +233,31 @@ impl Mix {
         ];
         self.constants.extend(constants.map(|(name, values)| (name, one_of(rng, values))));
         let limits: [(_, _, _, &[_]); 8] = [
-            (Kind::Actor, "wal", "capacity", &[1, 3, 64]),
-            (Kind::Actor, "wal", "bytes", &[1024, 64 << 20]),
-            (Kind::Actor, "apply", "capacity", &[1, 20, 1024]),
-            (Kind::Actor, "apply", "bytes", &[1024, 64 << 20]),
-            (Kind::Actor, "apply", "batch", &[1, 3, 1000]),
-            (Kind::Actor, "watch_hub", "capacity", &[1, 8, 256]),
+            (Kind::Actor, "wal", "test_capacity", &[1, 3, 64]),
+            (Kind::Actor, "wal", "test_bytes", &[1024, 64 << 20]),
+            (Kind::Actor, "apply", "test_capacity", &[1, 20, 1024]),
+            (Kind::Actor, "apply", "test_bytes", &[1024, 64 << 20]),
+            (Kind::Actor, "apply", "test_batch", &[1, 3, 1000]),
+            (Kind::Actor, "watch_hub", "test_capacity", &[1, 8, 256]),
             (Kind::Gate, "proposals", "slots", &[2, 10_000, 10_000]),
-            (Kind::Gate, "reads", "slots", &[2, 10_000, 10_000]),
+            (Kind::Gate, "reads", "test_slots", &[2, 10_000, 10_000]),
         ];
         for (kind, name, key, values) in limits {
             self.limit(kind, name, key, one_of(rng, values));
         }
+    }
+
+    /// In a quarter of the runs, sets some knobs of actors to their lowest or highest value.
+    pub fn with_extreme_knobs(mut self, rng: &mut StdRng) -> Self {
+        let is_tuned = rng.random_bool(0.25) && self.focus != Focus::Failover;
+        for info in KNOBS.iter().filter(|info| is_tuned && info.kind() == Kind::Actor) {
+            if rng.random() {
+                let setting = Setting::new(Kind::Actor, info.name, info.key);
+                let value = setting.format(one_of(rng, &[info.range.0, info.range.0, info.range.1]));
+                self.tuning.push((setting, value));
+            }
+        }
+        self
     }
 
     fn limit(&mut self, kind: Kind, name: &str, key: &str, value: u64) {
@@ -268,7 +282,7 @@ impl Mix {
             }
             Focus::Snapshots => {
                 self.set_flags(many_snapshots);
-                self.limit(Kind::Actor, "apply", "capacity", 1);
+                self.limit(Kind::Actor, "apply", "test_capacity", 1);
                 // Otherwise a leader keeps its log for the rest of the run after its first snapshot.
                 self.constants.insert("keep_entries_ticks", 5);
                 self.requests.extend([(Compact, 3), (Users, one_of(rng, &[0, 8]))]);
@@ -297,7 +311,7 @@ impl Mix {
             Focus::Watches => {
                 self.set_flags(many_snapshots);
                 self.set_flags([("watch-progress-notify-interval", one_of(rng, &["300ms", "10m"]))]);
-                self.limit(Kind::Actor, "watch_hub", "capacity", one_of(rng, &[1, 256]));
+                self.limit(Kind::Actor, "watch_hub", "test_capacity", one_of(rng, &[1, 256]));
                 self.constants.extend([("stream_queue_bytes", 300), ("watch_catch_up_bytes", 500)]);
                 self.watchers = 8;
                 &[Isolation, Isolation, PausedHub, SlowActor]

@@ -6,7 +6,7 @@ use actd_client::{
     admin::problems::{BACKUP_NOT_VISIBLE, CLUSTER_SPLIT},
     pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest},
 };
-use actd_kit::sim::count_branch;
+use actd_kit::{actor::Knob, sim::count_branch};
 use actd_replica::snapshot::download;
 use actd_server::node::Caller;
 use actd_store::cluster::{
@@ -363,7 +363,12 @@ impl World {
         }
         self.without_faults(|world| {
             let (mut file, path) = (File(Vec::new()), world.root.join("snapshot.db"));
-            download::send(&**world.newest_member().unwrap().replica.storage(), &mut file).unwrap();
+            download::send(
+                &**world.newest_member().unwrap().replica.storage(),
+                &mut file,
+                &Knob::all_of("snapshotter")[0],
+            )
+            .unwrap();
             std::fs::write(&path, file.0).unwrap();
             let revision = world.newest_member().unwrap().replica.view().load().kv.revision;
             let machines = world.lose_everything();

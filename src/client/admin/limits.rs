@@ -143,14 +143,20 @@ const SIZE_UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
 ];
 
+/// A limit of an actor or a gate that operators can change, with its use in the last seconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ActorLimits {
-    pub capacity: Option<usize>,
-    pub bytes: Option<usize>,
-    pub batch: Option<usize>,
-    /// `running`, `paused` or `draining`.
-    pub state: Option<String>,
+pub struct KnobLoad {
+    pub kind: Kind,
+    pub name: String,
+    pub key: String,
+    /// What it limits, and what another value gains and costs.
+    pub help: String,
+    /// The value with its unit, in a format that [`LimitChange`] accepts.
+    pub value: String,
+    pub used: String,
+    /// For how many seconds work has waited for this limit in each second. Requests that wait together all count.
+    pub waited: f64,
 }
 
 /// An item in the response of `/gates`.
@@ -164,20 +170,8 @@ pub struct GateLoad {
     pub waits: u64,
     /// How many requests are admitted at the moment. This follows the load.
     pub window: usize,
-    pub settings: GateLimits,
-    /// What the limits protect, and what happens if they are too low or too high.
-    pub protects: String,
-    pub too_low: String,
-    pub too_high: String,
-}
-
-/// `None` means no limit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GateLimits {
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// `None` means no limit.
     pub slots: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<usize>,
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{limits::ActorLimits, problems::Problem};
+use super::{limits::KnobLoad, problems::Problem};
 
 /// The response of `/actors`, without the fields that only the dashboard reads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -15,6 +15,7 @@ pub struct LoadReport {
     pub bottleneck: Option<Bottleneck>,
     pub advice: Vec<Advice>,
     pub actors: Vec<ActorLoad>,
+    pub knobs: Vec<KnobLoad>,
     /// The owners with the highest rates, in descending order of cost.
     pub owners: Vec<OwnerLoad>,
     /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
@@ -97,11 +98,9 @@ pub struct ActorLoad {
     pub refused: u64,
     pub restarts: u64,
     pub blocks: Option<SenderWait>,
-    pub settings: ActorLimits,
-    /// What the limits protect, and what happens if they are too low or too high.
-    pub protects: String,
-    pub too_low: String,
-    pub too_high: String,
+    /// Whether the actor only looks after the member, so that no request passes through it.
+    pub is_housekeeping: bool,
+    pub is_paused: bool,
     /// A few values that help to diagnose problems. They differ between actors.
     pub state: Value,
 }

@@ -143,7 +143,7 @@ problems! {
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout.",
-        "Resume it on the dashboard, or with `actdctl limit actor NAME state=running`.";
+        "Resume it with `actdctl limit actor NAME state=running`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
         "A TLS certificate has expired",
         "Clients or members that check it cannot connect.",
@@ -216,6 +216,10 @@ problems! {
         "A budget refuses requests",
         "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
         "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
+    LIMIT_TOO_LOW, Warning, "limit_too_low", "actdLimitTooLow",
+        "Work has waited for a limit for over a minute",
+        "This work is late. If it arrives faster than the limit allows, it gets later and later.",
+        "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",
@@ -227,7 +231,7 @@ problems! {
     ACTOR_PAUSED, Warning, "actor_paused", "actdActorPaused",
         "An operator has paused an actor",
         "The work of this actor waits.",
-        "Resume it on the dashboard, or with `actdctl limit actor NAME state=running`.";
+        "Resume it with `actdctl limit actor NAME state=running`.";
     DIFFERENT_RELEASES, Warning, "different_releases", "actdDifferentReleases",
         "Members run different releases of actd",
         "Clients notice nothing. But do not run a cluster like this for long.",

@@ -1,24 +1,21 @@
 //! Advice for operators: which limit to raise, to what, and what that costs. Or that no limit would help.
 //!
-//! The advisor keeps the samples of the last [`WINDOW`]. A limit holds work back if work has waited at it in at least half
-//! of them. Raising it helps only if the parts behind it have time for more work:
-//!
-//! | limit | holds work back if | raising it helps if |
-//! |---|---|---|
-//! | `slots` or `bytes` of a gate | requests wait, and this limit is the one that is reached | the actors or cores behind it are not busy |
-//! | `batch` of raft, the log writer or the applier | more messages wait than fit into a batch | always: a batch has a fixed cost |
-//! | `capacity` of a watch hub or a peer | messages are dropped because the inbox is full | the actor is not busy, so these are bursts |
+//! The advisor keeps the samples of the last [`WINDOW`]. A gate holds work back if requests have waited at its limit in at least
+//! half of them. Raising the limit helps only if the actors or cores behind the gate have time for more work.
 //!
 //! Samples from before the last change of a limit do not count for it, so advice ends as soon as it is followed. Advice never
 //! changes anything by itself, and the changes that it suggests expire after ten minutes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use actd_client::admin::{limits::Kind, load::Advice};
+use actd_client::admin::{
+    limits::{Kind, format_size_limit},
+    load::Advice,
+};
 use actd_kit::actor::{
     Gate, Stats,
     tuning::{ActorState, Setting},
@@ -79,11 +76,7 @@ pub struct ActorUsage {
     name: &'static str,
     is_paused: bool,
     messages: usize,
-    capacity: usize,
-    /// 0 means no limit.
-    batch: usize,
-    /// These two count since the start of the process.
-    refused_when_full: u64,
+    /// Since the start of the process.
     busy_time: Duration,
 }
 
@@ -93,9 +86,6 @@ impl ActorUsage {
             name: actor.name,
             is_paused: actor.controls.state() == ActorState::Paused,
             messages: actor.depth(),
-            capacity: actor.controls.capacity.load(Relaxed),
-            batch: actor.controls.batch_max.load(Relaxed),
-            refused_when_full: actor.refused_when_full(),
             busy_time: actor.busy_time(now),
         }
     }
@@ -121,13 +111,6 @@ const GATE_RULES: &[GateRule] = &[
         actors: &["raft", "apply"],
         slots_per_core_max: 0,
         cost_of_slots: "Unfinished writes need more memory.",
-    },
-    GateRule {
-        gate: "reads",
-        requests: "linearizable reads",
-        actors: &["raft"],
-        slots_per_core_max: 0,
-        cost_of_slots: "Unfinished reads need a little more memory.",
     },
     GateRule {
         gate: "lists",
@@ -190,30 +173,19 @@ impl Advisor {
                 command: format!("actdctl limit actor {name} state=running --member={member}"),
             }];
         }
-        let gates = GATE_RULES.iter().filter_map(|rule| self.check_gate(rule, newest.cores));
-        let mut findings: Vec<_> =
-            gates.chain(newest.actors.iter().filter_map(|actor| self.check_actor(actor))).collect();
+        let mut findings: Vec<_> = GATE_RULES.iter().filter_map(|rule| self.check_gate(rule, newest.cores)).collect();
         if findings.is_empty() {
             findings.extend(explain_bottleneck(load));
         }
         let advice = |Finding { mut text, change }| {
             let Some(Change { setting, old, new }) = change else { return Advice { text, command: String::new() } };
-            // A batch of 0 has no limit.
-            if let Some(&default) = newest.defaults.get(&setting).filter(|default| !(1..=old as u64).contains(default))
-            {
+            if let Some(&default) = newest.defaults.get(&setting).filter(|default| **default > old as u64) {
                 text += &format!(" Somebody has lowered this limit; its default is {}.", setting.format(default));
             }
             let Setting { kind, name, key } = setting;
             Advice { text, command: format!("actdctl limit {kind} {name} {key}={new} --member={member} --for=10m") }
         };
         findings.into_iter().map(advice).collect()
-    }
-
-    /// Returns the newest samples of one gate or actor, the newest first, as far as `select` finds it. Returns `None` if
-    /// there are too few.
-    fn recent<'a, T>(&'a self, select: impl Fn(&'a Usage) -> Option<&'a T>) -> Option<Vec<&'a T>> {
-        let found: Vec<_> = self.samples.iter().rev().map_while(|(_, usage)| select(usage)).collect();
-        (found.len() >= SAMPLES_MIN).then_some(found)
     }
 
     /// Returns by how many seconds `total_time` has grown in each second.
@@ -231,16 +203,17 @@ impl Advisor {
         let GateRule { gate, requests, .. } = *rule;
         let newest = self.samples.back()?.1.gates.iter().find(|found| found.name == gate)?;
         let is_same = |found: &&GateUsage| (found.name, found.slots, found.bytes) == (gate, newest.slots, newest.bytes);
-        let samples = self.recent(|usage| usage.gates.iter().find(is_same))?;
+        let samples = self.samples.iter().rev().map_while(|(_, usage)| usage.gates.iter().find(is_same));
+        let samples = Some(Vec::from_iter(samples)).filter(|samples| samples.len() >= SAMPLES_MIN)?;
         let lacks_slots = is_usual(&samples, GateUsage::lacks_slots);
-        if !lacks_slots && !is_usual(&samples, GateUsage::lacks_bytes) {
+        let key = if lacks_slots { "slots" } else { "bytes" };
+        let setting = Setting::new(Kind::Gate, gate, key);
+        if !lacks_slots && !is_usual(&samples, GateUsage::lacks_bytes) || setting.range().is_err() {
             return None;
         }
         let waiting = samples.iter().map(|sample| sample.waiting).sum::<usize>().div_ceil(samples.len());
-        let (key, old, value) = match lacks_slots {
-            true => ("slots", newest.slots, newest.slots.to_string()),
-            false => ("bytes", newest.bytes, size(newest.bytes)),
-        };
+        let old = if lacks_slots { newest.slots } else { newest.bytes };
+        let value = if lacks_slots { old.to_string() } else { size(old) };
         let symptom = format!("On average, {waiting} {requests} wait at the gate {gate} ({key}={value})");
 
         let actors = rule.actors.iter().map(|actor| (format!("the actor {actor} is"), self.busy_share(actor)));
@@ -277,70 +250,9 @@ impl Advisor {
         };
         Some(Finding {
             text: format!("{symptom}, but {part} only {percent} % busy. Raise the limit to {new_value}. {cost}"),
-            change: Some(Change { setting: Setting::new(Kind::Gate, gate, key), old, new: new_value }),
+            change: Some(Change { setting, old, new: new_value }),
         })
     }
-
-    fn check_actor(&self, newest: &ActorUsage) -> Option<Finding> {
-        let ActorUsage { name, capacity, batch, .. } = *newest;
-        let is_same = |found: &&ActorUsage| (found.name, found.capacity, found.batch) == (name, capacity, batch);
-        let samples = self.recent(|usage| usage.actors.iter().find(is_same))?;
-        match name.split('-').next()? {
-            "raft" => check_batch(&samples, "a write to the log"),
-            "wal" => check_batch(&samples, "a sync of the disk"),
-            "apply" => check_batch(&samples, "a write to the store"),
-            "watch_hub" => self.check_capacity(&samples, "watchers must read these changes from the store"),
-            "peer" => self.check_capacity(&samples, "they must be sent again"),
-            _ => None,
-        }
-    }
-
-    fn check_capacity(&self, samples: &[&ActorUsage], consequence: &str) -> Option<Finding> {
-        // A single burst is no reason to change anything.
-        const BURSTS_MIN: usize = 3;
-        let ActorUsage { name, capacity, .. } = *samples[0];
-        let bursts = samples.windows(2).filter(|pair| pair[0].refused_when_full > pair[1].refused_when_full).count();
-        if bursts < BURSTS_MIN {
-            return None;
-        }
-        let symptom = format!("The inbox of {name} (capacity={capacity}) drops messages, so {consequence}");
-        // An inbox that is never empty fills up at any capacity.
-        if samples.iter().all(|sample| sample.messages > 0) || self.busy_share(name) >= BUSY_MIN {
-            let text =
-                format!("{symptom}. A higher limit would not help: messages arrive faster than it can pass them on.");
-            return Some(Finding { text, change: None });
-        }
-        let new_value = with_headroom(capacity * 2).max(256);
-        Some(Finding {
-            text: format!(
-                "{symptom}, but it keeps up between these bursts. Raise the limit to {new_value}. Waiting messages need more memory."
-            ),
-            change: Some(Change {
-                setting: Setting::new(Kind::Actor, name, "capacity"),
-                old: capacity,
-                new: new_value.to_string(),
-            }),
-        })
-    }
-}
-
-fn check_batch(samples: &[&ActorUsage], cost_of_batch: &str) -> Option<Finding> {
-    let ActorUsage { name, batch, .. } = *samples[0];
-    if batch == 0 || !is_usual(samples, |sample| sample.messages > batch) {
-        return None;
-    }
-    let new_value = with_headroom(samples.iter().map(|sample| sample.messages).max()?);
-    Some(Finding {
-        text: format!(
-            "Messages wait for the actor {name}, which takes only {batch} at once, and needs {cost_of_batch} for each batch. \
-             Raise the limit to {new_value}. Single batches then take longer."
-        ),
-        change: Some(Change {
-            setting: Setting::new(Kind::Actor, name, "batch"),
-            old: batch,
-            new: new_value.to_string(),
-        }),
-    })
 }
 
 /// Says what would help if requests wait, but not at a limit.
@@ -369,8 +281,7 @@ fn with_headroom(demand: usize) -> usize {
 
 /// Writes a size exactly, in the way that `actdctl limit` reads it.
 fn size(bytes: usize) -> String {
-    let unit = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes.is_multiple_of(1 << shift));
-    unit.map_or_else(|| bytes.to_string(), |(shift, unit)| format!("{}{unit}", bytes >> shift))
+    format_size_limit(Some(bytes as u64)).replace(' ', "")
 }
 
 #[cfg(test)]
@@ -427,8 +338,8 @@ mod tests {
     #[test]
     fn the_default_is_named_if_the_limit_is_below_it() {
         let with_default = |default| {
-            let defaults = Arc::new(BTreeMap::from([(Setting::new(Kind::Gate, "reads", "slots"), default)]));
-            let gates = vec![full_gate("reads", 2, 2, 100)];
+            let defaults = Arc::new(BTreeMap::from([(Setting::new(Kind::Gate, "proposals", "slots"), default)]));
+            let gates = vec![full_gate("proposals", 2, 2, 100)];
             advice(|_| Usage { gates: gates.clone(), defaults: defaults.clone(), ..Default::default() }).remove(0).text
         };
         assert!(with_default(512).ends_with("Somebody has lowered this limit; its default is 512."));
@@ -448,36 +359,18 @@ mod tests {
 
     #[test]
     fn short_waits_and_waits_at_an_earlier_limit_get_no_advice() {
-        let reads = |slots, waiting| vec![GateUsage { waiting, ..full_gate("reads", slots, slots, 100) }];
-        assert_eq!(advice(|n| Usage { gates: reads(1, if n < 15 { 0 } else { 9 }), ..Default::default() }), []);
+        let writes = |slots, waiting| vec![GateUsage { waiting, ..full_gate("proposals", slots, slots, 100) }];
+        assert_eq!(advice(|n| Usage { gates: writes(1, if n < 15 { 0 } else { 9 }), ..Default::default() }), []);
         assert_eq!(
-            advice(|n| Usage { gates: if n < 19 { reads(1, 9) } else { reads(32, 0) }, ..Default::default() }),
+            advice(|n| Usage { gates: if n < 19 { writes(1, 9) } else { writes(32, 0) }, ..Default::default() }),
             []
         );
     }
 
     #[test]
-    fn a_larger_inbox_helps_only_against_bursts() {
-        let hub = |messages, refused: fn(u32) -> u32| {
-            let hub = ActorUsage { name: "watch_hub-0", capacity: 4, messages, ..Default::default() };
-            advice(|n| Usage {
-                actors: vec![ActorUsage { refused_when_full: refused(n).into(), ..hub }],
-                ..Default::default()
-            })
-        };
-        check(&hub(0, |n| n), "keeps up between these bursts", "actor watch_hub-0 capacity=256");
-        check(&hub(4, |n| n), "would not help", "");
-        assert_eq!(hub(0, |n| n / 15 * 100), []);
-    }
-
-    #[test]
-    fn small_batches_are_raised_unless_the_actor_is_paused() {
-        let wal = |batch, is_paused| {
-            let wal = ActorUsage { name: "wal", messages: 20, batch, is_paused, ..Default::default() };
-            advice(|_| Usage { actors: vec![wal.clone()], ..Default::default() })
-        };
-        check(&wal(1, false), "a sync of the disk for each batch", "actor wal batch=64");
-        assert_eq!((wal(0, false), wal(20, false)), (vec![], vec![]));
-        assert_eq!(wal(1, true)[0].command, "actdctl limit actor wal state=running --member=m1");
+    fn a_paused_actor_must_be_resumed() {
+        let wal = ActorUsage { name: "wal", messages: 20, is_paused: true, ..Default::default() };
+        let advice = advice(|_| Usage { actors: vec![wal.clone()], ..Default::default() });
+        assert_eq!(advice[0].command, "actdctl limit actor wal state=running --member=m1");
     }
 }

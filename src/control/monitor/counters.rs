@@ -9,6 +9,7 @@ use std::{
 use actd_kit::{
     actor::{
         Registry,
+        knobs::Reading,
         placement::{self, InboxLimit},
         stats::Snapshot,
     },
@@ -22,6 +23,7 @@ use actd_store::request::stages::STAGE_NAMES;
 pub struct EarlierCounters {
     pub copied_at: Instant,
     pub actors: BTreeMap<&'static str, Work>,
+    pub knobs: Vec<Reading>,
     /// The total busy time of each thread.
     pub threads: BTreeMap<Arc<str>, Duration>,
     /// For each stage of a write, the number of writes and their total time.

@@ -229,7 +229,7 @@ impl Load {
                 "messages wait for the connection to another member".to_owned()
             }
             None | Some(ActorState::Running) => usual_wait_reason(part),
-            Some(state) => format!("an operator has set it to {}", format!("{state:?}").to_lowercase()),
+            Some(ActorState::Paused) => "an operator has paused it".to_owned(),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Shows the load of the actors and gates of all members, for the commands `actors` and `gates`.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use actd_cli::{Command, Exit, Task, exit::write, go};
+use actd_cli::{Command, Exit, Task, exit::write};
 use actd_client::admin::{
-    limits::{GateLoad, Kind, format_count_limit, format_size_limit},
+    limits::{Kind, KnobLoad},
     load::{ActorLoad, Advice, Bottleneck, LoadReport},
 };
 use actd_kit::go::GoDuration;
@@ -21,49 +21,44 @@ use crate::{
 
 pub(crate) static ACTORS: Command = Command::new(
     "actors [NAME]",
-    "Shows the load of all members' actors.\n\n\
+    "Shows the load of all members' actors, and the use of their limits.\n\n\
      `actors NAME` says what the limits of an actor do, and `limit actor` changes them.",
 )
 .remote(|| Task::with_flags(actors));
 
 pub(crate) static GATES: Command = Command::new(
     "gates [NAME]",
-    "Shows the limits for requests in progress.\n\n\
+    "Shows the limits for requests in progress, and their use.\n\n\
      `gates NAME` says what the limits of a gate do, and `limit gate` changes them.",
 )
-.remote(|| Task::new(gates));
+.remote(|| Task::new(|call| show(call, Kind::Gate, ActorsFlags::default())));
 
-#[derive(Args)]
+#[derive(Args, Default)]
 struct ActorsFlags {
+    /// also show the actors through which no request passes
+    all: bool,
     /// time between updates of the output (0: print once)
     watch: GoDuration,
 }
 
 async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
-    match call.given.args.len() {
-        0 => show_actors(&call, flags.watch.to_std()).await,
-        1 => describe(&call, Kind::Actor, &call.given.arg(0)).await,
-        _ => Err(Exit::bad_args("expected at most one name; `limit actor` changes limits")),
-    }
+    show(call, Kind::Actor, flags).await
 }
 
-async fn gates(call: Call) -> Result<(), Exit> {
-    match call.given.args.len() {
-        0 => show_gates(&call).await,
-        1 => describe(&call, Kind::Gate, &call.given.arg(0)).await,
-        _ => Err(Exit::bad_args("expected at most one name; `limit gate` changes limits")),
+async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
+    if call.given.args.len() > 1 {
+        return Err(Exit::bad_args(format!("expected at most one name; `limit {kind}` changes limits")));
     }
-}
-
-/// Repeats the output after each `interval`, unless this is zero.
-async fn show_actors(call: &Call, interval: Duration) -> Result<(), Exit> {
-    let format = Format::of(call)?;
-    let mut admin = Admin::connect(call).await?;
+    let name = (!call.given.args.is_empty()).then(|| call.given.arg(0));
+    let (format, interval) = (Format::of(&call)?, flags.watch.to_std());
+    let mut admin = Admin::connect(&call).await?;
     loop {
-        let answers = admin.get_from_all::<Value>("/actors").await?;
-        let shown = match format {
-            Format::Json => format!("{}\n", answers.to_json("load")),
-            _ => actors_tables(&answers.parse()?),
+        let shown = match (format, kind) {
+            (Format::Json, Kind::Gate) => {
+                admin.get_from_all::<Value>("/gates").await?.to_json("gates").to_string() + "\n"
+            }
+            (Format::Json, _) => admin.get_from_all::<Value>("/actors").await?.to_json("load").to_string() + "\n",
+            _ => tables(&admin.get_from_all("/actors").await?, kind, name.as_deref(), flags.all)?,
         };
         if interval.is_zero() {
             return write(shown.as_bytes());
@@ -76,31 +71,55 @@ async fn show_actors(call: &Call, interval: Duration) -> Result<(), Exit> {
     }
 }
 
-/// Each actor has a row for each member, so that members are easy to compare.
-fn actors_tables(answers: &Answers<LoadReport>) -> String {
-    let row = |member: &str, actor: &ActorLoad| {
-        vec![
-            actor.name.clone(),
-            member.to_owned(),
-            actor.settings.state.clone().unwrap_or_default(),
-            actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
-            format!("{:.1}", actor.per_second),
-            format!("{:.0}%", actor.busy * 100.0),
-            format_seconds(actor.wait_p99_seconds),
-            format_seconds(actor.service_p99_seconds),
-        ]
-    };
-    let rows =
-        answers.members.iter().flat_map(|(name, report)| report.actors.iter().map(move |actor| row(name, actor)));
-    let headings = ["actor", "member", "state", "waiting", "messages/s", "busy", "wait p99", "work p99"];
-    let mut shown = table::render(&headings, &group_by_name(rows));
-    for (name, report) in &answers.members {
-        if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
-            shown += &format!("{name}: Most requests wait for {actor}: {text}\n");
+/// Each actor and limit has a row for each member, so that members are easy to compare.
+fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_all: bool) -> Result<String, Exit> {
+    // The name of a kind, such as `peer`, stands for all its actors.
+    let is_meant = |own: &str| name.is_none_or(|name| own == name || own.split('-').next() == Some(name));
+    let (mut actors, mut knobs, mut help, mut notes) = (Vec::new(), Vec::new(), BTreeSet::new(), String::new());
+    for (member, report) in &answers.members {
+        for actor in report.actors.iter().filter(|actor| kind == Kind::Actor && is_meant(&actor.name)) {
+            if !actor.is_housekeeping || actor.is_paused || shows_all || name.is_some() {
+                actors.push(actor_row(member, actor));
+                help.extend(name.map(|_| format!("This actor {}.\n", actor.about)));
+            }
         }
-        shown += &advice_text(name, &report.advice);
+        // The limits of raft take effect at the gate `proposals`.
+        let is_at_gate = |knob: &KnobLoad| kind == Kind::Gate && knob.name == "raft" && is_meant("proposals");
+        for knob in report.knobs.iter().filter(|knob| knob.kind == kind && is_meant(&knob.name) || is_at_gate(knob)) {
+            let limit = format!("{} {} {}", knob.kind, knob.name, knob.key);
+            let waited = if knob.waited < 0.005 { String::new() } else { format!("{:.2} s/s", knob.waited) };
+            knobs.push(vec![limit, member.clone(), knob.value.clone(), knob.used.clone(), waited]);
+            help.extend(name.map(|_| format!("{}: {}\n", knob.key, knob.help)));
+        }
+        if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
+            notes += &format!("{member}: Most requests wait for {actor}: {text}\n");
+        }
+        notes += &advice_text(member, &report.advice);
     }
-    shown + &answers.missing_text()
+    if let Some(name) = name.filter(|_| help.is_empty()) {
+        return Err(Exit::failed(format!("there is no {kind} {name:?}; `actdctl {kind}s` lists them")));
+    }
+    let table = |headings: &[&str], rows: Vec<_>| match rows.is_empty() {
+        true => String::new(),
+        false => table::render(headings, &group_by_name(rows)),
+    };
+    Ok(String::from_iter(help)
+        + &table(&["actor", "member", "waiting", "messages/s", "busy", "wait p99", "work p99"], actors)
+        + &table(&["limit", "member", "value", "used", "waited for it"], knobs)
+        + &notes
+        + &answers.missing_text())
+}
+
+fn actor_row(member: &str, actor: &ActorLoad) -> Vec<String> {
+    vec![
+        actor.name.clone(),
+        member.to_owned(),
+        actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
+        format!("{:.1}", actor.per_second),
+        if actor.is_paused { "paused".to_owned() } else { format!("{:.0}%", actor.busy * 100.0) },
+        format_seconds(actor.wait_p99_seconds),
+        format_seconds(actor.service_p99_seconds),
+    ]
 }
 
 pub(super) fn advice_text(member: &str, advice: &[Advice]) -> String {
@@ -111,87 +130,8 @@ pub(super) fn advice_text(member: &str, advice: &[Advice]) -> String {
     advice.iter().map(lines).collect()
 }
 
-async fn show_gates(call: &Call) -> Result<(), Exit> {
-    let format = Format::of(call)?;
-    let admin = Admin::connect(call).await?;
-    if format == Format::Json {
-        return write(format!("{}\n", admin.get_from_all::<Value>("/gates").await?.to_json("gates")).as_bytes());
-    }
-    let (gates, loads) = tokio::try_join!(admin.get_from_all("/gates"), admin.get_from_all::<LoadReport>("/actors"))?;
-    let advice: String = loads.members.iter().map(|(name, report)| advice_text(name, &report.advice)).collect();
-    write((gates_table(&gates) + &advice).as_bytes())
-}
-
-fn gates_table(answers: &Answers<Vec<GateLoad>>) -> String {
-    let row = |member: &str, gate: &GateLoad| {
-        vec![
-            gate.name.clone(),
-            member.to_owned(),
-            gate.slots_used.to_string(),
-            count_limit(gate.settings.slots),
-            // A gate that limits only the number counts no real sizes.
-            gate.settings.bytes.map_or_else(String::new, |_| go::format_size(gate.bytes_used as u64)),
-            size_limit(gate.settings.bytes),
-            gate.waiting.to_string(),
-        ]
-    };
-    let rows = answers.members.iter().flat_map(|(name, gates)| gates.iter().map(move |gate| row(name, gate)));
-    let headings = ["gate", "member", "used", "slots", "bytes used", "bytes", "waiting"];
-    table::render(&headings, &group_by_name(rows)) + &answers.missing_text()
-}
-
-fn count_limit(limit: Option<usize>) -> String {
-    format_count_limit(limit.map(|limit| limit as u64))
-}
-
-fn size_limit(limit: Option<usize>) -> String {
-    format_size_limit(limit.map(|limit| limit as u64))
-}
-
-/// Shows the limits of one actor or gate on all members, and what they do.
-async fn describe(call: &Call, kind: Kind, name: &str) -> Result<(), Exit> {
-    let (format, admin) = (Format::of(call)?, Admin::connect(call).await?);
-    let all = admin.get_from_all::<Value>("/actors").await?;
-    // The name of a kind, such as `peer`, stands for all its actors.
-    let is_meant =
-        |item: &&Value| item["name"].as_str().is_some_and(|own| own == name || own.split('-').next() == Some(name));
-    let select = |(member, load): (String, Value)| {
-        (member, load[format!("{kind}s")].as_array().into_iter().flatten().filter(is_meant).cloned().collect())
-    };
-    let answers: Answers<Value> =
-        Answers { members: all.members.into_iter().map(select).collect(), missing: all.missing };
-    let Some(first) = answers.members.iter().find_map(|(_, items)| items.get(0)) else {
-        return Err(Exit::failed(format!("there is no {kind} {name:?}; `actdctl {kind}s` lists them")));
-    };
-    if format == Format::Json {
-        return write(format!("{}\n", answers.to_json(&format!("{kind}s"))).as_bytes());
-    }
-    let mut shown = String::new();
-    for (label, field) in
-        [("Task", "about"), ("Protects", "protects"), ("Too low", "too_low"), ("Too high", "too_high")]
-    {
-        shown.extend(first[field].as_str().map(|text| format!("{:<10}{text}\n", format!("{label}:"))));
-    }
-    shown += &match kind {
-        Kind::Gate => gates_table(&answers.parse()?),
-        _ => actor_limits_table(&answers.parse()?),
-    };
-    write(shown.as_bytes())
-}
-
-fn actor_limits_table(answers: &Answers<Vec<ActorLoad>>) -> String {
-    let row = |member: &str, ActorLoad { name, messages, settings, .. }: &ActorLoad| {
-        let (capacity, bytes) = (count_limit(settings.capacity), size_limit(settings.bytes));
-        let batch = count_limit(settings.batch.filter(|batch| *batch > 0));
-        vec![name.clone(), member.to_owned(), messages.to_string(), capacity, bytes, batch]
-    };
-    let rows = answers.members.iter().flat_map(|(name, actors)| actors.iter().map(move |actor| row(name, actor)));
-    let headings = ["actor", "member", "messages", "capacity", "bytes", "batch"];
-    table::render(&headings, &group_by_name(rows)) + &answers.missing_text()
-}
-
 /// Puts each row below the earlier ones with the same first cell.
-fn group_by_name(rows: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
+fn group_by_name(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
     let mut grouped: Vec<Vec<String>> = Vec::new();
     for row in rows {
         let end = grouped.iter().rposition(|other| other[0] == row[0]).map_or(grouped.len(), |last| last + 1);

@@ -20,19 +20,18 @@ pub(crate) static LIMIT: Command = Command::new(
     "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
     "Shows the limits that differ from their defaults, or changes them.\n\n\
      A change is for all members, and is kept over restarts. With --member, it needs no quorum. For example:\n  \
-     limit gate proposals slots=2000 bytes=32MiB --for=10m\n  \
-     limit actor apply batch=100 --member=m1\n  \
+     limit actor raft gate_timeout=50ms --for=10m\n  \
+     limit actor wal syncs_per_second=100 --member=m1\n  \
      limit owner alice requests_per_second=100\n  \
      limit prefix /events/ bytes=1GiB keys=50000\n  \
      limit owner alice default\n\n\
      The keys are:\n  \
-     actor   capacity, bytes, batch\n  \
-     gate    slots, bytes\n  \
+     actor   see `actors` and `actors NAME`\n  \
+     gate    see `gates` and `gates NAME`\n  \
      owner   requests_per_second, bytes_per_second, weight\n  \
      prefix  bytes, keys, requests_per_second, bytes_per_second, show\n\n\
      The value `default` removes one setting, and `default` alone removes all. An owner is a user, the name in a\n\
-     certificate, or an address, as `top` shows them. `limit actor NAME state=paused` (or draining, running) is for one\n\
-     member only, and ends with its process.",
+     certificate, or an address, as `top` shows them.",
 )
 .remote(|| Task::with_flags(limit));
 

@@ -329,7 +329,7 @@ fn draw(frame: &mut Frame<'_>, state: &ScreenData) {
 
 fn draw_actors(frame: &mut Frame<'_>, area: Rect, block: Block<'_>, state: &ScreenData) {
     let Some((member, report)) = state.reports.get(state.selected % state.reports.len().max(1)) else { return };
-    let rows = report.actors.iter().map(|actor| {
+    let rows = report.actors.iter().filter(|actor| !actor.is_housekeeping).map(|actor| {
         vec![
             actor.name.clone(),
             actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),

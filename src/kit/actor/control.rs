@@ -1,41 +1,25 @@
-//! Changes the limits and the state (running, paused, draining) of actors and gates while they run.
+//! Changes the limits and the state (running or paused) of actors and gates while they run.
 //!
 //! All of them are atomics that the actor reads in its next turn, so a change loses no message. A paused actor still
 //! handles control messages, for example the request to stop, and raft still ticks.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
-use actd_client::admin::limits::{ActorLimits, Kind};
+use actd_client::admin::limits::Kind;
 
 use super::{
-    Gate, Registry, Stats,
+    Controls, Gate, Registry, Stats, knobs,
     placement::{self, InboxLimit},
     tuning::{self, ActorState, Setting},
 };
 
-/// Values of settings. If two of them cover the same setting, the later one applies.
-pub type Values = Vec<(Setting, u64)>;
-
-impl Stats {
-    /// Returns the current settings of the actor. A limit is `None` if it cannot be changed, or if the inbox has no such
-    /// limit.
-    pub fn settings(&self) -> ActorLimits {
-        let controls = &self.controls;
-        // `usize::MAX` means that there is no limit.
-        let read = |setting: &AtomicUsize| Some(setting.load(Relaxed)).filter(|value| *value != usize::MAX);
-        let inbox_limit = placement::actor_info(self.name).inbox_limit;
-        let has_capacity = inbox_limit == InboxLimit::Capacity;
-        ActorLimits {
-            capacity: read(&controls.capacity).filter(|_| has_capacity),
-            bytes: read(&controls.capacity_bytes).filter(|_| has_capacity),
-            batch: read(&controls.batch_max).filter(|_| inbox_limit != InboxLimit::Clients),
-            state: Some(format!("{:?}", controls.state()).to_lowercase()),
-        }
-    }
-}
+pub type Values = BTreeMap<Setting, u64>;
 
 impl Registry {
-    /// Pauses, drains or resumes an actor. Returns its previous state.
+    /// Pauses or resumes an actor. Returns its previous state.
     pub fn set_state(&self, name: &str, state: ActorState) -> Result<ActorState, String> {
         let Some((actor, wake)) = self.actor(name) else {
             return Err(tuning::unknown(Kind::Actor, name, self.actors().iter().map(|actor| actor.name)));
@@ -55,30 +39,39 @@ impl Registry {
     }
 }
 
-fn controls(actor: &Stats) -> [(Setting, &AtomicUsize); 3] {
-    let controls = &actor.controls;
-    [("capacity", &controls.capacity), ("bytes", &controls.capacity_bytes), ("batch", &controls.batch_max)]
-        .map(|(key, control)| (Setting::new(Kind::Actor, actor.name, key), control))
+/// A setting is for all actors of one kind.
+fn setting(actor: &Stats, key: &str) -> Setting {
+    Setting::new(Kind::Actor, actor.name.split('-').next().unwrap_or(actor.name), key)
 }
 
-pub(super) fn limits_of_actor(actor: &Stats) -> [(Setting, u64); 3] {
-    controls(actor).map(|(setting, control)| (setting, control.load(Relaxed) as u64))
+fn bounds(actor: &Stats) -> [(Setting, &AtomicUsize); 3] {
+    let Controls { capacity, capacity_bytes, batch_max, .. } = &actor.controls;
+    [("test_capacity", capacity), ("test_bytes", capacity_bytes), ("test_batch", batch_max)]
+        .map(|(key, bound)| (setting(actor, key), bound))
+}
+
+pub(super) fn limits_of_actor(actor: &Stats) -> impl Iterator<Item = (Setting, u64)> {
+    let knobs = actor.knobs.iter().map(|knob| (setting(actor, knob.key()), knob.value()));
+    knobs.chain(bounds(actor).map(|(setting, bound)| (setting, bound.load(Relaxed) as u64)))
 }
 
 /// Returns whether a limit has changed. The caller must then wake the actor.
 pub(super) fn limit_actor(actor: &Stats, value: impl Fn(&Setting) -> Option<u64>) -> bool {
     let mut has_changed = false;
-    for (setting, control) in controls(actor) {
-        if let Some(value) = value(&setting) {
-            has_changed |= control.swap(value as usize, Relaxed) != value as usize;
-        }
+    for (setting, bound) in bounds(actor) {
+        has_changed |= value(&setting).is_some_and(|value| bound.swap(value as usize, Relaxed) != value as usize);
+    }
+    for knob in &actor.knobs {
+        has_changed |= value(&setting(actor, knob.key())).is_some_and(|value| knob.set(value));
     }
     has_changed
 }
 
 pub(super) fn limits_of_gate(gate: &Gate) -> [(Setting, u64); 2] {
-    [("slots", gate.slot_usage().1), ("bytes", gate.byte_usage().1)]
-        .map(|(key, limit)| (Setting::new(Kind::Gate, gate.name(), key), limit as u64))
+    [("test_slots", gate.slot_usage().1), ("test_bytes", gate.byte_usage().1)].map(|(key, limit)| {
+        let knob = knobs::of(Kind::Gate, gate.name()).find(|knob| key.ends_with(knob.key));
+        (Setting::new(Kind::Gate, gate.name(), knob.map_or(key, |knob| knob.key)), limit as u64)
+    })
 }
 
 pub(super) fn limit_gate(gate: &Gate, value: impl Fn(&Setting) -> Option<u64>) {
@@ -105,15 +98,15 @@ mod tests {
     #[test]
     fn limits_reach_later_actors_and_go_back_to_their_defaults() {
         let registry = Registry::default();
-        let capacity = |name, value| (Setting::new(Kind::Actor, name, "capacity"), value);
+        let capacity = |name, value| (Setting::new(Kind::Actor, name, "test_capacity"), value);
         let ((first, first_woken), (_, wal_woken)) = (add(&registry, "peer-1"), add(&registry, "wal"));
-        registry.set_limits(vec![capacity("peer", 300), capacity("peer-3", 400)]);
+        registry.set_limits([capacity("peer", 300)].into());
         let peers = [first, add(&registry, "peer-2").0, add(&registry, "peer-3").0];
-        let capacities = || peers.each_ref().map(|peer| peer.settings().capacity.unwrap());
-        assert_eq!(capacities(), [300, 300, 400]);
+        let capacities = || peers.each_ref().map(|peer| peer.controls.capacity.load(Relaxed));
+        assert_eq!(capacities(), [300; 3]);
         assert_eq!((first_woken.load(Relaxed), wal_woken.load(Relaxed)), (1, 0));
         assert_eq!(registry.default_of(&capacity("peer", 0).0), Some(64));
-        registry.set_limits(Vec::new());
+        registry.set_limits(Values::new());
         assert_eq!(capacities(), [64; 3]);
     }
 
@@ -121,9 +114,9 @@ mod tests {
     fn gates_are_resized() {
         let (registry, gate) = (Registry::default(), Gate::new("proposals", 10, 1_000));
         registry.add_gate(&gate);
-        registry.set_limits(vec![(Setting::new(Kind::Gate, "proposals", "slots"), 3)]);
+        registry.set_limits([(Setting::new(Kind::Gate, "proposals", "slots"), 3)].into());
         assert_eq!((gate.slot_usage(), gate.byte_usage()), ((0, 3), (0, 1_000)));
-        registry.set_limits(Vec::new());
+        registry.set_limits(Values::new());
         assert_eq!(gate.slot_usage(), (0, 10));
     }
 
@@ -132,7 +125,7 @@ mod tests {
         let registry = Registry::default();
         let (wal, _) = add(&registry, "wal");
         assert_eq!(registry.set_state("wal", ActorState::Paused), Ok(ActorState::Running));
-        registry.set_limits(vec![(Setting::new(Kind::Actor, "wal", "batch"), 2)]);
+        registry.set_limits([(Setting::new(Kind::Actor, "wal", "test_batch"), 2)].into());
         assert_eq!(wal.controls.next_batch_max(), 0);
         let refusal = registry.set_state("waal", ActorState::Paused).unwrap_err();
         assert_eq!(refusal, r#"there is no actor "waal"; there are wal"#);

@@ -18,11 +18,17 @@ use std::{
         },
     },
     thread,
+    time::{Duration, Instant},
 };
 
+use actd_client::admin::limits::Kind;
 use tokio::sync::oneshot;
 
-use super::fair_queue::{FairQueue, Source};
+use super::{
+    fair_queue::{FairQueue, Source},
+    knobs::{self, Reading},
+    tuning::Setting,
+};
 
 /// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of the
 /// queue.
@@ -48,6 +54,8 @@ struct Inner {
     /// Additional limits on the slots and bytes in use, which follow the load. See [`Gate::set_window`].
     window: AtomicUsize,
     window_bytes: AtomicUsize,
+    /// The time for which callers have waited because of the window, since [`Gate::take_window_wait`].
+    window_wait_nanos: AtomicU64,
 }
 
 /// Number of slots or bytes of a gate that are in use, and their limit. The limit can change at any time.
@@ -55,11 +63,13 @@ struct Inner {
 struct Usage {
     used: AtomicUsize,
     max: AtomicUsize,
+    /// The total time for which callers have waited because of this limit.
+    wait_nanos: AtomicU64,
 }
 
 impl Usage {
     fn new(max: usize) -> Self {
-        Self { used: 0.into(), max: max.into() }
+        Self { used: 0.into(), max: max.into(), wait_nanos: 0.into() }
     }
 
     /// Takes `n` slots or bytes, unless this would exceed the limit. If nothing is in use, any number is admitted, so
@@ -150,10 +160,14 @@ struct WaitGuard<'a> {
     admitted: oneshot::Receiver<()>,
     /// Whether the caller has received its permit.
     has_permit: bool,
+    began: Instant,
+    /// The counter of the limit that was reached when the wait began.
+    wait_nanos: &'a AtomicU64,
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
+        self.wait_nanos.fetch_add(self.began.elapsed().as_nanos() as u64, Relaxed);
         if self.has_permit {
             return;
         }
@@ -186,6 +200,7 @@ impl Gate {
             queue: Mutex::default(),
             window: usize::MAX.into(),
             window_bytes: usize::MAX.into(),
+            window_wait_nanos: 0.into(),
         }))
     }
 
@@ -268,11 +283,21 @@ impl Gate {
             queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, admit });
             self.0.waiting.fetch_add(1, SeqCst);
         }
-        let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false };
+        let (began, wait_nanos) = (Instant::now(), self.wait_counter());
+        let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began, wait_nanos };
         self.admit_waiting();
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
         waiting.has_permit = true;
         Ok(Permit { gate: self.clone(), bytes })
+    }
+
+    /// Returns the counter for waits at the limit of which the largest part is in use.
+    fn wait_counter(&self) -> &AtomicU64 {
+        let ((slots, bytes), inner) = (self.window(), &*self.0);
+        let share = |usage: &Usage, limit: usize| usage.read().0 as f64 / limit as f64;
+        let lacks_slots = share(&inner.slots, slots) >= share(&inner.bytes, bytes);
+        let (usage, limit) = if lacks_slots { (&inner.slots, slots) } else { (&inner.bytes, bytes) };
+        if limit < usage.read().1 { &inner.window_wait_nanos } else { &usage.wait_nanos }
     }
 
     /// Takes a permit without waiting. Returns `None` if the gate is full or other callers wait.
@@ -326,6 +351,19 @@ impl Gate {
     pub fn window(&self) -> (usize, usize) {
         let (slots, bytes) = (self.0.window.load(Relaxed), self.0.window_bytes.load(Relaxed));
         (slots.min(self.slot_usage().1), bytes.min(self.byte_usage().1))
+    }
+
+    pub fn take_window_wait(&self) -> Duration {
+        Duration::from_nanos(self.0.window_wait_nanos.swap(0, Relaxed))
+    }
+
+    pub fn knobs(&self) -> impl Iterator<Item = Reading> {
+        knobs::of(Kind::Gate, self.name()).map(|info| {
+            let usage = if info.key == "slots" { &self.0.slots } else { &self.0.bytes };
+            let (setting, (used, value)) = (Setting::new(Kind::Gate, info.name, info.key), usage.read());
+            let waited = Duration::from_nanos(usage.wait_nanos.load(Relaxed));
+            Reading { setting, help: info.help, value: value as u64, used: used as f64, waited }
+        })
     }
 
     pub fn name(&self) -> &'static str {

@@ -145,7 +145,6 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
         if queued.queued_at.is_none() {
             return Some(queued);
         }
-        self.stats.count_taken_message();
         if self.stats.release(queued.message.bytes())
             && let Some(upstream_waker) = &self.upstream_waker
         {

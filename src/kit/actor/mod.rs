@@ -6,6 +6,7 @@
 //!   ([`fair_queue`]),
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
 //!   changes their settings at runtime,
+//! * the **knobs** that operators turn ([`knobs`]),
 //! * statistics of threads ([`threads`]),
 //! * the shell and its thread ([`shell`], [`placement`]), and a shell for tests ([`stepped`]),
 //! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
@@ -19,9 +20,9 @@ mod channel;
 pub mod control;
 pub(crate) mod fair_queue;
 pub mod gate;
-pub mod gate_table;
 pub mod inbox;
 pub mod jobs;
+pub mod knobs;
 pub(crate) mod owner;
 pub mod placement;
 mod rate_limits;
@@ -41,6 +42,7 @@ pub use fair_queue::Source;
 pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
 pub use jobs::Worker;
+pub use knobs::Knob;
 pub use owner::Owner;
 pub use rate_limits::{LARGE_BYTES, RateLimits, ReachedLimit};
 pub use registry::Registry;

@@ -28,17 +28,9 @@ pub enum InboxLimit {
     Capacity,
     /// Each message holds a permit of a gate.
     Gates,
-    /// The number of requests that clients send. Operators cannot change the settings of such an actor, because it also
-    /// has to handle the requests that would change them back.
+    /// The number of requests that clients send. Such an actor cannot be paused or slowed down, because it also has to
+    /// handle the requests that would undo this.
     Clients,
-}
-
-/// Tells operators what the limits of an actor or a gate do.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct LimitHelp {
-    pub protects: &'static str,
-    pub too_low: &'static str,
-    pub too_high: &'static str,
 }
 
 #[derive(Debug)]
@@ -53,12 +45,8 @@ pub struct ActorInfo {
     pub inbox_limit: InboxLimit,
     /// Whether the inbox uses the standard library's channel, which takes no lock, instead of flume.
     pub has_lock_free_inbox: bool,
-    /// Whether a member has several such actors, whose names have a suffix.
-    pub has_instances: bool,
-    /// The smallest limits of the inbox that an operator can set.
-    pub capacity_min: u64,
-    pub bytes_min: u64,
-    pub help: LimitHelp,
+    /// Whether the actor only looks after the member. The default views leave it out.
+    pub is_housekeeping: bool,
     /// The reason why the actor cannot be paused. `None` if it can.
     pub reason_against_pause: Option<&'static str>,
 }
@@ -70,29 +58,17 @@ const DEFAULT_INFO: ActorInfo = ActorInfo {
     is_vital: true,
     inbox_limit: InboxLimit::Capacity,
     has_lock_free_inbox: false,
-    has_instances: false,
-    capacity_min: 1,
-    // With less, an inbox would rarely hold more than one message.
-    bytes_min: 1 << 10,
-    help: LimitHelp {
-        protects: "Nothing: this actor gets its work from timers, or only now and then.",
-        too_low: "No effect on clients.",
-        too_high: "No effect on clients.",
-    },
+    is_housekeeping: false,
     reason_against_pause: None,
 };
+
+const HOUSEKEEPING: ActorInfo = ActorInfo { is_housekeeping: true, ..DEFAULT_INFO };
 
 /// All actors, in the order in which a request passes through them.
 pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "rpc",
         task: "serves the connections of clients",
-        has_instances: true,
-        help: LimitHelp {
-            protects: "Nothing: this actor has no limits of its own. The gates limit its requests.",
-            too_low: "It has no limits.",
-            too_high: "It has no limits.",
-        },
         thread: Thread::Rpc,
         inbox_limit: InboxLimit::Clients,
         ..DEFAULT_INFO
@@ -100,11 +76,6 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "raft",
         task: "replicates log entries to the other members and decides which are committed",
-        help: LimitHelp {
-            protects: "The time until raft sends what it has prepared. Only `batch` can be set; gates limit the inbox.",
-            too_low: "Fewer writes share a message and a sync, so each one costs more CPU time.",
-            too_high: "Little: a turn also ends after a millisecond.",
-        },
         thread: Thread::Raft,
         inbox_limit: InboxLimit::Gates,
         has_lock_free_inbox: true,
@@ -113,11 +84,6 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "wal",
         task: "writes log entries to disk and syncs them",
-        help: LimitHelp {
-            protects: "The memory for log entries that wait for the disk.",
-            too_low: "Raft waits for the log writer, and fewer writes share a sync.",
-            too_high: "While the disk is slow, more entries wait in memory. The disk does not get faster.",
-        },
         thread: Thread::Wal,
         has_lock_free_inbox: true,
         ..DEFAULT_INFO
@@ -125,27 +91,12 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "peer",
         task: "sends log entries and messages to one other member",
-        has_instances: true,
-        help: LimitHelp {
-            protects: "The memory for messages that wait for another member.",
-            too_low: "Messages are dropped: that member falls behind, and writes that were forwarded to it time out.",
-            too_high: "While the connection is slow, waiting messages use more memory.",
-        },
-        // A full inbox drops messages, and some of them are writes that this member forwards to the leader. So the
-        // inbox must not be too small.
-        capacity_min: 256,
-        bytes_min: 4 << 20,
         thread: Thread::Raft,
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "apply",
         task: "executes committed requests on the key space",
-        help: LimitHelp {
-            protects: "The memory for committed entries that are not applied yet.",
-            too_low: "Entries wait in raft, and fewer of them share a write to the store, so each one costs more CPU time.",
-            too_high: "While the store is slow, more entries wait in memory. The store does not get faster.",
-        },
         thread: Thread::Apply,
         has_lock_free_inbox: true,
         ..DEFAULT_INFO
@@ -153,86 +104,54 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "watch_hub",
         task: "sends changes to the watchers of one RPC thread",
-        has_instances: true,
-        help: LimitHelp {
-            protects: "The memory for changes that wait to be sent to watchers.",
-            too_low: "Watchers fall behind in bursts and catch up from the store, which is slower. They miss no event.",
-            too_high: "A busy thread holds more old changes in memory.",
-        },
         thread: Thread::Rpc,
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "lease_expirer",
         task: "renews leases and revokes those that have expired, on the leader",
-        capacity_min: 100,
-        help: LimitHelp {
-            protects: "The leader's memory for requests about leases.",
-            too_low: "Renewals are retried and take longer, so short leases may expire.",
-            too_high: "A flood of renewals uses more memory.",
-        },
         reason_against_pause: Some("leases would expire although their clients renew them"),
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "membership",
         task: "replaces lost voters, sets the cluster version, and notices a removal, recovery or split",
-        help: LimitHelp {
-            protects: "The memory for reports about members of other clusters.",
-            too_low: "A split of the cluster is noticed later.",
-            too_high: "A flood of such reports uses more memory.",
-        },
         reason_against_pause: Some("it would later change the cluster because of outdated answers"),
-        ..DEFAULT_INFO
+        ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "snapshotter",
         task: "starts checkpoints of the store, and sends it to clients and to members that are too far behind",
-        help: LimitHelp {
-            protects: "The memory for requests for snapshots.",
-            too_low: "Transfers of snapshots fail and are retried.",
-            too_high: "No effect on clients: the actor takes its messages at once.",
-        },
         reason_against_pause: Some("writes would fill the store's memory, and then stop"),
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "accounts",
         task: "keeps the limits and budgets, ranks the owners, and writes the authors of changes and the audit log",
-        help: LimitHelp {
-            protects: "The memory for changes of limits.",
-            too_low: "Changes of limits at the same moment are refused.",
-            too_high: "No effect on clients: the actor takes its messages at once.",
-        },
         reason_against_pause: Some("budgets could not be lifted, and writes would be missing in the audit log"),
-        ..DEFAULT_INFO
+        ..HOUSEKEEPING
     },
-    ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..DEFAULT_INFO },
-    ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..DEFAULT_INFO },
-    ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..DEFAULT_INFO },
-    ActorInfo { kind: "defragmenter", task: "frees the disk space of deleted rows", ..DEFAULT_INFO },
+    ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..HOUSEKEEPING },
+    ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..HOUSEKEEPING },
+    ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..HOUSEKEEPING },
+    ActorInfo { kind: "defragmenter", task: "frees the disk space of deleted rows", ..HOUSEKEEPING },
     ActorInfo {
         kind: "timeline",
         task: "lets a quorum confirm which revision belongs to each second",
         reason_against_pause: Some("the backup would stop, and no other member would take it over"),
-        ..DEFAULT_INFO
+        ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "backup",
         task: "decides who ships the continuous backup, and uploads all changes twice a second",
-        help: LimitHelp {
-            protects: "The memory for changes that wait to be compressed for the backup.",
-            too_low: "Changes are read from the store later, which costs more and delays the backup.",
-            too_high: "While the backup is slow, more changes wait in memory.",
-        },
         thread: Thread::Backup,
-        ..DEFAULT_INFO
+        ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "monitor",
         task: "measures the load, finds problems, and stops writes before the disk is full",
         reason_against_pause: Some("nothing would stop writes before the disk is full"),
-        ..DEFAULT_INFO
+        ..HOUSEKEEPING
     },
 ];
 

@@ -1,13 +1,11 @@
 //! All actors, gates and threads of the process, for metrics, the watchdog and operators.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{
     Gate, Stats,
     control::{self, Values},
+    knobs::Reading,
     threads::ThreadStats,
     tuning::Setting,
 };
@@ -21,7 +19,7 @@ struct Entries {
     gates: Vec<Gate>,
     threads: Vec<ThreadStats>,
     /// The limits with which the actors and gates were created.
-    defaults: Arc<BTreeMap<Setting, u64>>,
+    defaults: Arc<Values>,
     /// The limits that override `defaults`. They also apply to actors that start later.
     limits: Values,
 }
@@ -31,8 +29,7 @@ type Wake = Arc<dyn Fn() + Send + Sync>;
 
 impl Entries {
     fn value(&self, setting: &Setting) -> Option<u64> {
-        let set = self.limits.iter().rev().find(|(limit, _)| limit.covers(setting));
-        set.map(|(_, value)| value).or_else(|| self.defaults.get(setting)).copied()
+        self.limits.get(setting).or_else(|| self.defaults.get(setting)).copied()
     }
 }
 
@@ -75,15 +72,13 @@ impl Registry {
         }
     }
 
-    pub fn defaults(&self) -> Arc<BTreeMap<Setting, u64>> {
+    pub fn defaults(&self) -> Arc<Values> {
         self.entries().defaults.clone()
     }
 
     /// Returns the default of a setting, or `None` if no such actor has run on this member.
     pub fn default_of(&self, setting: &Setting) -> Option<u64> {
-        let entries = self.entries();
-        let of_actor_or_gate = entries.defaults.iter().find(|(known, _)| setting.covers(known));
-        of_actor_or_gate.map(|(_, value)| *value).or_else(|| setting.default_of_budget())
+        self.entries().defaults.get(setting).copied().or_else(|| setting.default_of_budget())
     }
 
     /// Formats a value of a setting. `None` stands for its default.
@@ -101,6 +96,13 @@ impl Registry {
 
     pub(super) fn actor(&self, name: &str) -> Option<(Arc<Stats>, Wake)> {
         self.entries().actors.iter().find(|(actor, _)| actor.name == name).cloned()
+    }
+
+    /// Returns the state of all knobs.
+    pub fn knobs(&self) -> Vec<Reading> {
+        let Entries { actors, gates, .. } = &*self.entries();
+        let of_actors = actors.iter().flat_map(|(actor, _)| actor.knobs.iter().map(|knob| knob.read(actor.name)));
+        of_actors.chain(gates.iter().flat_map(Gate::knobs)).collect()
     }
 
     pub fn gates(&self) -> Vec<Gate> {

@@ -5,7 +5,7 @@ use std::{
     sync::{
         Arc, OnceLock,
         atomic::{
-            AtomicU64, AtomicUsize,
+            AtomicBool, AtomicU64, AtomicUsize,
             Ordering::{Relaxed, SeqCst},
         },
     },
@@ -13,7 +13,7 @@ use std::{
 };
 
 use crate::{
-    actor::tuning::ActorState,
+    actor::{Knob, tuning::ActorState},
     metrics::{AtomicHistogram, SHORT_TIME_BUCKETS},
 };
 
@@ -38,7 +38,7 @@ impl DurationSum {
     }
 }
 
-/// Settings that an operator can change while the actor runs.
+/// Bounds that tests can change while the actor runs.
 #[derive(Debug)]
 pub struct Controls {
     /// Maximum number of messages in the data lane.
@@ -50,46 +50,20 @@ pub struct Controls {
     /// Maximum time per turn, in microseconds. Control messages are only processed at the beginning of a turn, so a
     /// long turn would delay them.
     pub turn_micros_max: AtomicU64,
-    /// Number of messages that the actor may still handle before it pauses. 0 means paused, `usize::MAX` means no
-    /// limit.
-    messages_until_pause: AtomicUsize,
+    is_paused: AtomicBool,
 }
 
 impl Controls {
     pub fn state(&self) -> ActorState {
-        match self.messages_until_pause.load(Relaxed) {
-            0 => ActorState::Paused,
-            usize::MAX => ActorState::Running,
-            _ => ActorState::Draining,
-        }
+        if self.is_paused.load(Relaxed) { ActorState::Paused } else { ActorState::Running }
     }
 
     /// Maximum number of messages for the next turn. 0 while the actor is paused.
     pub fn next_batch_max(&self) -> usize {
-        let batch_max = match self.batch_max.load(Relaxed) {
+        match self.batch_max.load(Relaxed) {
+            _ if self.is_paused.load(Relaxed) => 0,
             0 => usize::MAX,
             limit => limit,
-        };
-        batch_max.min(self.messages_until_pause.load(Relaxed))
-    }
-
-    /// Pauses a draining actor whose data lane is empty. Usually `messages_until_pause` is already 0 then. But it is
-    /// still above 0 if the actor took messages from the lane just when an operator changed its state to draining.
-    fn pause_if_draining(&self) {
-        if self.state() == ActorState::Draining {
-            let _ = self.messages_until_pause.fetch_update(Relaxed, Relaxed, |messages_until_pause| {
-                (messages_until_pause != usize::MAX).then_some(0)
-            });
-        }
-    }
-
-    /// Counts a message that the actor has taken from its data lane.
-    fn count_taken_message(&self) {
-        if self.messages_until_pause.load(Relaxed) != usize::MAX {
-            let count = |messages_until_pause: usize| {
-                (messages_until_pause != usize::MAX).then(|| messages_until_pause.saturating_sub(1))
-            };
-            let _ = self.messages_until_pause.fetch_update(Relaxed, Relaxed, count);
         }
     }
 }
@@ -114,6 +88,7 @@ pub struct Stats {
     pub name: &'static str,
     pub kinds: &'static [&'static str],
     pub controls: Controls,
+    pub knobs: Vec<Knob>,
     start: Instant,
     /// Messages in the data lane.
     depth: AtomicUsize,
@@ -157,8 +132,9 @@ impl Stats {
                 capacity_bytes: capacity_bytes.into(),
                 batch_max: 0.into(),
                 turn_micros_max: 1000.into(),
-                messages_until_pause: usize::MAX.into(),
+                is_paused: false.into(),
             },
+            knobs: Knob::all_of(name),
             start: Instant::now(),
             depth: 0.into(),
             bytes: 0.into(),
@@ -179,14 +155,14 @@ impl Stats {
         }
     }
 
+    /// Panics if the actor has no such knob.
+    pub fn knob(&self, key: &str) -> Knob {
+        self.knobs.iter().find(|knob| knob.key() == key).expect("the knob is in `KNOBS`").clone()
+    }
+
     /// Changes the state of the actor. The caller must wake the actor afterwards.
     pub fn set_state(&self, state: ActorState) {
-        let messages_until_pause = match state {
-            ActorState::Running => usize::MAX,
-            ActorState::Paused => 0,
-            ActorState::Draining => self.depth(),
-        };
-        self.controls.messages_until_pause.store(messages_until_pause, Relaxed);
+        self.controls.is_paused.store(state == ActorState::Paused, Relaxed);
     }
 
     /// Sets the name of the actor that waits while the data lane is full.
@@ -256,11 +232,6 @@ impl Stats {
         self.refusals[reason as usize].fetch_add(1, Relaxed);
     }
 
-    /// Number of messages that were refused because the data lane had reached its capacity.
-    pub fn refused_when_full(&self) -> u64 {
-        self.refusals[Refusal::Full as usize].load(Relaxed)
-    }
-
     /// Counts a restart of the actor after a panic.
     pub(super) fn count_restart(&self) {
         self.restarts.fetch_add(1, Relaxed);
@@ -311,10 +282,6 @@ impl Stats {
         debug_assert_eq!(before, 0, "{}: a turn began before the last one ended", self.name);
     }
 
-    pub(super) fn count_taken_message(&self) {
-        self.controls.count_taken_message();
-    }
-
     /// Total time for which the actor has worked, including its current turn.
     pub fn busy_time(&self, now: Instant) -> Duration {
         self.turns.read().1 + self.current_turn(now).map_or(Duration::ZERO, |(_, time)| time)
@@ -344,7 +311,6 @@ impl Stats {
         self.turn_began_nanos.store(0, Relaxed);
         if self.depth() == 0 {
             self.oldest_queued_nanos.store(0, Relaxed);
-            self.controls.pause_if_draining();
         }
     }
 

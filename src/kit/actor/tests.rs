@@ -370,20 +370,6 @@ async fn clients_and_the_member_itself_take_turns_at_a_full_gate() {
 }
 
 #[test]
-fn draining_actor_handles_queued_messages_and_pauses() {
-    let (sender, inbox) = Inbox::<Work, ()>::new("draining", 100, 10_000);
-    let take_batch = || (0..sender.stats.controls.next_batch_max()).map_while(|_| inbox.try_recv()).count();
-    (0..3).for_each(|n| sender.try_send(Work(n)).unwrap());
-    sender.stats.set_state(ActorState::Draining);
-    (0..5).for_each(|n| sender.try_send(Work(n)).unwrap());
-    assert_eq!((take_batch(), sender.stats.controls.state()), (3, ActorState::Paused));
-    sender.stats.set_state(ActorState::Running);
-    assert_eq!(take_batch(), 5);
-    sender.stats.set_state(ActorState::Draining);
-    assert_eq!(sender.stats.controls.state(), ActorState::Paused, "nothing is queued");
-}
-
-#[test]
 #[cfg(debug_assertions)]
 #[should_panic(expected = "this thread must not lock the gate test")]
 fn releasing_a_permit_can_be_forbidden() {

@@ -3,27 +3,33 @@
 //!
 //! [`Setting`] knows which settings exist, and which values they accept. This depends only on the release, so a member can
 //! check a value for another one. `accounts::limits` decides which values are in force.
+//!
+//! Besides the [`knobs`], tests can lower the bounds of all inboxes and gates. The keys of these settings begin with `test_`,
+//! and no list or help text shows them.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use actd_client::admin::limits::{Kind, format_count_limit, format_size_limit, parse_size};
 use serde::{Deserialize, Serialize};
 
 use super::{
     fair_queue::DEFAULT_WEIGHT,
-    gate_table::{self, GATES},
+    knobs::{self, KNOBS},
     placement::{ACTORS, InboxLimit, table_index},
 };
+use crate::go::GoDuration;
 
 /// The value that lifts a limit.
 pub const UNLIMITED: u64 = u64::MAX;
+/// The value of `queue_delay` that lets the member choose.
+pub const AUTO: u64 = 0;
 /// The highest values that operators can set for actors and gates. Larger values are certainly mistakes.
 pub(super) const COUNT_MAX: u64 = 100_000_000;
 pub(super) const BYTES_MAX: u64 = 1 << 40;
 const WEIGHT_MAX: u64 = 10_000;
 const NAME_BYTES_MAX: usize = 1_000;
 
-/// One setting of one actor, gate, owner or prefix.
+/// One setting of a kind of actor, or of one gate, owner or prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Setting {
     pub kind: Kind,
@@ -34,30 +40,18 @@ pub struct Setting {
 /// The settings in a file, each with the text of its value.
 pub type Tuning = Vec<(Setting, String)>;
 
-/// Returns the keys of the settings that an actor, gate, owner or prefix can have.
-pub fn keys_of(kind: Kind) -> &'static [&'static str] {
+/// Returns the keys of the settings that an actor, gate, owner or prefix has.
+pub fn keys_of(kind: Kind, name: &str) -> Vec<&'static str> {
     match kind {
-        Kind::Actor => &["capacity", "bytes", "batch"],
-        Kind::Gate => &["slots", "bytes"],
-        Kind::Owner => &["requests_per_second", "bytes_per_second", "weight"],
-        Kind::Prefix => &["bytes", "keys", "requests_per_second", "bytes_per_second", "show"],
+        Kind::Actor | Kind::Gate => knobs::of(kind, name).map(|info| info.key).collect(),
+        Kind::Owner => vec!["requests_per_second", "bytes_per_second", "weight"],
+        Kind::Prefix => vec!["bytes", "keys", "requests_per_second", "bytes_per_second", "show"],
     }
 }
 
 impl Setting {
     pub fn new(kind: Kind, name: &str, key: &str) -> Self {
         Self { kind, name: name.to_owned(), key: key.to_owned() }
-    }
-
-    /// Widens the setting of one actor (`peer-1f`) to all actors of its kind (`peer`). `None` for other settings.
-    pub fn of_all_instances(&self) -> Option<Self> {
-        let (kind, _) = self.name.split_once('-').filter(|_| self.kind == Kind::Actor)?;
-        Some(Self::new(self.kind, kind, &self.key))
-    }
-
-    /// Returns whether a value of this setting also applies to `other`.
-    pub fn covers(&self, other: &Self) -> bool {
-        self == other || other.of_all_instances().as_ref() == Some(self)
     }
 
     /// Returns the lowest and the highest value, or why there is no such setting.
@@ -69,54 +63,48 @@ impl Setting {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             return Err(format!("the name of the {kind} must have between 1 and {NAME_BYTES_MAX} bytes"));
         }
-        if *kind == Kind::Actor && key == "state" {
-            return Err(format!("a pause is never stored or passed on; use `actdctl limit actor {name} state=…`"));
+        let keys = keys_of(*kind, name);
+        if matches!(kind, Kind::Actor | Kind::Gate) {
+            return self.range_of_knob();
         }
-        if !keys_of(*kind).contains(&key.as_str()) {
-            return Err(format!("the {kind} {name} has no setting {key:?}; there are {}", keys_of(*kind).join(", ")));
-        }
-        match (kind, key.as_str()) {
-            (Kind::Actor, _) => self.range_of_actor(),
-            (Kind::Gate, _) => self.range_of_gate(),
-            (_, "weight") => Ok((1, WEIGHT_MAX)),
-            (_, "show") => Ok((0, 1)),
-            (_, "requests_per_second") => Ok((1, u32::MAX.into())),
-            (_, "bytes_per_second") => Ok((1, UNLIMITED)),
+        match key.as_str() {
+            key if !keys.contains(&key) => {
+                Err(format!("the {kind} {name} has no setting {key:?}; there are {}", keys.join(", ")))
+            }
+            "weight" => Ok((1, WEIGHT_MAX)),
+            "show" => Ok((0, 1)),
+            "requests_per_second" => Ok((1, u32::MAX.into())),
+            "bytes_per_second" => Ok((1, UNLIMITED)),
             _ => Ok((0, UNLIMITED)),
         }
     }
 
-    fn range_of_actor(&self) -> Result<(u64, u64), String> {
-        let Self { name, key, .. } = self;
-        let info = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.has_instances || info.kind == name);
-        let info = info.ok_or_else(|| unknown(Kind::Actor, name, ACTORS.iter().map(|info| info.kind)))?;
-        let refuse = |reason| Err(format!("{key} of {name} cannot be changed: {reason}"));
-        match (info.inbox_limit, key.as_str()) {
-            (InboxLimit::Clients, _) => refuse("it serves clients, including this request"),
-            (_, "batch") => Ok((0, COUNT_MAX)),
-            (InboxLimit::Gates, _) => refuse("gates limit its messages; change the gates instead"),
-            (InboxLimit::Capacity, "capacity") => Ok((info.capacity_min, COUNT_MAX)),
-            (InboxLimit::Capacity, _) => Ok((info.bytes_min, BYTES_MAX)),
-        }
-    }
-
-    fn range_of_gate(&self) -> Result<(u64, u64), String> {
-        let Self { name, key, .. } = self;
-        let info =
-            gate_table::find(name).ok_or_else(|| unknown(Kind::Gate, name, GATES.iter().map(|gate| gate.name)))?;
-        let (range, other) = if key == "slots" { (info.slots, "bytes") } else { (info.bytes, "slots") };
-        range.ok_or_else(|| format!("the gate {name} has no limit on {key}; change {other} instead"))
+    fn range_of_knob(&self) -> Result<(u64, u64), String> {
+        let Self { kind, name, key } = self;
+        let actor = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.kind == name);
+        let is_possible = *kind == Kind::Gate || actor.is_some_and(|info| info.inbox_limit != InboxLimit::Clients);
+        let knob = knobs::of(*kind, name).find(|info| info.key == key).map(|info| info.range);
+        let bound = ["test_capacity", "test_bytes", "test_batch", "test_slots"].contains(&key.as_str());
+        knob.or(bound.then_some((1, BYTES_MAX))).filter(|_| is_possible).ok_or_else(|| {
+            let all =
+                KNOBS.iter().filter(|info| info.kind() == *kind).map(|info| format!("{} {}", info.name, info.key));
+            format!(
+                "there is no setting {key:?} of the {kind} {name}; {kind}s have: {}",
+                Vec::from_iter(all).join(", ")
+            )
+        })
     }
 
     /// Fails if there is no such setting, or if the value could stop a member.
     pub fn check(&self, value: u64) -> Result<(), String> {
         let (min, max) = self.range()?;
-        if (min..=max).contains(&value) || value == UNLIMITED && self.key == "requests_per_second" {
+        let is_special =
+            matches!((self.key.as_str(), value), ("requests_per_second", UNLIMITED) | ("queue_delay", AUTO));
+        if (min..=max).contains(&value) || is_special {
             return Ok(());
         }
         let range = match max {
             UNLIMITED => format!("at least {}", self.format(min)),
-            _ if self.key == "batch" => format!("at most {max}"),
             _ => format!("between {} and {}", self.format(min), self.format(max)),
         };
         let value = if value == UNLIMITED { "unlimited".to_owned() } else { self.format(value) };
@@ -128,9 +116,13 @@ impl Setting {
         self.range()?;
         let (value, expected) = match (self.key.as_str(), text) {
             ("show", _) => (text.parse::<bool>().ok().map(u64::from), "true or false"),
-            ("batch", "unlimited" | "no limit") => (Some(0), ""),
+            ("queue_delay", "auto") => (Some(AUTO), ""),
             (_, "unlimited" | "no limit") => (Some(UNLIMITED), ""),
             _ if self.is_size() => (parse_size(text), "a size, such as 64MiB"),
+            _ if self.is_time() => {
+                let time = text.parse().ok().and_then(GoDuration::if_positive);
+                (time.map(|time| time.as_micros().max(1) as u64), "a duration, such as 20ms")
+            }
             _ => (text.parse().ok(), "a whole number"),
         };
         let value = value
@@ -142,7 +134,8 @@ impl Setting {
     pub fn format(&self, value: u64) -> String {
         match self.key.as_str() {
             "show" => (value != 0).to_string(),
-            "batch" if value == 0 => format_count_limit(None),
+            "queue_delay" if value == AUTO => "auto".to_owned(),
+            _ if self.is_time() && value != UNLIMITED => format!("{:?}", Duration::from_micros(value)),
             _ if self.is_size() => format_size_limit(Some(value)),
             _ => format_count_limit(Some(value)),
         }
@@ -158,8 +151,17 @@ impl Setting {
         }
     }
 
-    fn is_size(&self) -> bool {
-        self.key.starts_with("bytes")
+    pub fn is_size(&self) -> bool {
+        self.key.contains("bytes")
+    }
+
+    /// Whether the value is a time in microseconds.
+    pub fn is_time(&self) -> bool {
+        self.key.ends_with("_delay") || self.key.ends_with("_timeout")
+    }
+
+    pub fn is_rate(&self) -> bool {
+        self.key.ends_with("_per_second") || self.key.ends_with("_percent")
     }
 }
 
@@ -182,8 +184,6 @@ pub enum ActorState {
     /// The actor handles no messages, so they wait in the inbox. It still handles control messages, such as raft's
     /// ticks.
     Paused,
-    /// The actor handles the messages that are in the inbox now, and then pauses.
-    Draining,
 }
 
 /// The budget of a user, of the name in a certificate, or of an address. `None` means no limit.
@@ -224,8 +224,12 @@ mod tests {
     fn values_have_units() {
         for (text, shown) in [
             ("gate proposals bytes 64MiB", "64 MiB"),
-            ("actor apply batch unlimited", "no limit"),
-            ("actor watch_hub-3 capacity 5", "5"),
+            ("actor apply compaction_percent unlimited", "no limit"),
+            ("actor watch_hub catch_up_percent 5", "5"),
+            ("actor raft gate_timeout 1m0.5s", "60.5s"),
+            ("actor raft queue_delay 2500us", "2.5ms"),
+            ("actor raft queue_delay auto", "auto"),
+            ("gate reads test_slots 1", "1"),
             ("owner alice requests_per_second no limit", "no limit"),
             ("prefix /a/ bytes_per_second 1.5MB", "1500 kB"),
             ("prefix /a/ show true", "true"),
@@ -241,15 +245,15 @@ mod tests {
             ("gate proposals slots 2k", "must be a whole number"),
             ("gate proposals bytes 64", "must be between 1 KiB and 1 TiB, not 64 B"),
             ("gate proposals bytes unlimited", "not unlimited"),
-            ("gate peer_control slots 1", "between 256 and"),
             ("gate passwords slots 100000", "between 1 and 256"),
-            ("gate reads bytes 1MiB", "change slots instead"),
-            ("gate proposal slots 1", "there are proposals, reads"),
-            ("actor wal-1 batch 1", "there is no actor"),
-            ("actor peer bytes 1KiB", "between 4 MiB and"),
-            ("actor raft capacity 5", "change the gates instead"),
-            ("actor rpc-0 batch 1", "it serves clients"),
-            ("actor apply state paused", "never stored"),
+            ("gate reads slots 1", "gates have: proposals slots, proposals bytes, lists slots,"),
+            ("actor wal-1 syncs_per_second 10", "there is no setting"),
+            ("actor wal syncs_per_second 9", "at least 10, not 9"),
+            ("actor raft queue_delay 5", "a duration, such as 20ms"),
+            ("actor raft queue_delay 1ns", "between 1ms and 1s"),
+            ("actor snapshotter capacity 5", "actors have: raft queue_delay, raft gate_timeout, wal"),
+            ("actor rpc test_batch 1", "there is no setting"),
+            ("actor apply state paused", "there is no setting"),
             ("owner alice speed 1", "there are requests_per_second,"),
             ("owner alice bytes_per_second 0", "at least 1 B"),
             ("prefix  keys 1", "must not be empty"),

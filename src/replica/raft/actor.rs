@@ -129,7 +129,10 @@ impl RaftActor {
 
     fn carry_out_effects(&mut self, now: Instant) {
         let is_leader = self.core.is_leader();
-        let Output { appends, committed, messages, answers, read_answers, install } = &mut self.output;
+        let Output { appends, urgent_append, committed, messages, answers, read_answers, install } = &mut self.output;
+        if let Some(number) = urgent_append.take() {
+            self.wiring.wal.control(wal::Control::Hurry(number));
+        }
         for append in appends.drain(..) {
             if let (Some(first), Some(last)) = (append.entries.first(), append.entries.last()) {
                 self.write_times.on_appended(append.number, first.index(), last.index(), now);

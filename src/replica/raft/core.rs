@@ -38,6 +38,8 @@ pub(crate) type ReadAnswer = (ReplySender<u64>, Result<u64, Error>);
 #[derive(Debug, Default)]
 pub struct Output {
     pub appends: Vec<Append>,
+    /// Set if a vote waits for the appends up to this number.
+    pub urgent_append: Option<u64>,
     pub messages: Vec<raftpb::Message>,
     /// A snapshot that the applier must install. Its record in the WAL is durable.
     pub install: Option<InstallSnapshot>,
@@ -794,6 +796,9 @@ impl Core {
             // term again and send different entries. So other members must not learn of this term before the vote is
             // durable.
             persisted_messages.splice(0..0, messages.drain(..));
+        }
+        if changes_vote || persisted_messages.iter().any(election::is_vote) {
+            output.urgent_append = Some(number);
         }
         let (snapshot, install) = self.start_install(ready.snapshot()).unzip();
 

@@ -279,3 +279,9 @@ pub(crate) fn set_random_timeout(raft: &mut Raft<MemLog>, seed: u64) {
     let spread = (x ^ (x >> 31)) % ticks as u64;
     raft.set_randomized_election_timeout(ticks + spread as usize);
 }
+
+/// Whether a message asks for a vote, or answers such a request.
+pub(super) fn is_vote(message: &Message) -> bool {
+    use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse};
+    matches!(message.msg_type, MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse)
+}

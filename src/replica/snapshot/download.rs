@@ -1,5 +1,6 @@
 //! Streams a snapshot: the database file in chunks, followed by its SHA-256 digest.
 
+use actd_kit::actor::Knob;
 use actd_store::storage::Storage;
 use aws_lc_rs::digest;
 use bytes::Bytes;
@@ -38,7 +39,7 @@ pub trait Client: Receiver + Send {
 
 /// Sends the current state as a snapshot. Blocks until the client has received everything, so it must run on a separate
 /// thread. Meanwhile the rows of the snapshot stay on disk.
-pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Error> {
+pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver, rate: &Knob) -> Result<(), Error> {
     let export = Export::take(storage)?;
     let version = export.storage_version();
     let layout = export.measure(&mut || receiver.is_connected())?;
@@ -52,6 +53,7 @@ pub fn send(storage: &dyn Storage, receiver: &mut dyn Receiver) -> Result<(), Er
         }
     };
     export.send(&layout, &mut |blob| {
+        rate.sleep_for(blob.len());
         digest.update(&blob);
         remaining_bytes -= blob.len() as u64;
         send(blob, remaining_bytes)

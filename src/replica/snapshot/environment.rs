@@ -3,7 +3,7 @@
 use std::{cell::Cell, io, sync::Arc, time::Instant};
 
 use actd_kit::{
-    actor::{Environment, Worker, jobs, placement::ActorThreads, shell::exit_on_thread_panic, threads},
+    actor::{Environment, Knob, Worker, jobs, placement::ActorThreads, shell::exit_on_thread_panic, threads},
     metrics::InProgress,
 };
 use actd_store::{apply::ViewCell, storage::Storage};
@@ -35,6 +35,7 @@ pub fn start(
         checkpoint_thread: Worker::with_thread("checkpoint")?,
         checkpoints: Cell::new(Some(Checkpoints::new(wiring))),
         checkpoint_start,
+        rate: inbox.stats.knob("bytes_per_second"),
         index_writer: Worker::default(),
     };
     actor_threads.start(inbox, environment, move || actor);
@@ -48,6 +49,8 @@ struct Threads {
     /// Lent to the checkpoint thread while a checkpoint runs. The actor starts only one at a time.
     checkpoints: Cell<Option<Checkpoints>>,
     checkpoint_start: Arc<ArcSwapOption<Instant>>,
+    /// Limits all transfers and downloads together.
+    rate: Knob,
     index_writer: Worker,
 }
 
@@ -64,14 +67,15 @@ impl Environment<SnapshotterActor> for Threads {
             }
             Effect::Run(job) => {
                 let (kind, storage, metrics) = (job.kind(), self.storage.clone(), self.metrics.clone());
+                let rate = self.rate.clone();
                 // Transfers between members keep the normal priority. With a low one, a follower on a busy machine needs
                 // ten times as long to catch up, and the cluster tolerates one failure less for all that time.
                 let run = move || match job {
-                    Job::Send(job) => transfer::send_database(&*storage, *job),
+                    Job::Send(job) => transfer::send_database(&*storage, *job, &rate),
                     Job::Receive(job) => job.run(),
                     Job::Download(mut client) => {
                         threads::lower_priority();
-                        send_download(&*storage, &mut *client, &metrics);
+                        send_download(&*storage, &mut *client, &rate, &metrics);
                     }
                 };
                 if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
@@ -98,10 +102,10 @@ impl Threads {
     }
 }
 
-fn send_download(storage: &dyn Storage, client: &mut dyn download::Client, metrics: &Metrics) {
+fn send_download(storage: &dyn Storage, client: &mut dyn download::Client, rate: &Knob, metrics: &Metrics) {
     let _running = InProgress::start(&metrics.downloads_running);
     let began = Instant::now();
-    let result = download::send(storage, client);
+    let result = download::send(storage, client, rate);
     match &result {
         Ok(()) => metrics.download_times.record(began.elapsed()),
         Err(Error::Disconnected) => {

@@ -43,7 +43,7 @@ impl download::Receiver for PartCollector {
 
 fn download_parts(storage: &dyn Storage) -> Vec<Part> {
     let mut receiver = PartCollector(Vec::new());
-    download::send(storage, &mut receiver).unwrap();
+    download::send(storage, &mut receiver, &actd_kit::actor::Knob::all_of("snapshotter")[0]).unwrap();
     receiver.0
 }
 

@@ -23,7 +23,7 @@ use std::{
 
 use actd_client::pb::raftpb::{Message, Snapshot, SnapshotMetadata};
 use actd_kit::{
-    actor::{jobs, jobs::block_on},
+    actor::{Knob, jobs, jobs::block_on, tuning::UNLIMITED},
     disk,
     sim::{self, Bug},
 };
@@ -102,6 +102,9 @@ pub(crate) const NO_ROOM: &str = "not enough disk space for the database";
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of chunks that are queued between the thread that reads rows and the connection that sends them.
 const CHUNKS_MAX: usize = 8;
+/// The size of chunks while their rate is limited. Larger ones would fill a narrow link for a moment, and the pauses between them
+/// could reach the timeout of the receiver.
+const LIMITED_CHUNK_BYTES: usize = 32 << 10;
 
 impl DatabaseSnapshots for StoreTransfers {
     fn open(&self, message: Message, format: Format) -> BoxFuture<'static, io::Result<(Message, Database)>> {
@@ -168,7 +171,7 @@ enum Content {
 
 /// Sends the store to `chunks`, in pieces. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
-pub(super) fn send_database(storage: &dyn Storage, job: SendJob) {
+pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
     let SendJob { mut message, format, view, prepared_sender, chunks } = job;
     // Load the view first, because its key index must not be newer than the rows.
     let view = (format == Format::Records).then(|| view.load_full());
@@ -202,7 +205,14 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob) {
     if prepared_sender.send(Ok((message, length))).is_err() {
         return;
     }
-    let sink = &mut |chunk| block_on(chunks.send(Ok(chunk))).map_err(|_| Error::Disconnected);
+    let sink = &mut |mut chunk: Bytes| {
+        while !chunk.is_empty() {
+            let length = if rate.value() == UNLIMITED { chunk.len() } else { chunk.len().min(LIMITED_CHUNK_BYTES) };
+            rate.sleep_for(length);
+            block_on(chunks.send(Ok(chunk.split_to(length)))).map_err(|_| Error::Disconnected)?;
+        }
+        Ok(())
+    };
     let sent = match content {
         Content::File(layout) => export.send(&layout, sink),
         Content::Records(view) => {

@@ -4,16 +4,22 @@
 //! raft prepares no new appends, so the next append becomes larger. The server sends [`Control::Stop`] after raft has
 //! stopped.
 //!
+//! With the knob `syncs_per_second`, a batch waits for its turn and grows meanwhile. Full batches and snapshots do not wait, nor
+//! do the appends for which raft sends [`Control::Hurry`].
+//!
 //! Invariants:
 //! 1. Before [`WalNotice::Persisted`] is sent, all appends up to its number are synced. Exception: appends whose field
 //!    [`Append::must_sync`] is false may still be lost in a crash.
 //! 2. A failed write or sync ends the process, so no write is acknowledged after it.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use actd_client::pb::{raftpb, walpb};
 use actd_kit::actor::{
-    Actor, Inbox, Message, NoEffect, Sender, Turn,
+    Actor, Inbox, Knob, Message, NoEffect, Sender, Turn,
     placement::{ActorThreads, StopSignal},
     shell::Flow,
 };
@@ -59,6 +65,8 @@ pub enum WalNotice {
 pub enum Control {
     /// Writes a snapshot record and deletes the segments that are no longer needed.
     RecordSnapshot(walpb::Snapshot),
+    /// A vote waits for the appends up to this number, so they must not wait for the rate of syncs.
+    Hurry(u64),
     /// Writes have paused, so the space of deleted segments can be freed at once.
     Idle,
     /// Syncs buffered records and stops the actor. Appends that are still queued are lost. This is safe, because raft
@@ -164,21 +172,31 @@ pub type WalSender = Sender<Append, Control>;
 const APPENDS_MAX: usize = 64;
 const APPEND_BYTES_MAX: usize = 64 << 20;
 
-/// Starts the log writer. After its inbox was full, it wakes `raft` as soon as half of the inbox is free.
+/// Starts the log writer. After its inbox was full, it wakes `raft` as soon as half of the inbox is free. No append
+/// waits longer than `wait_max` for the rate of syncs.
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
     raft: &Sender<M, C>,
     writer: Writer,
+    wait_max: Duration,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
 ) -> WalSender {
     let (sender, mut inbox) = Inbox::new("wal", APPENDS_MAX, APPEND_BYTES_MAX);
     inbox.wake_when_free(raft);
-    actor_threads.start(inbox, (), move || WalActor::new(writer, notify_raft));
+    let syncs = sender.stats.knob("syncs_per_second");
+    actor_threads.start(inbox, (), move || WalActor::new(writer, syncs, wait_max, notify_raft));
     sender
 }
 
 pub struct WalActor {
     writer: Writer,
+    syncs: Knob,
+    wait_max: Duration,
+    /// The time at which the batch is written, if it waits.
+    write_at: Option<Instant>,
+    /// The numbers of the newest append that is written, and of the newest one that must not wait.
+    written_number: u64,
+    urgent_number: u64,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that the actor has
     /// stopped.
@@ -186,8 +204,9 @@ pub struct WalActor {
 }
 
 impl WalActor {
-    pub fn new(writer: Writer, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> Self {
-        Self { writer, notify_raft, stopped_tx: None }
+    pub fn new(writer: Writer, syncs: Knob, wait_max: Duration, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> Self {
+        let (write_at, stopped_tx) = (None, None);
+        Self { writer, syncs, wait_max, write_at, written_number: 0, urgent_number: 0, notify_raft, stopped_tx }
     }
 
     fn exit_on_error(&self, error: Error) -> ! {
@@ -196,10 +215,11 @@ impl WalActor {
         actd_kit::actor::shell::exit()
     }
 
-    fn report_durable(&self, durable_number: Result<Option<u64>, Error>) {
+    fn report_durable(&mut self, durable_number: Result<Option<u64>, Error>) {
         match durable_number {
             Ok(None) => {}
             Ok(Some(number)) => {
+                self.written_number = number;
                 (self.notify_raft)(WalNotice::Persisted(number));
             }
             Err(e) => self.exit_on_error(e),
@@ -226,6 +246,10 @@ impl Actor for WalActor {
                 (self.notify_raft)(WalNotice::SnapshotRecorded(record.index()));
                 Flow::Continue
             }
+            Control::Hurry(number) => {
+                self.urgent_number = number;
+                Flow::Continue
+            }
             Control::Idle => {
                 self.writer.wal.free_deleted_segment();
                 Flow::Continue
@@ -240,16 +264,28 @@ impl Actor for WalActor {
         }
     }
 
-    fn on_turn_end(&mut self, _: &mut Turn<Self>) {
-        let durable_number = self.writer.write();
-        self.report_durable(durable_number);
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let (must_sync, latest) =
+            (self.writer.batch.must_sync, self.write_at.take().unwrap_or(turn.now + self.wait_max));
+        if must_sync && self.written_number >= self.urgent_number && turn.now < latest {
+            self.write_at = self.syncs.wait(turn.now).map(|until| until.min(latest));
+        }
+        if self.write_at.is_none() {
+            if must_sync {
+                self.syncs.spend_without_debt(1.0, turn.now);
+            }
+            let durable_number = self.writer.write();
+            self.report_durable(durable_number);
+        }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.write_at
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use actd_kit::{
         actor::{Inbox, shell},
         disk::sim::SimDisk,
@@ -269,6 +305,38 @@ mod tests {
         let mut batch = AppendBatch::default();
         appends.into_iter().for_each(|append| batch.add(append));
         batch.entries.iter().map(|entry| (entry.index(), entry.term())).collect()
+    }
+
+    fn new_actor(wal: Wal, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> WalActor {
+        let (writer, syncs) = (Writer::new(wal, 1, Arc::new(|_| ())), Knob::all_of("wal").remove(0));
+        WalActor::new(writer, syncs, Duration::from_millis(80), notify_raft)
+    }
+
+    #[test]
+    fn appends_wait_for_the_rate_of_syncs_but_votes_do_not() {
+        let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
+        let mut actor = new_actor(Wal::create(options, &log_tests::metadata(), &[], None).unwrap(), Box::new(|_| ()));
+        let (syncs, start) = (actor.syncs.clone(), Instant::now() + Duration::from_secs(1));
+        let mut durable_after = |ms, number: Option<u64>, urgent: Option<u64>| {
+            let turn = &mut Turn::new(start + Duration::from_millis(ms));
+            urgent.into_iter().for_each(|number| _ = actor.on_control(Control::Hurry(number), turn));
+            number.into_iter().for_each(|number| actor.on_message(append(number, 1, number..=number), turn));
+            actor.on_turn_end(turn);
+            (actor.written_number, actor.next_wake().map(|at| (at - start).as_millis()))
+        };
+        syncs.set(20);
+        assert_eq!(durable_after(0, Some(1), None), (1, None));
+        assert_eq!(durable_after(1, None, None), (1, None));
+        assert_eq!(durable_after(2, Some(2), None), (1, Some(48)));
+        assert_eq!(durable_after(30, Some(3), None), (1, Some(48)));
+        assert_eq!(durable_after(48, None, None), (3, None));
+        assert_eq!(durable_after(50, Some(4), None), (3, Some(98)));
+        assert_eq!(durable_after(51, None, Some(4)), (4, None));
+        assert_eq!(durable_after(52, Some(5), None), (4, Some(101)), "the vote has left no debt");
+        syncs.set(10);
+        assert_eq!(durable_after(60, None, None), (5, None));
+        assert_eq!(durable_after(61, Some(6), None), (5, Some(141)), "no append waits longer than 80 ms");
+        assert_eq!(durable_after(141, None, None), (6, None));
     }
 
     #[test]
@@ -302,7 +370,7 @@ mod tests {
         for index in 1..=3 {
             wal.append(&[log_tests::entry(1, index, &[1; 600])], Some(&log_tests::state(1, 7, index)), true).unwrap();
         }
-        let mut actor = WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), Box::new(|_| ()));
+        let mut actor = new_actor(wal, Box::new(|_| ()));
         let mut is_open_after = |message| {
             let _ = actor.on_control(message, &mut Turn::new(std::time::Instant::now()));
             actor.writer.wal.deleted_segment.is_some()
@@ -323,7 +391,7 @@ mod tests {
             let system = actix_rt::System::new();
             let arbiter = system.block_on(async { actix_rt::Arbiter::new() });
             shell::spawn(&arbiter.handle(), inbox, move || {
-                WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), Box::new(move |notice| _ = notices.send(notice)))
+                new_actor(wal, Box::new(move |notice| _ = notices.send(notice)))
             });
 
             let mut durable_number = 0;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::{BudgetReport, GateLimits, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
+    limits::{BudgetReport, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
     load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, SenderWait},
 };
 use actd_control::{
@@ -24,7 +24,7 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Gate, Stats, gate_table, placement,
+        Gate, Stats, placement,
         threads::{self, ThreadStats},
         tuning::{ActorState, OwnerBudget, PrefixBudget},
     },
@@ -36,7 +36,6 @@ use actd_store::{
     mvcc::prefix_sizes::prefix_summary,
     request::stages::STAGE_NAMES,
 };
-use futures_util::FutureExt;
 use http::{Method, Request, StatusCode, header};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -110,11 +109,6 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
             let mut overview = report.overview(may_change);
             overview["may_change"] = json!(may_change);
-            // Tell the dashboard whether its user may resume paused actors without a login. Only clients on this
-            // machine may do so, and for them this check completes at once.
-            let may_resume = serves_clients
-                && authorized_client(handler, request, true).now_or_never().is_some_and(|found| found.is_ok());
-            overview["may_resume"] = json!(may_resume);
             overview["shows_keys"] = json!(serves_clients && node.replica.settings().gateway);
             overview["needs_login"] = json!(serves_clients && node.replica.view().load().auth.is_enabled());
             Ok(overview)
@@ -333,6 +327,7 @@ impl StatusReport<'_> {
             }),
             advice: self.health.advice.clone(),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
+            knobs: node.knob_loads(),
             owners,
             prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),
         };
@@ -382,7 +377,6 @@ impl StatusReport<'_> {
         let p99 = |times: Option<&actd_kit::metrics::AtomicHistogram>,
                    now: &actd_kit::metrics::BucketCounts,
                    before| { times.and_then(|times| times.quantile(0.99, &now.since(before))) };
-        let help = placement::actor_info(actor.name).help;
         ActorLoad {
             name: actor.name.to_owned(),
             about: placement::actor_info(actor.name).task.to_owned(),
@@ -405,10 +399,8 @@ impl StatusReport<'_> {
             blocks: snapshot
                 .total_sender_wait
                 .map(|(actor, time)| SenderWait { actor: actor.to_owned(), seconds: time.as_secs_f64() }),
-            settings: actor.settings(),
-            protects: help.protects.to_owned(),
-            too_low: help.too_low.to_owned(),
-            too_high: help.too_high.to_owned(),
+            is_housekeeping: placement::actor_info(actor.name).is_housekeeping,
+            is_paused: snapshot.state != ActorState::Running,
             state: self.actor_state(actor.name),
         }
     }
@@ -471,7 +463,6 @@ impl StatusReport<'_> {
 fn gate_json(gate: &Gate) -> Value {
     let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
     let limit = |value: usize| (value != usize::MAX).then_some(value);
-    let help = gate_table::find(gate.name()).map(|info| info.help).unwrap_or_default();
     json!(GateLoad {
         name: gate.name().to_owned(),
         slots_used,
@@ -479,10 +470,8 @@ fn gate_json(gate: &Gate) -> Value {
         waiting: gate.waiting(),
         window: gate.window().0,
         waits: gate.total_waits(),
-        settings: GateLimits { slots: limit(slots), bytes: limit(bytes) },
-        protects: help.protects.to_owned(),
-        too_low: help.too_low.to_owned(),
-        too_high: help.too_high.to_owned(),
+        slots: limit(slots),
+        bytes: limit(bytes),
     })
 }
 

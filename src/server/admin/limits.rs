@@ -17,10 +17,9 @@ use actd_control::{
 };
 use actd_kit::actor::{
     timers::unix_time,
-    tuning::{self, ActorState, Setting},
+    tuning::{ActorState, Setting},
 };
 use actd_store::{
-    cluster::ids::hex,
     limits::{Change, Record},
     mvcc::prefix_sizes::prefix_summary,
     request,
@@ -127,11 +126,6 @@ pub(super) async fn change(
         return Err(invalid(format!("this member is {}; send a change for {name:?} to that member", before.member)));
     }
     let records = before.records_for(&change, &author.text, unix_time()).map_err(invalid)?;
-    let is_own_peer = change.name == format!("peer-{}", hex(replica.settings().member_id));
-    let sets_value = records.iter().any(|record| record.value.is_some());
-    if sets_value && change.kind == Kind::Actor && change.name.contains('-') && !is_own_peer {
-        check_actor(node, &change.name)?;
-    }
     if change.member.is_some() {
         let login = Login::new(&author.user, &replica.view().load().auth);
         let saved = replica.accounts().change_own_limits(login, records.clone()).await;
@@ -172,14 +166,6 @@ fn explain(error: Error) -> Refusal {
     }
 }
 
-fn check_actor(node: &Node, name: &str) -> Result<(), Refusal> {
-    let known: Vec<&str> = node.registry.actors().iter().map(|actor| actor.name).collect();
-    match known.contains(&name) {
-        true => Ok(()),
-        false => Err((StatusCode::NOT_FOUND, tuning::unknown(Kind::Actor, name, known.into_iter()))),
-    }
-}
-
 /// Handles `PATCH /actors/NAME`. A change of the state needs no disk, so it also works while the disk hangs.
 pub(super) async fn change_state(
     node: &Node,
@@ -187,7 +173,6 @@ pub(super) async fn change_state(
     StateChange { state }: StateChange,
     Author { user, text: author }: Author,
 ) -> Result<ChangedValue, Refusal> {
-    check_actor(node, name)?;
     // A paused applier never learns that the author was deleted, so the login cannot be checked later.
     if state != ActorState::Running && !user.is_empty() {
         let login = Login::new(&user, &node.replica.view().load().auth);

@@ -20,7 +20,7 @@ use actd_kit::{
         Worker,
         placement::{self, InboxLimit},
         threads,
-        tuning::ActorState,
+        tuning::{AUTO, ActorState, UNLIMITED},
     },
     web::{self, Response},
 };
@@ -34,6 +34,7 @@ use actd_store::{
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderValue, header};
 
+use crate::node::knobs::KnobUse;
 use crate::{
     api::Handler,
     node::Node,
@@ -221,6 +222,18 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         readings.gate_bytes.with(&labels).set(bytes as f64);
         readings.gate_waits.with(&labels).absolute(gate.total_waits());
         readings.gate_waiting.with(&labels).set(gate.waiting() as f64);
+        if gate.window().0 != usize::MAX {
+            readings.gate_window.with(&labels).set(gate.window().0 as f64);
+        }
+    }
+    for KnobUse { reading, used, .. } in node.knob_uses() {
+        let labels = [("name", reading.setting.name.as_str()), ("limit", &reading.setting.key)];
+        let unit = if reading.setting.is_time() { 1e-6 } else { 1.0 };
+        if ![UNLIMITED, AUTO].contains(&reading.value) {
+            readings.limit.with(&labels).set(reading.value as f64 * unit);
+        }
+        readings.limit_used.with(&labels).set(used * unit);
+        readings.limit_wait.with(&labels).add(0, reading.waited);
     }
     for thread in registry.threads() {
         let labels = [("thread", &*thread.name)];

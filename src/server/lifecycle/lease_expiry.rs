@@ -20,7 +20,8 @@ use crate::node::{Error, Node};
 
 pub(crate) fn start(actor_threads: &mut ActorThreads, inbox: LeaseInbox, expirer: Expirer, node: &Arc<Node>) {
     let (host, clock_start) = (NodeHost(node.clone()), node.leases.clock_start);
-    actor_threads.start(inbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, host, clock_start));
+    let rate = inbox.stats.knob("revocations_per_second");
+    actor_threads.start(inbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, rate, host, clock_start));
 }
 
 struct NodeHost(Arc<Node>);

@@ -241,6 +241,7 @@ fn copy_counters(node: &Node) -> EarlierCounters {
     EarlierCounters {
         copied_at: now,
         actors: registry.actors().iter().map(|actor| (actor.name, Work::of(&actor.snapshot(now), registry))).collect(),
+        knobs: registry.knobs(),
         threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
         stages: replica.metrics().stages.write_totals(),
         calls: node.traffic.calls(),
@@ -326,6 +327,7 @@ fn observe(node: &Node) -> Observation {
         reached_limits: owners::reached_limits(&owners)
             .chain(replica.accounts().prefixes.reached_limits(now, shows_keys))
             .collect(),
+        exhausted_knobs: node.exhausted_knobs(),
         log_syncs: (syncs.counts().total(), syncs.sum()),
         log_write_time: turn_time("wal"),
         apply_time: turn_time("apply"),

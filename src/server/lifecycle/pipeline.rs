@@ -72,7 +72,9 @@ impl Pipeline {
             Arc::new(V2Admission::new(handles.view.clone(), ids.member, move |members| peers.set_members(members)));
         let log_bytes = Arc::<AtomicU64>::default();
         let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
-        let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, raft::notifier(&handles.raft));
+        // After a whole election timeout, raft would take the disk for stalled.
+        let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
+        let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, wait_max, raft::notifier(&handles.raft));
         let install =
             transfer::installer(handles.storage.clone(), stores.clone(), self.store_options.clone(), apply_settings);
         let apply = apply::start(actor_threads, &handles.raft, apply_core, |apply| {

@@ -298,7 +298,11 @@ pub(crate) fn applier_wiring(
         install,
         start_hash_job: apply::hash_job_starter(apply, pipeline.applied.clone()),
         slow_apply_threshold: config.warning_apply_duration.to_std(),
-        clean_up: apply::CleanUpSettings { keys: config.compaction_batch(), pause: config.compaction_pause() },
+        clean_up: apply::CleanUpSettings {
+            keys: config.compaction_batch(),
+            pause: config.compaction_pause(),
+            share: apply.stats.knob("compaction_percent"),
+        },
         on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
         on_members_changed: Box::new(move |members| {
             admission.set_members(members);
@@ -367,7 +371,7 @@ pub(crate) fn node(
         member_connections,
         peer_client,
         defragmenter: defragmenter.context("cannot start a thread for defragmentation")?,
-        limits: Limits::new(&handles.registry, client_memory_max(config.max_client_memory_bytes)),
+        limits: Limits::new(&handles.registry, &handles.raft.stats, client_memory_max(config.max_client_memory_bytes)),
         request_ids: RequestIds::new(handles.settings.member_id, unix_ms()),
         tracing: tracing(config)?,
     };

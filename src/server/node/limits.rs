@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use actd_kit::actor::{Gate, Registry};
+use actd_kit::actor::{Gate, Registry, Stats};
 
 use super::proposal_window::ProposalWindow;
 
@@ -64,7 +64,7 @@ pub(crate) fn whole_answers_bytes(client_memory_max: usize) -> usize {
 }
 
 impl Limits {
-    pub fn new(registry: &Registry, client_memory_max: usize) -> Self {
+    pub fn new(registry: &Registry, raft: &Stats, client_memory_max: usize) -> Self {
         let whole_answers_bytes = whole_answers_bytes(client_memory_max);
         let gate = |name, slots, bytes| {
             let gate = Gate::new(name, slots, bytes);
@@ -74,7 +74,7 @@ impl Limits {
         let lists = LISTS_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
         let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
         Self {
-            proposal_window: ProposalWindow::new(proposals.clone()),
+            proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
             reads: gate("reads", READS_MAX, UNLIMITED),
             answer_pieces: gate("answer_pieces", UNLIMITED, ANSWER_PIECES_BYTES_MAX),

@@ -16,6 +16,7 @@ mod caller;
 mod error;
 mod health;
 mod key_sizes;
+pub(crate) mod knobs;
 mod kv;
 mod leader;
 pub(crate) mod lease;

@@ -5,6 +5,8 @@
 //! latency, for example if proposals wait for a slow disk or for distant members. While only one owner sends requests,
 //! the window starts larger, because large batches need less CPU time.
 //!
+//! The knob `queue_delay` of raft says how much latency the window may add. The knob `gate_timeout` limits the wait at the gate.
+//!
 //! The prefixes of one owner also take turns at the gate, but do not make the window small. Kubernetes always uses several
 //! of them, so it would never get large batches.
 
@@ -13,14 +15,15 @@ use std::{
         Mutex, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use actd_kit::actor::Gate;
+use actd_kit::actor::{Gate, Knob, Permit, Stats, tuning::AUTO};
+use actd_store::request::{Error, durations::RequestKind};
 
 use super::{Caller, limits::PROPOSALS_MAX};
 
-/// The smallest window while only one owner sends requests, and while several do.
+/// The smallest window while only one owner sends requests, and while several do or `queue_delay` is set.
 const ALONE_SLOTS_MIN: usize = 256;
 const SHARED_SLOTS_MIN: usize = 16;
 /// Size of the admitted proposals for each slot of the window, while only one owner sends requests.
@@ -40,6 +43,10 @@ const OVERDUE_SLOTS_MAX: usize = 2_000;
 
 pub struct ProposalWindow {
     gate: Gate,
+    queue_delay: Knob,
+    gate_timeout: Knob,
+    /// The longest wait at the gate since the last sample.
+    longest_wait_nanos: AtomicU64,
     /// The owner of the last request, and how often it has changed since the last sample.
     last_owner: AtomicU64,
     owner_changes: AtomicU64,
@@ -50,11 +57,48 @@ pub struct ProposalWindow {
 }
 
 impl ProposalWindow {
-    pub fn new(gate: Gate) -> Self {
+    pub fn new(gate: Gate, raft: &Stats) -> Self {
         let window = Window::default();
         window.apply_to(&gate);
-        let [last_owner, owner_changes, answered, answered_nanos] = Default::default();
-        Self { gate, last_owner, owner_changes, answered, answered_nanos, window: window.into() }
+        Self {
+            gate,
+            queue_delay: raft.knob("queue_delay"),
+            gate_timeout: raft.knob("gate_timeout"),
+            longest_wait_nanos: 0.into(),
+            last_owner: 0.into(),
+            owner_changes: 0.into(),
+            answered: 0.into(),
+            answered_nanos: 0.into(),
+            window: window.into(),
+        }
+    }
+
+    /// Waits for a permit. A request that gets none is not proposed and has no effect (D-16).
+    pub(crate) async fn enter(
+        &self,
+        caller: &Caller,
+        kind: RequestKind,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Permit, Error> {
+        if let Some(permit) = self.gate.try_enter(bytes) {
+            return Ok(permit);
+        }
+        let (began, timeout) = (Instant::now(), Duration::from_micros(self.gate_timeout.value()));
+        // Revocations and administration can end an overload.
+        let may_refuse = !caller.is_member && !kind.is_administration() && kind != RequestKind::LeaseRevoke;
+        let is_limited = may_refuse && timeout < deadline.saturating_duration_since(began);
+        let end = if is_limited { began + timeout } else { deadline };
+        let entered = tokio::time::timeout_at(end.into(), self.gate.enter_from(caller.source(), bytes)).await;
+        self.longest_wait_nanos.fetch_max(began.elapsed().as_nanos() as u64, Relaxed);
+        match entered {
+            Ok(permit) => Ok(permit?),
+            Err(_) if is_limited => {
+                self.gate_timeout.add_wait(timeout);
+                Err(Error::TooManyRequests)
+            }
+            Err(_) => Err(Error::DeadlineExceeded),
+        }
     }
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
@@ -81,11 +125,15 @@ impl ProposalWindow {
             // One change of the owner is not enough, because the previous owner may have stopped sending.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
             used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
+            delay_max: Some(self.queue_delay.value()).filter(|value| *value != AUTO).map(Duration::from_micros),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),
         };
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         window.update(sample);
         window.apply_to(&self.gate);
+        self.queue_delay.set_used(sample.average_time.unwrap_or_default().saturating_sub(window.usual_time));
+        self.queue_delay.add_wait(self.gate.take_window_wait());
+        self.gate_timeout.set_used(Duration::from_nanos(self.longest_wait_nanos.swap(0, Relaxed)));
     }
 }
 
@@ -99,12 +147,16 @@ struct Sample {
     used: (usize, usize),
     /// The average time from admission to answer. `None` if no proposal was answered.
     average_time: Option<Duration>,
+    /// The value of `queue_delay`, unless it is `auto`.
+    delay_max: Option<Duration>,
 }
 
 struct Window {
     slots: usize,
     /// How long proposals take with the smallest window.
     usual_time: Duration,
+    /// How much longer they may take. `None` stands for half of `usual_time`.
+    delay_max: Option<Duration>,
     /// Number of further samples for which the member counts as shared.
     shared_samples: u32,
     /// Number of samples in a row in which the gate was full and no proposal was answered.
@@ -119,6 +171,7 @@ impl Default for Window {
         Self {
             slots: ALONE_SLOTS_MIN,
             usual_time: Duration::MAX,
+            delay_max: None,
             shared_samples: 0,
             stalled_samples: 0,
             overdue: (0, 0),
@@ -129,7 +182,8 @@ impl Default for Window {
 
 impl Window {
     fn bytes(&self) -> usize {
-        if self.shared_samples > 0 { SHARED_BYTES } else { self.slots * ALONE_BYTES_PER_SLOT }
+        let is_fixed = self.shared_samples > 0 && self.delay_max.is_none();
+        if is_fixed { SHARED_BYTES } else { SHARED_BYTES.max(self.slots * ALONE_BYTES_PER_SLOT) }
     }
 
     fn apply_to(&self, gate: &Gate) {
@@ -150,19 +204,22 @@ impl Window {
 
     fn update(&mut self, sample: Sample) {
         self.update_overdue(sample);
-        let was_shared = self.shared_samples > 0;
+        let (was_shared, old_delay_max) =
+            (self.shared_samples > 0, std::mem::replace(&mut self.delay_max, sample.delay_max));
         self.shared_samples =
             if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
-        if self.shared_samples > 0 && !was_shared {
-            self.slots = SHARED_SLOTS_MIN;
+        let slots_min =
+            if self.shared_samples > 0 || self.delay_max.is_some() { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
+        if self.shared_samples > 0 && !was_shared || self.delay_max != old_delay_max {
+            // The proposals in flight were admitted by the old window, so their times say nothing about the new one.
+            self.slots = slots_min;
             return;
         }
-        let slots_min = if self.shared_samples > 0 { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
         if let Some(time) = sample.average_time {
             // The usual time rises only with the smallest window. Otherwise it would follow the queue that it must limit.
             self.usual_time = if self.slots <= slots_min { time } else { self.usual_time.min(time) };
             if sample.is_full {
-                let is_slow = time > self.usual_time * 3 / 2;
+                let is_slow = time > self.usual_time + self.delay_max.unwrap_or(self.usual_time / 2);
                 self.slots = if is_slow { self.slots * 2 / 3 } else { self.slots * 5 / 4 };
             }
         }
@@ -180,9 +237,16 @@ mod tests {
     /// Keeps the gate full for a minute. Each proposal takes `fixed_micros`, and `micros_each` for each one in flight.
     /// Returns the smallest and the largest window in the second half of this time.
     fn storm(window: &mut Window, has_several_owners: bool, fixed_micros: usize, micros_each: usize) -> (usize, usize) {
+        let delay_max = window.delay_max;
         let sample = |_| {
             let time = Duration::from_micros((fixed_micros + micros_each * window.slots) as u64);
-            window.update(Sample { is_full: true, has_several_owners, used: (0, 0), average_time: Some(time) });
+            window.update(Sample {
+                is_full: true,
+                has_several_owners,
+                used: (0, 0),
+                average_time: Some(time),
+                delay_max,
+            });
             window.slots
         };
         let slots: Vec<usize> = (0..600).map(sample).skip(300).collect();
@@ -200,11 +264,23 @@ mod tests {
     }
 
     #[test]
+    fn the_window_follows_the_delay_that_an_operator_allows() {
+        let mut window = Window::default();
+        storm(&mut window, false, 500, 100);
+        for (has_several_owners, millis, expected) in [(false, 2, 16..50), (true, 100, 600..1_400)] {
+            let delay_max = Some(Duration::from_millis(millis));
+            window.update(Sample { is_full: true, has_several_owners, used: (0, 0), average_time: None, delay_max });
+            let (min, max) = storm(&mut window, has_several_owners, 500, 100);
+            assert!(expected.contains(&min) && expected.contains(&max), "{min} to {max}");
+        }
+    }
+
+    #[test]
     fn several_owners_make_the_window_small_but_several_prefixes_do_not() {
         let owners = Owners::new(Vec::new());
         let slots_after = |requests: [(&str, u64); 2]| {
             let gate = Gate::new("test", PROPOSALS_MAX, usize::MAX);
-            let window = ProposalWindow::new(gate.clone());
+            let window = ProposalWindow::new(gate.clone(), &Stats::new("raft", &[], 1, 1));
             for (owner, prefix) in requests.repeat(2) {
                 let mut caller = Caller::client(1);
                 (caller.owner, caller.prefix) = (Some(owners.by_name(owner)), prefix);
@@ -229,7 +305,7 @@ mod tests {
     #[tokio::test]
     async fn proposals_that_were_lost_with_a_leader_do_not_block_new_ones() {
         let gate = Gate::new("test", PROPOSALS_MAX, usize::MAX);
-        let window = ProposalWindow::new(gate.clone());
+        let window = ProposalWindow::new(gate.clone(), &Stats::new("raft", &[], 1, 1));
         let usual = gate.window();
         let lost: Vec<_> = std::iter::from_fn(|| gate.try_enter(ALONE_BYTES_PER_SLOT)).collect();
         let mut next = std::pin::pin!(gate.enter(1 << 20));
@@ -248,7 +324,13 @@ mod tests {
         let mut window = Window::default();
         for _ in 0..600 {
             let used = (window.slots + window.overdue.0, 0);
-            window.update(Sample { is_full: true, has_several_owners: false, used, average_time: None });
+            window.update(Sample {
+                is_full: true,
+                has_several_owners: false,
+                used,
+                average_time: None,
+                delay_max: None,
+            });
         }
         assert_eq!((window.slots, window.overdue.0), (ALONE_SLOTS_MIN, OVERDUE_SLOTS_MAX));
     }

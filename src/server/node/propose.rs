@@ -195,15 +195,7 @@ impl Replica {
         if let Some(delay) = self.take_budget(caller, data.len())? {
             delay.await;
         }
-        let gate = &self.limits.proposals;
-        let permit = match gate.try_enter(data.len()) {
-            Some(permit) => permit,
-            // If a request gets no permit before its deadline, it is not proposed and has no effect (D-16).
-            None => tokio::time::timeout_at(deadline.into(), gate.enter_from(caller.source(), data.len()))
-                .await
-                .map_err(|_| request::Error::DeadlineExceeded)?
-                .map_err(request::Error::from)?,
-        };
+        let permit = self.limits.proposal_window.enter(caller, kind, data.len(), deadline).await?;
         let admitted_at = Instant::now();
         timer.stages.end(Stage::Gate, admitted_at);
         let (mut reply, answer) = write.reply_channel(permit);

@@ -94,7 +94,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
         defragmenter,
-        limits: Limits::new(&registry, usize::MAX),
+        limits: Limits::new(&registry, &actd_kit::actor::Stats::new("raft", &[], 1, 1), usize::MAX),
         request_ids: RequestIds::new(1, 1),
         tracing: None,
     };

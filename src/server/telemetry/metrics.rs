@@ -183,6 +183,13 @@ actd_kit::metrics_table! {
         gate_waits: Labeled<Counter>, "actd_gate_waits_total", "Number of requests that waited because the gate's limit was reached.";
         gate_waiting: Labeled<Gauge>, "actd_gate_waiting", "Number of requests that wait now because the gate's limit is reached.";
 
+        gate_window: Labeled<Gauge>, "actd_gate_window_slots",
+            "Number of requests in progress that the gate admits now. At the gate proposals it follows the load and queue_delay.";
+        limit: Labeled<Gauge>, "actd_limit",
+            "Value of a limit of an actor or gate that operators can change. Times are in seconds. Absent for no limit and for auto.";
+        limit_used: Labeled<Gauge>, "actd_limit_used", "Use of the limit, in its unit. For rates, the average of the last seconds.";
+        limit_wait: MetricFamily, "actd_limit_wait_seconds_total",
+            "Time for which work has waited for the limit. The limit that binds is the one for which this grows.";
         owner_requests: Labeled<Counter>, "actd_owner_requests_total",
             "Number of calls by owner: the user, else the name in the certificate, else the address. Only the 20 owners with the highest values are shown, here and in the other metrics of owners.";
         owner_refusals: Labeled<Counter>, "actd_owner_refusals_total",

@@ -3,17 +3,16 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant, SystemTime},
 };
 
 use actd_kit::actor::{
-    Actor, Inbox, NoEffect, Sender, Turn, gate, jobs,
+    Actor, Inbox, Knob, NoEffect, Sender, Turn, gate, jobs,
     placement::{ActorThreads, StopSignal},
     shell::Flow,
     threads,
-    threads::Pacer,
 };
 
 use super::{
@@ -56,7 +55,7 @@ pub struct Wiring {
     pub install: Box<dyn FnMut(InstallSnapshot) -> anyhow::Result<Core> + Send>,
     /// Computes the hash of a compaction on another thread. Members compare these hashes to detect corrupted data. The
     /// thread must always send [`Control::Hashed`], even if it fails.
-    pub start_hash_job: Box<dyn Fn(CompactionHashJob) + Send>,
+    pub start_hash_job: Box<dyn Fn(CompactionHashJob, IsUrgent) + Send>,
     /// If an entry takes longer than this to apply, a warning is logged. Zero disables the warning.
     pub slow_apply_threshold: Duration,
     pub clean_up: CleanUpSettings,
@@ -66,18 +65,23 @@ pub struct Wiring {
     pub on_first_request: Box<dyn Fn(u64) + Send>,
 }
 
-/// Minimum pause between two clean-up steps while entries are applied. With the default size of a step, the clean-up
-/// then handles about 40,000 obsolete rows per second.
-const BUSY_CLEAN_UP_PAUSE: Duration = Duration::from_millis(3);
-
 /// Interval at which the applier checks whether the store has room for changes again.
 const FULL_STORE_POLL: Duration = Duration::from_millis(2);
 
-/// While clients write, the computation of a hash pauses for this time after each millisecond of work.
-const HASH_PAUSE: Duration = Duration::from_millis(9);
-/// Maximum sum of these pauses. The hash must be complete before the next compaction, which Kubernetes requests every
-/// five minutes. And until it is complete, the store cannot free the disk space of old rows.
-const HASH_PAUSE_TOTAL_MAX: Duration = Duration::from_secs(180);
+/// The computation of a hash checks the knob `compaction_percent` after this much work.
+const HASH_STEP: Duration = Duration::from_millis(1);
+/// After this time, a compaction ignores that knob. Its hash must be complete before the next compaction, which Kubernetes
+/// requests every five minutes. And until it is complete, the store cannot free the disk space of old rows.
+const COMPACTION_DEADLINE: Duration = Duration::from_secs(180);
+
+/// Returns how much of a compaction's work counts against `compaction_percent`. It falls to 0 in the second half of the time until
+/// the deadline, so that the work does not suddenly take a whole core.
+fn limited_part(age: Duration) -> f64 {
+    (2.0 - 2.0 * age.div_duration_f64(COMPACTION_DEADLINE)).clamp(0.0, 1.0)
+}
+
+/// Set if a compaction must free its space quickly, so that it ignores `compaction_percent`.
+type IsUrgent = Arc<AtomicBool>;
 
 /// Limits how fast obsolete rows are deleted after a compaction, so that requests are not delayed.
 pub struct CleanUpSettings {
@@ -86,6 +90,8 @@ pub struct CleanUpSettings {
     pub keys: usize,
     /// Minimum pause between two clean-up steps.
     pub pause: Duration,
+    /// The knob `compaction_percent`. It applies while entries are applied.
+    pub share: Knob,
 }
 
 /// A watch hub, which receives new views and changes. No function blocks.
@@ -148,7 +154,10 @@ pub fn start<M, C>(
 
 /// Creates the function for [`Wiring::start_hash_job`]. It computes each hash on a new thread. There is only one such
 /// thread at a time, because the applier waits for a hash before it requests the next one.
-pub fn hash_job_starter(apply: &ApplySender, applied: Arc<AtomicU64>) -> Box<dyn Fn(CompactionHashJob) + Send> {
+pub fn hash_job_starter(
+    apply: &ApplySender,
+    applied: Arc<AtomicU64>,
+) -> Box<dyn Fn(CompactionHashJob, IsUrgent) + Send> {
     /// Sends the hash to the applier when this value is dropped, even after a panic. Otherwise clients that wait for
     /// the end of a compaction could wait forever.
     struct HashReport(ApplySender, Option<HashKv>);
@@ -157,14 +166,24 @@ pub fn hash_job_starter(apply: &ApplySender, applied: Arc<AtomicU64>) -> Box<dyn
             self.0.control(Control::Hashed(self.1));
         }
     }
-    let apply = apply.clone();
-    Box::new(move |job| {
-        let (report, applied) = (HashReport(apply.clone(), None), applied.clone());
+    let (apply, share) = (apply.clone(), apply.stats.knob("compaction_percent"));
+    Box::new(move |job, is_urgent| {
+        let (report, applied, share) = (HashReport(apply.clone(), None), applied.clone(), share.clone());
         let run = move || {
             let mut report = report;
             threads::lower_priority();
-            let mut pacer = Pacer::new(HASH_PAUSE, HASH_PAUSE_TOTAL_MAX);
-            match job.run(|| pacer.step(|| applied.load(Ordering::Relaxed))) {
+            let (began, mut step_began, mut last_applied) = (Instant::now(), Instant::now(), 0);
+            let pause = || {
+                if step_began.elapsed() >= HASH_STEP {
+                    let index = applied.load(Ordering::Relaxed);
+                    if std::mem::replace(&mut last_applied, index) != index && !is_urgent.load(Ordering::Relaxed) {
+                        share.spend_time(step_began, Instant::now(), limited_part(began.elapsed()));
+                        share.sleep();
+                    }
+                    step_began = Instant::now();
+                }
+            };
+            match job.run(pause) {
                 Ok(hash) => report.1 = Some(hash),
                 Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
             }
@@ -181,6 +200,7 @@ pub struct ApplyActor {
     answers: AnswerBatch,
     defragment_waiters: Vec<tokio::sync::oneshot::Sender<()>>,
     compacting_since: Option<Instant>,
+    is_urgent: IsUrgent,
     /// Until this time, no obsolete rows are deleted.
     clean_up_paused_until: Option<Instant>,
     /// Whether entries were applied since the last clean-up step.
@@ -243,6 +263,7 @@ impl ApplyActor {
             answers,
             defragment_waiters: Vec::new(),
             compacting_since: None,
+            is_urgent: IsUrgent::default(),
             clean_up_paused_until: None,
             is_busy: false,
             store_full_at: None,
@@ -376,10 +397,14 @@ impl ApplyActor {
         }
         self.wiring.metrics.compaction_pauses.record(began.elapsed().as_secs_f64() * 1e3);
         self.wiring.metrics.compaction_progress.set(self.core.clean_up_progress());
-        let pause = self.wiring.clean_up.pause.max(if is_busy { BUSY_CLEAN_UP_PAUSE } else { Duration::ZERO });
-        if self.core.is_cleaning() && !pause.is_zero() {
-            self.clean_up_paused_until = Some(now + pause);
+        let CleanUpSettings { pause, share, .. } = &self.wiring.clean_up;
+        let mut until = Some(now + *pause).filter(|_| !pause.is_zero());
+        if is_busy && !self.is_urgent.load(Ordering::Relaxed) {
+            let age = self.compacting_since.map_or(Duration::ZERO, |since| since.elapsed());
+            share.spend_time(began, Instant::now(), limited_part(age));
+            until = until.max(share.wait(Instant::now()));
         }
+        self.clean_up_paused_until = until.filter(|_| self.core.is_cleaning());
     }
 
     fn can_clean_up(&self) -> bool {
@@ -469,10 +494,12 @@ impl Actor for ApplyActor {
         self.commit();
         // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
         if let Some(job) = self.core.take_hash_job() {
-            (self.wiring.start_hash_job)(job);
+            (self.wiring.start_hash_job)(job, self.is_urgent.clone());
         }
         if self.core.is_compacting() {
             self.compacting_since.get_or_insert_with(Instant::now);
+            self.is_urgent
+                .fetch_or(!self.defragment_waiters.is_empty() || self.core.is_nearly_full(), Ordering::Relaxed);
         }
         if self.clean_up_paused_until.is_some_and(|until| turn.now >= until) {
             self.clean_up_paused_until = None;
@@ -485,6 +512,7 @@ impl Actor for ApplyActor {
         if !self.core.is_compacting()
             && let Some(began) = self.compacting_since.take()
         {
+            self.is_urgent.store(false, Ordering::Relaxed);
             self.report_finished_compaction(began.elapsed());
         }
         if !self.core.is_cleaning() {

@@ -382,6 +382,11 @@ impl Core {
         }
     }
 
+    /// Whether four fifths of the quota are used, so that space must be freed quickly.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.settings.quota_bytes.is_some_and(|quota| self.store.sizes().total >= quota / 5 * 4)
+    }
+
     fn response_header(&self) -> Option<pb::ResponseHeader> {
         Some(pb::ResponseHeader { revision: self.store.revision(), ..Default::default() })
     }

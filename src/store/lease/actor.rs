@@ -14,7 +14,7 @@ use std::{
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::{
-    actor::{Actor, Inbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
+    actor::{Actor, Inbox, Knob, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
     logs::LogRateLimiter,
     sim::{self, Bug},
 };
@@ -83,6 +83,8 @@ const REQUESTS_MAX: usize = 10_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// If the next deadline is further away than this, the actor wakes only once a second: a short stall expires no lease.
 const NEAR_DEADLINE_MS: u64 = 3_000;
+/// With the knob `revocations_per_second`, leases are revoked in this many batches per second.
+const BATCHES_PER_SECOND: u64 = 200;
 /// Timeout of a [`Revoke`] effect. Its proposals time out earlier, unless the election timeout is very long.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -124,6 +126,9 @@ pub trait Host: Unpin + 'static {
 
 pub struct LeaseActor<H> {
     expirer: Expirer,
+    rate: Knob,
+    /// Until this time, expired leases wait for `rate`.
+    revoke_at: Option<Instant>,
     /// The last result of [`Host::leading_term`].
     term: Option<u64>,
     host: H,
@@ -139,9 +144,11 @@ pub struct LeaseActor<H> {
 
 impl<H: Host> LeaseActor<H> {
     /// All deadlines are in milliseconds since `start`.
-    pub fn new(expirer: Expirer, host: H, start: Instant) -> Self {
+    pub fn new(expirer: Expirer, rate: Knob, host: H, start: Instant) -> Self {
         Self {
             expirer,
+            rate,
+            revoke_at: None,
             term: None,
             host,
             start,
@@ -214,10 +221,17 @@ impl<H: Host> LeaseActor<H> {
     }
 
     fn propose_revocations_and_checkpoints(&mut self, turn: &mut Turn<Self>) {
+        self.revoke_at = None;
         let Some(term) = self.term else { return };
         let now = self.elapsed_ms(turn.now);
-        let ids = self.expirer.tick(now);
-        if !ids.is_empty() {
+        loop {
+            self.revoke_at = self.expirer.has_due_lease(now).then(|| self.rate.wait(turn.now)).flatten();
+            let count = if self.revoke_at.is_some() { 0 } else { self.rate.value().div_ceil(BATCHES_PER_SECOND) };
+            let ids = self.expirer.take_expired(now, count as usize);
+            if ids.is_empty() {
+                break;
+            }
+            self.rate.spend(ids.len() as f64, turn.now);
             turn.run(Revoke { ids, term }, REVOKE_TIMEOUT, LeaseMessage::RevokeEnded);
         }
         loop {
@@ -321,7 +335,7 @@ impl<H: Host> Actor for LeaseActor<H> {
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        Some(self.check_at)
+        Some(self.revoke_at.map_or(self.check_at, |at| at.min(self.check_at)))
     }
 }
 
@@ -364,7 +378,12 @@ mod tests {
     fn actor_with_lease(ttl: i64) -> TestActor {
         let mut leases = Leases::new(1);
         leases.grant(7, ttl, &mut WriteBatch::default()).expect("the lease is granted");
-        LeaseActor::new(Expirer::new(100, 7_000, None), TestHost { leases, term: None }, Instant::now())
+        LeaseActor::new(
+            Expirer::new(100, 7_000, None),
+            inbox().0.stats.knob("revocations_per_second"),
+            TestHost { leases, term: None },
+            Instant::now(),
+        )
     }
 
     /// Runs a turn at the time `ms` since the start.
@@ -410,6 +429,35 @@ mod tests {
         let mut renewed = renew(&mut actor, 5_100);
         set_term(&mut actor, 5_100, None);
         assert_eq!(renewed.try_recv(), Ok(RenewalAnswer::NotLeader));
+    }
+
+    #[test]
+    fn expired_leases_are_revoked_at_the_rate_of_the_knob() {
+        let mut actor = actor_with_lease(1);
+        (8..507).for_each(|id| _ = actor.host.leases.grant(id, 1, &mut WriteBatch::default()));
+        actor.rate.set(1_000);
+        set_term(&mut actor, 0, Some(2));
+        let (mut revoked, mut ms) = (0, 0);
+        while revoked < 500 {
+            ms = actor.elapsed_ms_rounded_up(actor.next_wake().unwrap());
+            for request in run_turn(&mut actor, ms, None) {
+                let Request::Effect { effect: Revoke { ids, .. }, .. } = request else { continue };
+                revoked += ids.len();
+            }
+            assert!(revoked as u64 <= ms.saturating_sub(1_090), "{revoked} after {ms} ms");
+        }
+        assert!(ms <= 1_600, "{ms}");
+    }
+
+    #[test]
+    fn a_lease_whose_client_waits_is_revoked_before_the_others() {
+        let mut actor = actor_with_lease(2);
+        (8..100).for_each(|id| _ = actor.host.leases.grant(id, 1, &mut WriteBatch::default()));
+        actor.rate.set(10);
+        set_term(&mut actor, 0, Some(2));
+        (1..=50).for_each(|step| _ = run_turn(&mut actor, 50 * step, None));
+        let requests = run_turn(&mut actor, 2_501, Some(LeaseMessage::Renew { id: 7, answer: oneshot::channel().0 }));
+        assert!(matches!(&requests[..], [Request::Effect { effect: Revoke { ids, .. }, .. }] if ids == &[7]));
     }
 
     #[test]

@@ -2,11 +2,11 @@
 //! milliseconds.
 //!
 //! The deadlines are not replicated, and only the leader has them. The caller must report all grants and revocations in
-//! the order of the log. It must call [`Expirer::tick`] at [`Expirer::next_tick_at`] and after each revocation. Before
+//! the order of the log. It must call [`Expirer::take_expired`] at [`Expirer::next_tick_at`] and after each revocation. Before
 //! it proposes a revocation, it must confirm with a quorum that this member is still the leader.
 //!
 //! Invariants:
-//! 1. [`Expirer::tick`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
+//! 1. [`Expirer::take_expired`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
 //!    grant or renewal.
 //! 2. Each lease has exactly one entry, either in `queue` or in `revoking`. So renewals need no additional memory.
 //! 3. `revoking` contains at most `revoking_max` leases.
@@ -16,7 +16,7 @@
 //! may be elected at once. A new leader cannot rule this out, because a vote in its own election or the previous one
 //! may have been early. etcd adds only one election timeout, because its election takes the other one.
 //!
-//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::tick`] returns no
+//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::take_expired`] returns no
 //! leases while more than half of `revoking_max` revocations are in flight.
 
 use std::collections::{BTreeSet, HashMap};
@@ -30,6 +30,9 @@ use super::{Deadline, LeaseSet, TTL_MAX, checkpoints::Checkpoints};
 /// yet. At most a fifth of these entries may be revocations, so that other requests still succeed when many leases
 /// expire.
 pub const REVOKING_MAX: usize = 1_000;
+/// The place in the queue of expired leases that overtake all others, and do not wait for a rate.
+const AT_ONCE: u64 = 0;
+
 /// If there are at least this many leases, a new leader spreads their deadlines over time.
 const SPREAD_LEASES_MIN: usize = 1_000;
 /// When deadlines are spread over time, at most this many leases expire in any one second.
@@ -39,8 +42,8 @@ const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
 pub struct Expirer {
     is_leader: bool,
     timers: HashMap<i64, Timer>,
-    /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `tick` checks whether the
-    /// lease has expired. If the lease was renewed since it was queued, `tick` queues it again with its new deadline.
+    /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `take_expired` checks whether the
+    /// lease has expired. If the lease was renewed since it was queued, `take_expired` queues it again with its new deadline.
     queue: BTreeSet<(u64, i64)>,
     /// The leases that are being revoked, as `(proposed_at, id)`.
     revoking: BTreeSet<(u64, i64)>,
@@ -200,6 +203,9 @@ impl Expirer {
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Unknown };
         let TimerState::Queued(check_at) = timer.state else { return Renewal::Expired };
         if timer.deadline() <= now {
+            // The client waits for the revocation, and so do the other leases on its stream.
+            self.queue.remove(&(check_at, id));
+            self.queue_lease(id, AT_ONCE);
             return Renewal::Expired;
         }
         // A former leader may renew the lease until `overlap_end`. Keep the part of the deadline that covers this.
@@ -252,9 +258,14 @@ impl Expirer {
         leases.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns the leases that must be revoked now. Those with the earliest deadlines come first. If a revocation is
-    /// not applied within the request timeout, the lease is returned again, after the other expired leases.
-    pub fn tick(&mut self, now: u64) -> Vec<i64> {
+    #[cfg(test)]
+    pub(crate) fn tick(&mut self, now: u64) -> Vec<i64> {
+        self.take_expired(now, usize::MAX)
+    }
+
+    /// Returns up to `count_max` leases that must be revoked now. Those with the earliest deadlines come first. If a
+    /// revocation is not applied within the request timeout, the lease is returned again, after the other expired leases.
+    pub(crate) fn take_expired(&mut self, now: u64, count_max: usize) -> Vec<i64> {
         while let Some(&(proposed_at, id)) = self.revoking.first()
             && proposed_at + self.request_timeout_ms <= now
         {
@@ -264,6 +275,7 @@ impl Expirer {
         let mut to_revoke = Vec::new();
         let can_revoke = self.can_revoke();
         while can_revoke
+            && to_revoke.len() < count_max
             && self.revoking.len() < self.revoking_max
             && let Some(&(check_at, id)) = self.queue.first()
             && check_at <= now
@@ -295,12 +307,17 @@ impl Expirer {
         batch.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect()
     }
 
-    /// Returns the time at which [`Expirer::tick`] and [`Expirer::next_checkpoints`] must be called again.
+    /// Returns the time at which [`Expirer::take_expired`] and [`Expirer::next_checkpoints`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let retry_at = self.revoking.first().map(|(proposed_at, _)| proposed_at + self.request_timeout_ms);
         let check_at = self.queue.first().map(|(check_at, _)| *check_at);
         let check_at = check_at.filter(|_| self.can_revoke());
         [retry_at, check_at, self.checkpoints.next_tick_at()].into_iter().flatten().min()
+    }
+
+    /// Whether the next lease may have expired, and could be revoked now if the rate allows it.
+    pub(crate) fn has_due_lease(&self, now: u64) -> bool {
+        self.can_revoke() && self.queue.first().is_some_and(|(check_at, _)| *check_at != AT_ONCE && *check_at <= now)
     }
 
     /// Whether there is room for a new batch of revocations.

@@ -92,6 +92,7 @@ pub async fn run(
     storage: Arc<dyn Storage>,
     report_stats: impl Fn(&super::HubStats),
 ) {
+    let share = inbox.stats.knob("catch_up_percent");
     let mut shell = Shell {
         auth: cell.load().auth.clone(),
         hub: Hub::new(config, seed),
@@ -115,7 +116,8 @@ pub async fn run(
         }
         let next_tick = shell.hub.next_tick().map(|ms| shell.start + Duration::from_millis(ms));
         // While an operator has paused the hub, its watchers receive no events and fall behind.
-        let is_paused = shell.batch_max() == 0;
+        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up();
+        let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
         tokio::select! {
@@ -136,7 +138,15 @@ pub async fn run(
                 shell.hub.on_tick(now, &mut shell.out);
                 shell.forward();
             }
-            () = std::future::ready(()), if !is_paused && shell.hub.can_catch_up() => shell.catch_up(),
+            () = sleep_until(catch_up_at), if catch_up_at.is_some() => {}
+            () = std::future::ready(()), if can_catch_up && catch_up_at.is_none() => {
+                let began = Instant::now();
+                shell.catch_up();
+                // Most of the work is to encode and send the events, which their connections do while the hub yields.
+                shell.work += if share.value() < 100 { WORK_MAX } else { 0 };
+                shell.yield_if_busy().await;
+                share.spend_time(began, Instant::now(), 1.0);
+            }
             () = std::future::ready(()), if !shell.unsent_streams.is_empty() => shell.continue_forwarding(),
         }
         shell.publish_prefixes();

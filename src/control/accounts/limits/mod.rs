@@ -117,7 +117,7 @@ impl Limits {
     }
 
     pub fn value(&self, setting: &Setting) -> Option<u64> {
-        self.values().into_iter().rev().find(|(known, _)| known.covers(setting)).map(|(_, value)| value)
+        self.values().get(setting).copied()
     }
 
     /// Returns all values. Later ones override earlier ones.
@@ -140,19 +140,17 @@ impl Limits {
                 rows.push(Row { setting, source, value, record: Some(record.clone()), error, is_in_force });
             }
         }
-        // The name of one actor is sorted behind the name of its kind, so it overrides that.
         rows.sort_by(|a, b| (a.source, &a.setting).cmp(&(b.source, &b.setting)));
         let mut decided = BTreeSet::new();
         for row in rows.iter_mut().rev().filter(|row| row.is_in_force && row.value.is_some()) {
-            let is_decided_for_all = row.setting.of_all_instances().is_some_and(|all| decided.contains(&all));
-            row.is_in_force = decided.insert(row.setting.clone()) && !is_decided_for_all;
+            row.is_in_force = decided.insert(row.setting.clone());
         }
         rows
     }
 
     /// Returns how the values in force differ from those in `old`. `cause` is the author of those without a new record.
     pub fn differences(&self, old: &Self, cause: &str) -> Vec<Difference> {
-        let [before, after] = [old, self].map(|limits| limits.values().into_iter().collect::<BTreeMap<_, _>>());
+        let [before, after] = [old, self].map(Self::values);
         let settings: BTreeSet<&Setting> = before.keys().chain(after.keys()).collect();
         let (rows, old_rows) = (self.rows(), old.rows());
         let difference = |setting: &Setting| {
@@ -160,7 +158,7 @@ impl Limits {
             (old != new).then_some(())?;
             let only_in = |rows: &[Row], others: &[Row]| {
                 let is_known = |row: &Row| others.iter().any(|other| other.record == row.record);
-                let row = rows.iter().rfind(|row| row.setting.covers(setting) && !is_known(row))?;
+                let row = rows.iter().rfind(|row| row.setting == *setting && !is_known(row))?;
                 Some((row.source, row.record.as_ref()?.by.clone()))
             };
             let added = only_in(&rows, &old_rows);
@@ -183,14 +181,11 @@ fn values_in(change: &LimitChange, table: &Table) -> Result<BTreeMap<Setting, Op
     let setting = |key: &str| Setting::new(change.kind, &change.name, key);
     // An operator must also be able to remove a stored value that this release does not know.
     let stored = || table.records.iter().map(|record| &record.setting);
-    let mut values = BTreeMap::new();
+    let (mut values, keys) = (BTreeMap::new(), keys_of(change.kind, &change.name));
     if change.reset {
-        let all = keys_of(change.kind).iter().map(|key| setting(key)).filter(|setting| setting.range().is_ok());
+        let all = keys.iter().map(|key| setting(key)).filter(|setting| setting.range().is_ok());
         let known = stored().filter(|known| known.kind == change.kind && known.name == change.name);
         values.extend(all.chain(known.cloned()).map(|setting| (setting, None)));
-        if values.is_empty() {
-            setting(keys_of(change.kind)[0]).range()?;
-        }
     }
     for (key, value) in &change.values {
         let (setting, text) = (setting(key), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
@@ -201,10 +196,11 @@ fn values_in(change: &LimitChange, table: &Table) -> Result<BTreeMap<Setting, Op
         };
         values.insert(setting, value);
     }
-    match values.is_empty() {
-        true => Err(format!("nothing to change: set at least one of {}", keys_of(change.kind).join(", "))),
-        false => Ok(values),
+    if values.is_empty() {
+        setting(keys.first().unwrap_or(&"default")).range()?;
+        return Err(format!("nothing to change: set at least one of {}", keys.join(", ")));
     }
+    Ok(values)
 }
 
 /// Returns the milliseconds of `--for`.

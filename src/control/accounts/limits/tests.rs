@@ -49,22 +49,12 @@ fn the_member_overrides_the_cluster_which_overrides_the_file() {
     assert_eq!(in_force(&Limits { ignores_stored: true, ..all.clone() }), Some(1));
     let cluster = set(&all, "default", json!({ "member": "a" }));
     let reset = |name: &str| change(&cluster, json!({ "kind": "gate", "name": name, "reset": true }));
-    assert_eq!([&cluster, &reset("reads"), &reset("proposals")].map(in_force), [Some(2), Some(2), Some(1)]);
+    assert_eq!([&cluster, &reset("lists"), &reset("proposals")].map(in_force), [Some(2), Some(2), Some(1)]);
     let author = "bob".to_owned();
     let difference = Difference { setting: slots(), old: Some(2), new: Some(1), author, member: None };
     assert_eq!(reset("proposals").differences(&cluster, "bob"), [difference]);
     let Difference { author, member, .. } = own.differences(&file, "bob").remove(0);
     assert_eq!((&*author, member.as_deref()), ("root", Some("a")));
-}
-
-#[test]
-fn a_higher_source_for_all_instances_overrides_one_for_a_single_actor() {
-    let batch = |name| Setting::new(Kind::Actor, name, "batch");
-    let set = |limits: &Limits, name: &str, value: u64| {
-        change(limits, json!({ "kind": "actor", "name": name, "values": { "batch": value } }))
-    };
-    let limits = set(&set(&with_file(batch("peer-1")), "peer-2", 3), "peer", 2);
-    assert_eq!(limits.values(), [(batch("peer"), 2), (batch("peer-2"), 3)]);
 }
 
 #[test]
@@ -82,7 +72,7 @@ fn refused_values_are_never_in_force() {
     let mut limits = set(&with_file(slots()), "7", json!({}));
     Arc::make_mut(&mut limits.cluster).records[0].value = Some(0);
     limits.file.push((Setting::new(Kind::Actor, "apply", "state"), "paused".to_owned()));
-    assert_eq!((limits.values(), limits.errors().len()), (vec![(slots(), 1)], 2));
+    assert_eq!((limits.values(), limits.errors().len()), ([(slots(), 1)].into(), 2));
     let half_valid = json!({ "kind": "gate", "name": "proposals", "values": { "bytes": "1MiB", "slots": 0 } });
     assert!(limits.records_for(&serde_json::from_value(half_valid).unwrap(), "root", Duration::ZERO).is_err());
 }

@@ -95,6 +95,8 @@ pub struct Observation {
     pub full_prefixes: Vec<String>,
     /// Texts that name the rate limits that refuse requests.
     pub reached_limits: Vec<String>,
+    /// Texts that name the knobs behind which work piles up.
+    pub exhausted_knobs: Vec<String>,
     pub disks: Vec<DiskObservation>,
     /// Whether this member accepts no writes, because one of the disks is almost full.
     pub is_disk_full: bool,
@@ -232,6 +234,8 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
         "wrong_address" => 3_000,
         // A replacement takes a moment, and so does the first report of a leader.
         "voter_missing" | "leader_runs_etcd" => 5_000,
+        // Rates are there to spread a burst over some time.
+        "limit_too_low" => 60_000,
         _ => 0,
     })
 }
@@ -564,6 +568,7 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
     for (kind, texts) in [
         (&kinds::PREFIX_FULL, &now.full_prefixes),
         (&kinds::BUDGET_REACHED, &now.reached_limits),
+        (&kinds::LIMIT_TOO_LOW, &now.exhausted_knobs),
         (&kinds::HEAVY_READS, &now.heavy_reads),
     ] {
         if !texts.is_empty() {

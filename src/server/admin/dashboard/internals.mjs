@@ -1,10 +1,7 @@
 // The tab Internals: the path of a write through this member, and its actors.
 
-import { api } from "./api.mjs";
-import { ask } from "./dialog.mjs";
 import { $, NUMBER, bar, el, setTable } from "./dom.mjs";
-import { number, plural, seconds } from "./format.mjs";
-import { requestRefresh } from "./navigation.mjs";
+import { number, seconds } from "./format.mjs";
 import { actorTitle, memberName, state } from "./state.mjs";
 
 export function showInternals() {
@@ -20,7 +17,7 @@ function group(actors, kind, title) {
   return {
     kind, title, count: found.length, busy: most("busy"), wait: most("wait_p99_seconds") || null,
     waiting: found.reduce((sum, actor) => sum + (actor.waiting ?? 0), 0),
-    paused: found.some(actor => actor.settings.state !== "running"),
+    paused: found.some(actor => actor.is_paused),
   };
 }
 /** Shows the path of writes. All arrows count writes, although actors handle them in batches. */
@@ -59,58 +56,13 @@ function showStages(stages) {
     el("i", { style: `background:${COLORS[stage]}` }), `${stage} `, el("span", { class: "soft" }, total ? seconds(time) : "–"))));
 }
 
-function showActors({ actors, may_change, may_resume }) {
-  const button = actor => {
-    const [label, isAllowed, onclick] = actor.settings.state === "running"
-      ? ["Pause…", may_change && pauseEffect(actor.name), () => askToPause(actor)]
-      : ["Resume", may_change || may_resume, () => setState(actor, "running").then(requestRefresh, e => alert(e.message))];
-    return Boolean(isAllowed) && el("button", { class: "button", "aria-label": `${label} ${actorTitle(actor.name)}`, onclick }, label);
-  };
-  setTable($("actor-table"), [["Actor"], ["State"], ["Inbox", NUMBER], ["Waiting", NUMBER], ["Messages/s", NUMBER],
-    ["Wait p99", NUMBER], ["Work p99", NUMBER], ["Busy"], ["", "right"]],
+function showActors(own) {
+  const actors = own.actors.filter(actor => !actor.is_housekeeping || actor.is_paused);
+  setTable($("actor-table"), [["Actor"], ["Inbox", NUMBER], ["Waiting", NUMBER], ["Messages/s", NUMBER],
+    ["Wait p99", NUMBER], ["Work p99", NUMBER], ["Busy"]],
   actors.map(actor => [
     [el("b", { title: actor.name }, actorTitle(actor.name)), el("small", { class: "soft" }, actor.about)],
-    el("span", { class: `pill ${actor.settings.state === "running" ? "good" : "warning"}` }, actor.settings.state),
     number(actor.messages), number(actor.waiting), number(actor.per_second), seconds(actor.wait_p99_seconds),
-    seconds(actor.service_p99_seconds), bar(actor.busy), button(actor),
+    seconds(actor.service_p99_seconds), actor.is_paused ? el("span", { class: "pill warning" }, "paused") : bar(actor.busy),
   ]), index => ({ "data-name": actors[index].name }));
-}
-
-const setState = (actor, state) => api(`/actors/${actor.name}`, { method: "PATCH", body: JSON.stringify({ state }) });
-
-const askToPause = actor => ask(`Pause ${actorTitle(actor.name)}?`,
-  [pauseEffect(actor.name), "This lasts until you resume it, or until this member starts again.",
-    `If you drain it, it first finishes the ${plural(actor.messages, "message")} in its inbox.`],
-  [], "Pause", () => setState(actor, "paused"), [["Drain", () => setState(actor, "draining")]]);
-
-/** Says what stops for clients while an actor is paused. `null`: the actor cannot be paused. */
-function pauseEffect(name) {
-  const [kind, id] = name.split(/-(.*)/s);
-  const leader = state.own.members.find(member => member.role === "leader");
-  const leads = leader?.is_self;
-  const isAlone = state.own.members.length === 1, peer = memberName(id);
-  return {
-    raft: `This member answers no writes and no linearizable reads.${leads && !isAlone
-      ? " It leads the cluster, so writes through the other members stop, too." : ""}`,
-    wal: `This member answers no writes and no linearizable reads.${leads && !isAlone
-      ? " It leads the cluster, which elects another leader after a few seconds." : ""}`,
-    peer: leads ? `${peer} gets no new writes, so its clients get no answer to writes and linearizable reads. If the `
-        + `cluster needs ${peer} for a quorum, all writes stop.`
-      : leader?.id === id ? `${peer} leads the cluster, so writes through this member stop.`
-        : "Clients notice nothing while another member leads the cluster.",
-    apply: "All writes and linearizable reads of this member stop. Other reads return old data, and watchers get no "
-      + "events.",
-    watch_hub: "Some watchers of this member get no events. They get them later.",
-    snapshotter: null,
-    compactor: "Automatic compactions stop, so the data grows. Clients notice nothing.",
-    v2: "If the cluster has v2 keys, they may not expire, and new members may not be able to join.",
-    verifier: "This member does not compare its data with that of the others. Clients notice nothing.",
-    defragmenter: "The disk space of deleted keys is not freed. Clients notice nothing.",
-    timeline: null,
-    backup: "This member uploads nothing to the continuous backup. Another member takes over, if there is one.",
-    lease_expirer: null,
-    accounts: null,
-    monitor: null,
-    membership: null,
-  }[kind];
 }

@@ -2,14 +2,12 @@
 
 import { api, serverTime } from "./api.mjs";
 import { ask } from "./dialog.mjs";
-import { $, NUMBER, bar, el, findAll, redraw, setContent, setTable, withCode } from "./dom.mjs";
-import { bytes, dayAndClock, duration, number } from "./format.mjs";
-import { actorTitle, state } from "./state.mjs";
+import { $, NUMBER, el, findAll, redraw, setContent, setTable, withCode } from "./dom.mjs";
+import { dayAndClock, duration } from "./format.mjs";
+import { state } from "./state.mjs";
 
-/** The settings of each kind, with their labels. */
+/** The settings of budgets, with their labels. */
 const SETTINGS = {
-  gate: { slots: "Requests in progress", bytes: "Size of the requests" },
-  actor: { capacity: "Messages in the inbox", bytes: "Size of the inbox", batch: "Messages at once" },
   owner: { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" },
   prefix: { keys: "Keys", bytes: "Size", requests_per_second: "Requests per second", bytes_per_second: "Size per second",
     show: "Named in metrics and without a login" },
@@ -50,7 +48,7 @@ function showChanged(note) {
         && ["kind", "name", "setting", "source", "member"].every(field => other[field] === limit[field]))?.value;
       const isOverridden = !limit.is_in_force && !limit.error && (!member || member === state.own.member.name);
       return [
-        [el("b", {}, name), ` ${setting}`, el("small", { class: "soft" }, `${kind}: ${SETTINGS[kind]?.[setting]?.toLowerCase() ?? setting}`)],
+        [el("b", {}, name), ` ${setting}`, el("small", { class: "soft" }, [kind, SETTINGS[kind]?.[setting]?.toLowerCase()].filter(Boolean).join(": "))],
         el("span", {}, el("b", {}, value), limit.used != null && el("small", { class: "soft" }, `${limit.used} used`)), limit.default,
         el("span", {}, scopeOf(limit), remaining != null && [" ", el("span", { class: "pill warning" }, `${duration(remaining)} left`)],
           isOverridden && el("small", { class: "soft" }, "not in force on this member"), limit.error && el("small", { class: "error" }, limit.error)),
@@ -64,38 +62,21 @@ function showChanged(note) {
     }));
 }
 
-/** The limit of a gate or an actor on this member, as text. */
-const shown = (setting, value) => value == null || (setting === "batch" && !value) ? "no limit" : setting === "bytes" ? bytes(value) : number(value);
-
 export function showLimits() {
-  const { gates, actors, may_change } = state.own;
+  const { knobs, may_change } = state.own;
   $("new-budget").hidden = !may_change;
-  const title = (name, item) => [el("b", {}, name), el("small", { class: "soft" }, withCode(item.protects))];
-  const use = (setting, used, { settings }) => settings[setting] != null
-    && el("span", {}, el("span", { class: "soft" }, `${shown(setting, used)} of `), shown(setting, settings[setting]));
-  const share = (used, limit) => limit ? used / limit : 0;
-  setTable($("gate-table"), [["Gate, and what it protects", "text"], ["Requests", `full ${NUMBER}`], ["Size", `full ${NUMBER}`], ["Used"], ["Waiting", NUMBER], ["", "right"]],
-    gates.map(gate => [title(gate.name, gate), use("slots", gate.slots_used, gate), use("bytes", gate.bytes_used, gate),
-      bar(Math.max(share(gate.slots_used, gate.settings.slots), share(gate.bytes_used, gate.settings.bytes))),
-      el("span", { class: gate.waiting > 0 && "warning" }, number(gate.waiting)), button("Change…", gate.name, () => changePart("gate", gate))]),
-    index => ({ "data-name": gates[index].name }));
-  const limited = actors.filter(({ settings }) => (settings.bytes ?? settings.batch) != null);
-  setTable($("inbox-table"), [["Actor, and what its limits protect", "text"], ["Messages", `full ${NUMBER}`], ["Size", `full ${NUMBER}`], ["Used"], ["At once", NUMBER], ["", "right"]],
-    limited.map(actor => [title(actorTitle(actor.name), actor), use("capacity", actor.messages, actor), use("bytes", actor.bytes, actor),
-      bar(Math.max(share(actor.messages, actor.settings.capacity), share(actor.bytes, actor.settings.bytes))),
-      shown("batch", actor.settings.batch), button("Change…", actorTitle(actor.name), () => changePart("actor", actor))]),
-    index => ({ "data-name": limited[index].name }));
+  setTable($("knob-table"), [["Limit", "text"], ["Value", NUMBER], ["Used", `full ${NUMBER}`], ["Waited for it", NUMBER], ["", "right"]],
+    knobs.map(knob => [
+      [el("b", {}, knob.name), ` ${knob.key}`, el("small", { class: "soft" }, knob.help)], knob.value, knob.used,
+      knob.waited < 0.005 ? "–" : el("span", { class: "pill warning" }, `${knob.waited.toFixed(2)} s/s`),
+      button("Change…", `${knob.name} ${knob.key}`, () => changeKnob(knob)),
+    ]), index => ({ "data-name": knobs[index].key }));
 }
 
-/** Opens the dialog for a gate or an actor. */
-function changePart(kind, { name, settings, protects, too_low, too_high }) {
-  const texts = Object.entries({ Protects: protects, "Too low": too_low, "Too high": too_high })
-    .map(([label, text]) => text && [el("b", {}, `${label}: `), withCode(text)]);
-  const known = Object.keys(SETTINGS[kind]).filter(setting => settings[setting] != null);
-  // The name without its number stands for all peers or all watch hubs.
-  const [group] = kind === "actor" ? name.split("-") : [name];
-  return change(kind, group, `${kind === "gate" ? "Gate" : group === name ? "Actor" : "All actors"} ${group}`, texts.filter(Boolean),
-    Object.fromEntries(known.map(setting => [setting, shown(setting, settings[setting])])));
+function changeKnob({ kind, name, key, value, help }) {
+  // The name without its number stands for all watch hubs.
+  const [group] = name.split("-");
+  return change(kind, group, `Limit of the ${kind} ${group}`, [help], { [key]: value });
 }
 
 /** Opens the dialog for an owner or a prefix. Without `name`, the dialog asks for it. */
@@ -122,7 +103,7 @@ async function change(kind, name, title, texts, current, firstMember = null) {
     const [changed] = ofSetting(setting);
     const hint = kind in BUDGET_TEXTS ? `empty: ${current[setting]}`
       : `now ${current[setting]}${changed ? `, default ${changed.default}` : ""}`;
-    return { name: setting, label: SETTINGS[kind][setting], value: "", hint, placeholder: setting.startsWith("bytes") ? "such as 64 MiB" : "" };
+    return { name: setting, label: SETTINGS[kind]?.[setting] ?? setting, value: "", hint, placeholder: setting.startsWith("bytes") ? "such as 64 MiB" : "" };
   });
   // A value for one member must be sent to that member.
   const members = state.own.members.filter(member => member.name && member.is_self).map(({ name }) => [name, `only ${name}`]);

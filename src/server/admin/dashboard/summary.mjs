@@ -27,8 +27,8 @@ export function headline(own, members) {
   const isSilent = ({ id }) => members.some(member => member.id === id && !member.answers);
   const missing = own.members.filter(member => !member.connected || isSilent(member));
   if (missing.length) return warning(`No answer from ${missing.map(nameOf).join(", ")}.`);
-  const stopped = own.actors.find(actor => actor.settings.state !== "running");
-  if (stopped) return warning(`The actor ${stopped.name} is ${stopped.settings.state}.`);
+  const stopped = own.actors.find(actor => actor.is_paused);
+  if (stopped) return warning(`The actor ${stopped.name} is paused.`);
   for (const severity of /** @type {Severity[]} */ (["critical", "warning"])) {
     for (const member of members.filter(member => !member.is_self)) {
       const problem = member.problems.find(problem => problem.severity === severity);

@@ -1,0 +1,303 @@
+//! Knobs: the limits of actors and gates that operators can change. A limit is a knob only if some ordinary load is better with
+//! another value. `benches/scenarios/knobs` shows this load for each knob of an actor.
+//!
+//! [`KNOBS`] describes them. A [`Knob`] is the state of one: the registry sets its value, and the actor reports its use and
+//! asks how long it must wait. A share of time is a rate, too: 10 % are 100 ms of work per second.
+//!
+//! Each rate has a minimum at which a wait is much shorter than any timeout. Work that must not wait at all, such as a vote,
+//! does not ask.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_client::admin::limits::Kind;
+
+use super::{
+    jobs,
+    tuning::{BYTES_MAX, COUNT_MAX, Setting, UNLIMITED},
+};
+
+#[derive(Debug)]
+pub struct KnobInfo {
+    /// The kind of actor, or the name of the gate.
+    pub name: &'static str,
+    pub key: &'static str,
+    /// The lowest and the highest value. Times are in microseconds.
+    pub range: (u64, u64),
+    /// `None` for gates, whose defaults depend on the machine.
+    pub default: Option<u64>,
+    /// What it limits, and what a lower value gains and costs.
+    pub help: &'static str,
+}
+
+pub const KNOBS: &[KnobInfo] = &[
+    KnobInfo {
+        name: "raft",
+        key: "queue_delay",
+        range: (1_000, 1_000_000),
+        default: Some(0),
+        help: "How much the writes in progress may delay a new one. With auto, the member chooses. Lower: quiet \
+               clients wait less behind busy ones, but fewer writes share a batch.",
+    },
+    KnobInfo {
+        name: "raft",
+        key: "gate_timeout",
+        range: (1_000, UNLIMITED),
+        default: Some(UNLIMITED),
+        help: "The longest wait of a write at the gate proposals. It is then refused, and has no effect. Lower: under \
+               overload, clients get quick errors instead of slow responses.",
+    },
+    KnobInfo {
+        name: "wal",
+        key: "syncs_per_second",
+        range: (10, UNLIMITED),
+        default: Some(UNLIMITED),
+        help: "Syncs of the log. Lower: more writes share a sync, which leaves the disk to other programs, but each write \
+               waits longer, up to a fifth of the election timeout.",
+    },
+    KnobInfo {
+        name: "apply",
+        key: "compaction_percent",
+        range: (1, UNLIMITED),
+        default: Some(10),
+        help: "The share of one core for a compaction and its hash while clients write. Higher: compactions end sooner, \
+               but writes are slower meanwhile.",
+    },
+    KnobInfo {
+        name: "watch_hub",
+        key: "catch_up_percent",
+        range: (1, 100),
+        default: Some(100),
+        help: "The share of the hub's time for watchers that read old revisions. Lower: new events and other requests are \
+               faster meanwhile, but these watchers need longer.",
+    },
+    KnobInfo {
+        name: "lease_expirer",
+        key: "revocations_per_second",
+        range: (10, UNLIMITED),
+        default: Some(UNLIMITED),
+        help: "Revocations of expired leases. Lower: writes stay fast while many leases expire, but the keys of these \
+               leases are deleted later.",
+    },
+    KnobInfo {
+        name: "snapshotter",
+        key: "bytes_per_second",
+        range: (1 << 20, UNLIMITED),
+        default: Some(UNLIMITED),
+        help: "All snapshots that this member sends to members and clients. Lower: a narrow link has room for other \
+               traffic, but each snapshot takes longer.",
+    },
+    gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. Usually queue_delay of raft admits fewer."),
+    gate("proposals", "bytes", (1 << 10, BYTES_MAX), "The memory for writes in progress."),
+    gate("lists", "slots", (1, COUNT_MAX), "Long lists in progress. Lower: short requests get more CPU time."),
+    gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for long responses that are sent in one piece."),
+    gate("passwords", "slots", (1, 256), "Threads that check passwords. Lower: other requests get more CPU time."),
+];
+
+const fn gate(name: &'static str, key: &'static str, range: (u64, u64), help: &'static str) -> KnobInfo {
+    KnobInfo { name, key, range, default: None, help }
+}
+
+/// Returns the knobs of an actor, such as `watch_hub-0`, or of a gate.
+pub fn of(kind: Kind, name: &str) -> impl Iterator<Item = &'static KnobInfo> {
+    let name = name.split('-').next().filter(|_| kind == Kind::Actor).unwrap_or(name);
+    KNOBS.iter().filter(move |info| info.name == name && info.kind() == kind)
+}
+
+impl KnobInfo {
+    pub fn kind(&self) -> Kind {
+        if self.default.is_some() { Kind::Actor } else { Kind::Gate }
+    }
+}
+
+/// The state of a knob at one moment.
+#[derive(Clone, Debug)]
+pub struct Reading {
+    pub setting: Setting,
+    pub help: &'static str,
+    pub value: u64,
+    /// The current use. For a rate, it is the sum since the start, which grows by the rate in each second.
+    pub used: f64,
+    /// The total time for which work has waited for this knob.
+    pub waited: Duration,
+}
+
+/// Timers fire a little late. Without this credit, a rate would never be reached.
+const CREDIT: Duration = Duration::from_millis(2);
+
+/// The longest pause for a share. A step can seem long because its thread had no core, or because the process stood still.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// One knob of one actor. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Knob(Arc<State>);
+
+/// Times are in nanoseconds since `start`.
+#[derive(Debug)]
+struct State {
+    info: &'static KnobInfo,
+    start: Instant,
+    value: AtomicU64,
+    /// The bits of an `f64`.
+    used: AtomicU64,
+    /// The time at which the rate has covered all work so far.
+    paid_at: AtomicU64,
+    waited: AtomicU64,
+    /// `waited` contains all waits until this time.
+    waited_until: AtomicU64,
+}
+
+impl Knob {
+    /// Creates the knobs of an actor, with their defaults.
+    pub fn all_of(actor: &str) -> Vec<Self> {
+        let knob = |info: &'static KnobInfo| {
+            let ([used, paid_at, waited, waited_until], value) = (Default::default(), info.default.unwrap_or(0).into());
+            Self(Arc::new(State { info, start: Instant::now(), value, used, paid_at, waited, waited_until }))
+        };
+        of(Kind::Actor, actor).map(knob).collect()
+    }
+
+    pub fn key(&self) -> &'static str {
+        self.0.info.key
+    }
+
+    pub fn value(&self) -> u64 {
+        self.0.value.load(Relaxed)
+    }
+
+    /// Returns whether the value has changed. Earlier work does not count against the new value.
+    pub fn set(&self, value: u64) -> bool {
+        let has_changed = self.0.value.swap(value, Relaxed) != value;
+        if has_changed {
+            self.0.paid_at.store(0, Relaxed);
+        }
+        has_changed
+    }
+
+    fn nanos(&self, time: Instant) -> u64 {
+        time.saturating_duration_since(self.0.start).as_nanos() as u64
+    }
+
+    /// Counts work against a rate. `began` is the time at which the work began.
+    pub fn spend(&self, amount: f64, began: Instant) {
+        self.spend_part(amount, 1.0, began);
+    }
+
+    /// Like [`Self::spend`], for work that may have skipped its wait. Later work does not have to make up for this.
+    pub fn spend_without_debt(&self, amount: f64, began: Instant) {
+        self.0.paid_at.fetch_min(self.nanos(began), Relaxed);
+        self.spend(amount, began);
+    }
+
+    /// Counts the time from `began` to `now` against a share. Only `part` of it, between 0 and 1, delays later work.
+    pub fn spend_time(&self, began: Instant, now: Instant, part: f64) {
+        self.spend_part(100.0 * now.saturating_duration_since(began).as_secs_f64(), part, began);
+        self.0.paid_at.fetch_min(self.nanos(now + PAUSE_MAX), Relaxed);
+    }
+
+    fn spend_part(&self, amount: f64, part: f64, began: Instant) {
+        let _ = self.0.used.fetch_update(Relaxed, Relaxed, |used| Some((f64::from_bits(used) + amount).to_bits()));
+        let earliest = self.nanos(began).saturating_sub(CREDIT.as_nanos() as u64);
+        let cost = (part * amount * 1e9 / self.value() as f64) as u64;
+        let _ = self.0.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(earliest) + cost));
+    }
+
+    /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such work,
+    /// because the time counts as a wait.
+    pub fn wait(&self, now: Instant) -> Option<Instant> {
+        let (now, until) = (self.nanos(now), self.0.paid_at.load(Relaxed));
+        (until > now && self.value() != UNLIMITED).then(|| {
+            let counted = self.0.waited_until.fetch_max(until, Relaxed).max(now);
+            self.add_wait(Duration::from_nanos(until.saturating_sub(counted)));
+            self.0.start + Duration::from_nanos(until)
+        })
+    }
+
+    /// Lets a job sleep until the rate allows more work.
+    pub fn sleep(&self) {
+        let now = Instant::now();
+        self.wait(now).inspect(|until| jobs::sleep(*until - now));
+    }
+
+    /// Lets a job sleep until the rate allows `bytes` more bytes.
+    pub fn sleep_for(&self, bytes: usize) {
+        self.spend(bytes as f64, Instant::now());
+        self.sleep();
+    }
+
+    /// For a knob that is no rate.
+    pub fn set_used(&self, time: Duration) {
+        self.0.used.store((time.as_micros() as f64).to_bits(), Relaxed);
+    }
+
+    pub fn add_wait(&self, time: Duration) {
+        self.0.waited.fetch_add(time.as_nanos() as u64, Relaxed);
+    }
+
+    pub fn read(&self, actor: &str) -> Reading {
+        Reading {
+            setting: Setting::new(Kind::Actor, actor, self.key()),
+            help: self.0.info.help,
+            value: self.value(),
+            used: f64::from_bits(self.0.used.load(Relaxed)),
+            waited: Duration::from_nanos(self.0.waited.load(Relaxed)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Does as many steps of 100 µs as the knob allows in 10 s, with timers that are up to a millisecond late.
+    fn run(actor: &str, value: u64, spend: impl Fn(&Knob, Instant, Instant)) -> Reading {
+        let knob = Knob::all_of(actor).remove(0);
+        knob.set(value);
+        let (mut now, step) = (knob.0.start, Duration::from_micros(100));
+        while now < knob.0.start + Duration::from_secs(10) {
+            // A second question must not count as a second wait.
+            knob.wait(now);
+            now = knob.wait(now).map_or(now, |until| until + Duration::from_micros(900));
+            spend(&knob, now, now + step);
+            now += step;
+        }
+        knob.read(actor)
+    }
+
+    #[test]
+    fn rates_and_shares_are_reached_but_not_exceeded() {
+        let syncs = run("wal", 50, |knob, began, _| knob.spend(1.0, began));
+        assert!((499.0..=502.0).contains(&syncs.used) && (9..11).contains(&syncs.waited.as_secs()), "{syncs:?}");
+        let share = run("watch_hub-0", 10, |knob, began, now| knob.spend_time(began, now, 1.0));
+        assert_eq!((share.used / 10.0).round(), 10.0);
+    }
+
+    #[test]
+    fn nothing_waits_without_a_limit_or_for_work_that_is_free() {
+        assert!(run("wal", UNLIMITED, |knob, began, _| knob.spend(1.0, began)).waited.is_zero());
+        assert!(run("watch_hub-0", 100, |knob, began, now| knob.spend_time(began, now, 1.0)).waited.is_zero());
+        assert!(run("apply", 1, |knob, began, now| knob.spend_time(began, now, 0.0)).waited.is_zero());
+    }
+
+    #[test]
+    fn a_stall_causes_only_a_short_pause() {
+        let (knob, began) = (Knob::all_of("apply").remove(0), Instant::now());
+        let now = began + Duration::from_secs(3);
+        knob.spend_time(began, now, 1.0);
+        assert_eq!(knob.wait(now), Some(now + PAUSE_MAX));
+    }
+
+    #[test]
+    fn a_new_value_applies_at_once() {
+        let (knob, now) = (Knob::all_of("snapshotter").remove(0), Instant::now());
+        knob.set(1 << 20);
+        knob.spend(1e9, now);
+        assert!(!knob.set(1 << 20) && knob.wait(now).is_some());
+        assert!(knob.set(2 << 20) && knob.wait(now).is_none());
+    }
+}

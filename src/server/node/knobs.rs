@@ -1,0 +1,62 @@
+//! The use of the knobs in the last seconds, for the admin API, the metrics and the search for problems.
+
+use std::time::Duration;
+
+use actd_client::admin::limits::KnobLoad;
+use actd_control::monitor::problems::format_bytes;
+use actd_kit::actor::{knobs::Reading, tuning::Setting};
+
+use super::Node;
+
+/// Work piles up behind a rate if it uses this part of the rate, or waits for this part of the time.
+const EXHAUSTED: f64 = 0.9;
+
+pub(crate) struct KnobUse {
+    pub reading: Reading,
+    /// In the unit of the value.
+    pub used: f64,
+    /// Seconds per second.
+    pub waited: f64,
+}
+
+impl Node {
+    pub(crate) fn knob_uses(&self) -> Vec<KnobUse> {
+        let health = self.health();
+        let earlier = health.load.earlier_counters();
+        let seconds = earlier.map_or(f64::INFINITY, |earlier| earlier.copied_at.elapsed().as_secs_f64().max(0.001));
+        let of = |reading: Reading| {
+            let before = earlier.and_then(|earlier| earlier.knobs.iter().find(|old| old.setting == reading.setting));
+            let before = before.unwrap_or(&reading);
+            let used = if reading.setting.is_rate() { (reading.used - before.used) / seconds } else { reading.used };
+            KnobUse { used, waited: reading.waited.saturating_sub(before.waited).as_secs_f64() / seconds, reading }
+        };
+        self.registry.knobs().into_iter().map(of).collect()
+    }
+
+    pub(crate) fn knob_loads(&self) -> Vec<KnobLoad> {
+        let load = |KnobUse { reading: Reading { setting, help, value, .. }, used, waited }| {
+            let mut used = match &setting {
+                setting if setting.is_size() => format_bytes(used as u64),
+                setting if setting.is_time() => format!("{:.1?}", Duration::from_micros(used as u64)),
+                _ => format!("{used:.0}"),
+            };
+            if (setting.name.as_str(), setting.key.as_str()) == ("proposals", "slots") {
+                let gate = &self.replica.limits().proposals;
+                used += &format!(" of {} admitted now, {} waiting", gate.window().0, gate.waiting());
+            }
+            let (value, Setting { kind, name, key }) = (setting.format(value), setting);
+            KnobLoad { kind, name, key, help: help.to_owned(), value, used, waited }
+        };
+        self.knob_uses().into_iter().map(load).collect()
+    }
+
+    /// Names the rates behind which work piles up. Writes that wait for a sync only share it, and compactions have a deadline.
+    pub(crate) fn exhausted_knobs(&self) -> Vec<String> {
+        let can_pile_up = |setting: &Setting| !["wal", "apply"].contains(&setting.name.as_str()) && setting.is_rate();
+        let text = |KnobUse { reading: Reading { setting, value, .. }, used, waited }| {
+            let is_exhausted = waited >= EXHAUSTED || waited > 0.0 && used >= EXHAUSTED * value as f64;
+            (is_exhausted && can_pile_up(&setting)).then(|| format!("{setting} is {}", setting.format(value)))
+        };
+        self.knob_uses().into_iter().filter_map(text).collect()
+    }
+}

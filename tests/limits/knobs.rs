@@ -1,0 +1,157 @@
+//! Each knob of an actor at its lowest value: the work is held back, its wait is visible, and nothing is lost.
+//!
+//! A rate gives a lower bound for a time, which holds on any machine. `benches/scenarios/knobs` shows what the knobs gain.
+
+use std::time::{Duration, Instant};
+
+use actd_client::pb::etcdserverpb::{LeaseRevokeRequest, WatchCreateRequest};
+use common::{
+    Client, Server,
+    calls::{Op, WatchStream, block_on, etcd_error, put, refusal, unconditional_txn},
+    eventually,
+};
+use futures_util::future::join_all;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+use tonic::Code;
+
+use super::tuning::Load;
+use crate::support::{get_json, knob, run, run_successfully, start};
+
+/// Returns the seconds for which work has waited for the knob, in all actors that have it.
+fn waited(server: &Server, key: &str) -> f64 {
+    let page = eventually("the metrics", || common::http_get(server.client_port, "/metrics"));
+    let lines = page.lines().filter(|line| line.starts_with("actd_limit_wait_seconds_total") && line.contains(key));
+    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
+
+/// Writes 100 keys `count` times, with values that cannot be compressed.
+fn fill(server: &Server, count: usize, value_bytes: usize) {
+    let (mut rng, mut value) = (StdRng::seed_from_u64(1), vec![0; value_bytes]);
+    block_on(async {
+        let mut client = Client::connect(server).await;
+        for _ in 0..count {
+            let puts = (0..100).map(|n| {
+                rng.fill_bytes(&mut value);
+                put(format!("/fill/{n}"), value.clone()).op()
+            });
+            client.txn(unconditional_txn(puts.collect::<Vec<_>>())).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
+    let server = start(&[]);
+    run_successfully(&server, "limit actor wal syncs_per_second=10");
+    let syncs = || server.metric("etcd_disk_wal_fsync_duration_seconds_count").unwrap();
+    let (began, before) = (Instant::now(), syncs());
+    let load = Load::of_puts(&server);
+    load.wait_for_answers(200);
+    assert!(syncs() - before <= 10.0 * began.elapsed().as_secs_f64() + 2.0);
+    assert_eq!(server.metric(r#"actd_limit{limit="syncs_per_second",name="wal"}"#), Some(10.0));
+    let table = eventually("the wait is shown", || {
+        let table = run_successfully(&server, "actors");
+        table.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")).then_some(table)
+    });
+    assert!(!table.contains("verifier") && run_successfully(&server, "actors --all").contains("verifier"), "{table}");
+}
+
+#[test]
+fn the_window_of_the_gate_is_shown_as_the_limit_that_binds() {
+    let server = start(&[]);
+    run_successfully(&server, "limit actor wal syncs_per_second=50");
+    block_on(async {
+        let client = Client::connect(&server).await;
+        // The window has room for 2 MiB at first.
+        join_all((0..40).map(|_| async { client.clone().set("key", vec![0; 200_000]).await })).await;
+    });
+    eventually("the wait is counted", || waited(&server, "queue_delay") > 0.0);
+    assert_eq!(waited(&server, "proposals"), 0.0);
+    let table = run_successfully(&server, "gates");
+    assert!(table.contains("raft queue_delay") && table.contains("admitted now") && !table.contains("peer"), "{table}");
+}
+
+#[test]
+fn a_write_that_waits_too_long_is_refused_but_a_revocation_is_not() {
+    let server = start(&[]);
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(600).await;
+        for limit in ["actor raft gate_timeout=1ms", "gate proposals slots=1", "actor apply state=paused"] {
+            run_successfully(&server, &format!("limit {limit}"));
+        }
+        let (mut first, mut revoker) = (client.clone(), client.clone());
+        let gate_has = async |field: &str| {
+            common::eventually_async(async || get_json(&server, "/gates/proposals")[field] == 1).await;
+        };
+        let first = tokio::spawn(async move { first.set("first", "").await });
+        gate_has("slots_used").await;
+        let revocation = tokio::spawn(async move { revoker.lease.lease_revoke(LeaseRevokeRequest { id }).await });
+        gate_has("waiting").await;
+        let refused = refusal(client.put(put("refused", "")).await);
+        assert_eq!(refused, etcd_error(Code::Unknown, "too many requests"));
+        run_successfully(&server, "limit actor apply state=running");
+        first.await.unwrap();
+        revocation.await.unwrap().unwrap();
+        assert_eq!(client.record("refused").await, None);
+    });
+    assert_eq!(waited(&server, "gate_timeout"), 0.001);
+}
+
+#[test]
+fn a_download_keeps_to_its_rate() {
+    let server = start(&[]);
+    fill(&server, 2, 10_000);
+    run_successfully(&server, "limit actor snapshotter bytes_per_second=1MiB");
+    let began = Instant::now();
+    run_successfully(&server, &format!("snapshot save {}", server.dir().join("saved.db").display()));
+    assert!(began.elapsed() > Duration::from_millis(1_900) && waited(&server, "snapshotter") > 0.0);
+}
+
+#[test]
+fn a_watcher_that_catches_up_slowly_misses_nothing() {
+    let server = start(&[]);
+    fill(&server, 30, 100);
+    run_successfully(&server, "limit actor watch_hub catch_up_percent=1");
+    block_on(async {
+        let (key, range_end) = ("/fill/".into(), "/fill0".into());
+        let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+        WatchStream::with_watcher(&Client::connect(&server).await, create).await.events(3_000).await;
+    });
+    assert!(waited(&server, "catch_up_percent") > 0.0);
+}
+
+#[test]
+fn a_compaction_waits_for_its_share_until_its_space_is_needed() {
+    let server = start(&["--compaction-batch-limit=1"]);
+    fill(&server, 200, 10);
+    run_successfully(&server, "limit actor apply compaction_percent=1");
+    let load = Load::of_puts(&server);
+    run_successfully(&server, "compaction 200");
+    eventually("the compaction waits", || waited(&server, "compaction_percent") > 0.0);
+    run_successfully(&server, "defrag --command-timeout=30s");
+    drop(load);
+}
+
+#[test]
+#[ignore = "slow"]
+fn expired_leases_that_pile_up_are_a_problem() {
+    let server = start(&[]);
+    run_successfully(&server, "limit actor lease_expirer revocations_per_second=10");
+    block_on(async {
+        let client = Client::connect(&server).await;
+        join_all((0..2_000).map(|_| async { client.clone().grant(2).await })).await;
+    });
+    let (began, revoked) = (Instant::now(), || server.metric("etcd_debugging_lease_revoked_total").unwrap());
+    // One wait would be too short.
+    for count in (100..=600).step_by(100) {
+        eventually("revocations", || revoked() >= f64::from(count));
+    }
+    let problem = "revocations_per_second of the actor lease_expirer is 10";
+    eventually(problem, || String::from_utf8_lossy(&run(&server, "doctor").stdout).contains(problem));
+    assert!(revoked() <= 10.0 * (began.elapsed().as_secs_f64() + 5.0));
+    assert!(knob(server.client_port, "revocations_per_second")["waited"].as_f64() > Some(0.5));
+    run_successfully(&server, "limit actor lease_expirer default");
+    eventually("all are revoked", || revoked() == 2_000.0);
+    eventually("the problem ends", || get_json(&server, "/actors")["problems"] == serde_json::json!([]));
+}
