@@ -73,7 +73,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdgrpcrequestsslow
           summary: "1 % of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} take longer than {{ $value | humanizeDuration }}"
-          description: Open the member's /dashboard. It names the part that requests wait for. Needs --metrics=extensive.
+          description: Open the member's /dashboard. It shows where requests spend their time. Needs --metrics=extensive.
       - alert: etcdMemberCommunicationSlow
         expr: histogram_quantile(0.99, sum by (le, job, instance, To) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
         for: 10m
@@ -324,7 +324,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
-          description: "Requests wait longer than usual. The dashboard and `actdctl top` show which part they wait for, and why."
+          description: "Requests wait longer than usual. `actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load."
       - alert: actdPrefixFull
         expr: actd_problem{problem="prefix_full"} == 1
         for: 2m

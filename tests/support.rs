@@ -93,5 +93,5 @@ pub(crate) use with_actd_and_etcd;
 pub fn knob(port: u16, key: &str) -> Value {
     let report: Value =
         common::http_get(port, "/actors").and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-    report["knobs"].as_array().into_iter().flatten().find(|knob| knob["key"] == key).cloned().unwrap_or_default()
+    report["knobs"].as_array().into_iter().flatten().find(|knob| knob["setting"] == key).cloned().unwrap_or_default()
 }

@@ -71,6 +71,19 @@ static ACTDCTL: Command = Command::new(
 )
 .shared_flags::<connect::GlobalFlags>()
 .sections(&[
+    (
+        "Find and fix problems",
+        &[
+            &doctor::DOCTOR,
+            &top::TOP,
+            &du::DU,
+            &blame::BLAME,
+            &limits::LIMIT,
+            &actors::ACTORS,
+            &actors::GATES,
+            &bundle::BUNDLE,
+        ],
+    ),
     ("Keys", &[&kv::PUT, &kv::ACTDCTL_GET, &kv::DEL, &txn::TXN, &watch::WATCH, &leases::LEASE, &kv::COMPACTION]),
     (
         "Cluster",
@@ -87,15 +100,7 @@ static ACTDCTL: Command = Command::new(
             &migrate_v2::MIGRATE_V2,
             &check::CHECK,
             &bench::BENCH,
-            &doctor::DOCTOR,
-            &bundle::BUNDLE,
             &recover::RECOVER,
-            &top::TOP,
-            &du::DU,
-            &blame::BLAME,
-            &actors::ACTORS,
-            &actors::GATES,
-            &limits::LIMIT,
         ],
     ),
     ("Backups and the past", &[&backup::BACKUP, &backup::restore::RESTORE, &past::DIFF, &past::UNDO]),

@@ -80,11 +80,11 @@ fn actors_and_gates_are_shown() {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
-    assert_eq!((&apply["state"]["revision"], &apply["is_paused"]), (&json!(2), &json!(false)));
-    assert!(apply["types"]["committed"]["messages"].as_u64().is_some_and(|n| n > 0), "{apply}");
+    assert_eq!((&apply["is_housekeeping"], &apply["is_paused"]), (&json!(false), &json!(false)));
     assert_eq!(get(&server, "/gates/proposals")["slots"], json!(10_000));
     for info in actd_kit::actor::knobs::KNOBS {
-        let is_it = |knob: &&Value| knob["key"] == info.key && knob["name"].as_str().unwrap().starts_with(info.name);
+        let is_it =
+            |knob: &&Value| knob["setting"] == info.key && knob["name"].as_str().unwrap().starts_with(info.name);
         assert!(all["knobs"].as_array().unwrap().iter().any(|knob| is_it(&knob)), "{info:?} belongs to nothing");
     }
     assert_eq!(send(server.client_port, "GET", "/actors/nobody", "", "").0, 404);
@@ -356,8 +356,8 @@ async fn wait_for_bottleneck(server: &Server, browser: Option<&Browser>, actor: 
     .await;
     assert_eq!(server.metric(&format!("actd_bottleneck{{actor=\"{actor}\"}}")), Some(1.0));
     if let Some(browser) = browser {
-        browser.open(&format!("{}/dashboard", server.endpoint()));
-        browser.wait_for(&format!("document.querySelector('#status b')?.innerText === '{actor}'"));
+        browser.open(&format!("{}/dashboard#/internals", server.endpoint()));
+        browser.wait_for(&format!("'{actor}'.startsWith(document.querySelector('.node.worst')?.dataset.actor)"));
     }
 }
 

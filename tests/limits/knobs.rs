@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::Code;
 
-use super::tuning::Load;
+use super::load::Load;
 use crate::support::{get_json, knob, run, run_successfully, start};
 
 /// Returns the seconds for which work has waited for the knob, in all actors that have it.
@@ -54,6 +54,23 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
         table.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")).then_some(table)
     });
     assert!(!table.contains("verifier") && run_successfully(&server, "actors --all").contains("verifier"), "{table}");
+}
+
+#[test]
+fn doctor_names_the_limit_that_writes_wait_for() {
+    // Without syncs, a busy disk cannot be the cause.
+    let server = start(&["--unsafe-no-fsync"]);
+    run_successfully(&server, "limit gate proposals slots=4");
+    run_successfully(&server, "limit actor wal syncs_per_second=10");
+    let _load = Load::of_puts(&server);
+    let advice = "Try: `actdctl limit actor wal syncs_per_second=40 --for=10m`";
+    let output = eventually(advice, || {
+        let output = String::from_utf8_lossy(&run(&server, "doctor").stdout).into_owned();
+        if output.contains("Try: ") { Ok(output) } else { Err(output) }
+    });
+    assert!(output.contains("gate proposals slots=16") && !output.contains("disk"), "{output}");
+    run_successfully(&server, "limit gate proposals slots=16");
+    eventually(advice, || String::from_utf8_lossy(&run(&server, "doctor").stdout).contains(advice));
 }
 
 #[test]

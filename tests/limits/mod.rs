@@ -4,5 +4,5 @@ mod budgets;
 mod causes;
 mod changes;
 mod knobs;
+mod load;
 mod owners;
-mod tuning;

@@ -36,7 +36,7 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "The [incidents](incidents.md) of all members. Under authentication, only root sees prefixes. `public=true` omits them.",
     ),
     ("GET /actors", "LoadReport", "The load of this member."),
-    ("GET /actors/wal", "ActorLoad", "One actor, with its times by type of message."),
+    ("GET /actors/wal", "ActorLoad", "One actor."),
     (
         "PATCH /actors/wal",
         "ChangedValue",

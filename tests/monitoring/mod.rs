@@ -1,6 +1,7 @@
 //! Tests what operators see: metrics, logs, traces, problems, incidents and the web page.
 
 mod du;
+mod exam;
 mod incidents;
 mod logs;
 pub(crate) mod metrics_table;

@@ -68,8 +68,8 @@ fn a_disk_that_becomes_slow_or_does_not_respond() {
         let slow = SlowSyncs::start(&strace, &server, 150_000);
         let text = expect_problem(&server, "disk_slow");
         assert!(text.contains("a sync of the log takes "), "{text}");
-        let text = expect_problem(&server, "slow_requests");
-        assert!(text.contains("they wait "), "{text}");
+        let is_one_finding = |found: &[Problem]| matches!(found, [one] if one.text.contains(", so writes take "));
+        wait_for_problems(&server, "the consequence", is_one_finding);
         drop(slow);
         expect_no_problems(&server);
         let hanging = SlowSyncs::start(&strace, &server, 8_000_000);

@@ -128,7 +128,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     });
     browser.wait_for("document.querySelector('.node.worst')?.dataset.actor === 'apply'");
     browser.click("#tab-overview");
-    browser.wait_for_text("#status", "slow because of apply");
+    browser.wait_for_text("#status", "paused an actor that all writes need");
     browser.click("#tab-internals");
     run_successfully(&server, "limit actor apply state=running");
     browser.wait_for("!document.querySelector('[data-name=apply] .pill, [data-name=verifier]')");

@@ -149,7 +149,7 @@ const SIZE_UNITS: [(&str, u64); 9] = [
 pub struct KnobLoad {
     pub kind: Kind,
     pub name: String,
-    pub key: String,
+    pub setting: String,
     /// What it limits, and what another value gains and costs.
     pub help: String,
     /// The value with its unit, in a format that [`LimitChange`] accepts.

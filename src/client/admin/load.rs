@@ -1,7 +1,6 @@
 //! The response of `/actors`: the load of a member.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::{limits::KnobLoad, problems::Problem};
 
@@ -13,7 +12,6 @@ pub struct LoadReport {
     pub members: Vec<MemberConnection>,
     pub problems: Vec<Problem>,
     pub bottleneck: Option<Bottleneck>,
-    pub advice: Vec<Advice>,
     pub actors: Vec<ActorLoad>,
     pub knobs: Vec<KnobLoad>,
     /// The owners with the highest rates, in descending order of cost.
@@ -57,24 +55,12 @@ pub struct MemberConnection {
     pub lag_entries: Option<u64>,
 }
 
-/// What to do about requests that wait.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Advice {
-    /// What was measured, what would help, and what that costs.
-    pub text: String,
-    /// The command that applies the advice. Empty if no limit would help.
-    pub command: String,
-}
-
-/// The actor for which most requests wait.
+/// The actor for which most work waits. It need not be the cause of this wait.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bottleneck {
     pub actor: String,
     pub waiting: f64,
-    pub seconds: Option<f64>,
-    pub text: String,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -97,20 +83,9 @@ pub struct ActorLoad {
     pub service_p99_seconds: Option<f64>,
     pub refused: u64,
     pub restarts: u64,
-    pub blocks: Option<SenderWait>,
     /// Whether the actor only looks after the member, so that no request passes through it.
     pub is_housekeeping: bool,
     pub is_paused: bool,
-    /// A few values that help to diagnose problems. They differ between actors.
-    pub state: Value,
-}
-
-/// The actor that fills an inbox, and how long it has waited for free space in it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SenderWait {
-    pub actor: String,
-    pub seconds: f64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ pub mod limits;
 pub mod load;
 pub mod problems;
 
-use load::{Advice, OwnerLoad, PrefixLoad};
+use load::{OwnerLoad, PrefixLoad};
 use problems::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,6 @@ pub struct MemberStatus {
     pub write_p99_seconds: Option<f64>,
     pub connections: usize,
     pub problems: Vec<Problem>,
-    pub advice: Vec<Advice>,
     /// `cost`, `owners` and `prefixes` are what `/actors` shows to a caller without a login.
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,

@@ -155,7 +155,7 @@ problems! {
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
         "Requests are slow",
         "Requests wait longer than usual.",
-        "The dashboard and `actdctl top` show which part they wait for, and why.";
+        "`actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load.";
     MEMBER_TROUBLE, Warning, "member_trouble", "actdMemberTrouble",
         "Another member has a problem",
         "If that member leads the cluster, clients of all members notice it.",

@@ -334,7 +334,7 @@ impl Core {
         }
         new.errors().difference(&old.errors()).for_each(|error| log_refusal(error));
         let mut differences = later.differences(&old, END_OF_TRIAL);
-        // The log repeats old changes after a start. They are no events.
+        // After a start, old changes are applied again. Do not report them as new.
         if self.has_caught_up || !is_new_cluster {
             differences.extend(new.differences(&later, cause));
         }

@@ -17,15 +17,18 @@ use actd_kit::{
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 
+use crate::monitor::problems::{format_bytes, slowness::Greedy};
+
 /// The owner of clients with a Unix socket.
 const LOCAL: &str = "local";
 /// If there are more owners, those without connections are forgotten.
 const OWNERS_MAX: usize = 10_000;
-/// From these values on, the load of one owner counts as heavy: rows read in a second, watchers, and the part of the
-/// applier's time.
+/// From these values on, the load of one owner counts as heavy: rows read in a second, watchers, the part of the
+/// applier's time, and bytes sent in a second.
 const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
-const HEAVY_APPLY_SHARE: f64 = 0.2;
+const HEAVY_APPLY_SHARE: f64 = 0.4;
+const HEAVY_BYTES_PER_SECOND: f64 = 5e6;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
 /// it, stores it, and copies it again when files are merged.
 pub(super) const REQUEST_COST: f64 = 25e-6;
@@ -254,10 +257,29 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = String> {
     reports.iter().filter_map(|report| Some(describe_limit(&report.name, report.reached_limit?)))
 }
 
-/// Names the owner whose writes keep the applier busy.
-pub fn heavy_writes(reports: &[Report]) -> Option<String> {
+/// Returns the owner whose writes take most of the applier's time.
+pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
     let owner = main_cause(reports, |report| report.per_second.apply_seconds, HEAVY_APPLY_SHARE)?;
-    Some(format!("the writes of {} take {:.0} % of a core", owner.name, 100.0 * owner.per_second.apply_seconds))
+    let Totals { apply_seconds, requests, .. } = owner.per_second;
+    let text = format!("the writes of {} take {:.0} % of a core", owner.name, 100.0 * apply_seconds);
+    Some(Greedy { text, budget: budget(reports, owner, "requests_per_second", requests) })
+}
+
+/// Returns the owner that gets most of the data that this member sends.
+pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
+    let owner = main_cause(reports, |report| report.per_second.sent_bytes, HEAVY_BYTES_PER_SECOND)?;
+    let bytes = owner.per_second.sent_bytes;
+    let text = format!("{} reads {} a second", owner.name, format_bytes(bytes as u64));
+    Some(Greedy { text, budget: budget(reports, owner, "bytes_per_second", bytes) })
+}
+
+/// Returns a budget with a quarter of `rate`, if another owner would gain from it.
+fn budget(reports: &[Report], owner: &Report, key: &str, rate: f64) -> Option<String> {
+    // Operators paste this into a shell, and clients choose the names in their certificates.
+    let is_plain =
+        owner.name.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.name.starts_with('-');
+    let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
+    (is_plain && has_others).then(|| format!("owner {} {key}={:.0}", owner.name, (rate / 4.0).max(1.0)))
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
@@ -365,13 +387,17 @@ mod tests {
         assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
         assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
         assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
-        assert_eq!((heavy_reads(&reports, true).len(), heavy_writes(&reports)), (0, None));
+        assert_eq!((heavy_reads(&reports, true).len(), greedy_writer(&reports).is_some()), (0, false));
         a.usage.rows_read.store(5_000_000, Relaxed);
         (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
         b.usage.add_write(100, Duration::from_secs(5));
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
-        assert_eq!(heavy_writes(&reports_under_load).unwrap(), "the writes of b take 50 % of a core");
+        let Greedy { text, budget } = greedy_writer(&reports_under_load).unwrap();
+        assert_eq!(
+            (&*text, &*budget.unwrap()),
+            ("the writes of b take 50 % of a core", "owner b requests_per_second=1")
+        );
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(heavy_reads(&reports_under_load, true), expected);
         assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");

@@ -10,17 +10,15 @@ use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL};
 use actd_replica::raft::{self, RaftSender};
 use actd_store::{
     apply::{View, ViewCell},
-    cluster::ids::hex,
     mvcc::{growth, prefix_sizes},
 };
 
 use super::{
     Control, Effect, Handle, Health, Message, Period, Timer,
-    advice::Advisor,
     incidents::{self, Log},
-    load::{CLIENTS, SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
+    load::{SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
     main_writer::{MainWriter, Store},
-    problems::{Bottleneck, Detector, DiskObservation, Observation, log_changes, silence::Silences},
+    problems::{Detector, DiskObservation, Observation, log_changes, silence::Silences},
 };
 use crate::monitor::{history::History, periods, periods::Recorder};
 
@@ -53,7 +51,6 @@ pub struct Monitor {
     wiring: Wiring,
     started_at: Instant,
     health: Health,
-    advisor: Advisor,
     detector: Detector,
     silences: Silences,
     recorder: Recorder,
@@ -189,7 +186,6 @@ impl Monitor {
             wiring,
             started_at: now,
             health: Health { history: Arc::new(history), incidents: incidents.log().clone(), ..Health::default() },
-            advisor: Advisor::default(),
             detector: Detector::default(),
             silences: Silences::default(),
             incidents,
@@ -213,14 +209,9 @@ impl Monitor {
     /// The load is sampled ten times a second while the member is busy, otherwise once. Problems are searched once a second.
     fn on_sample(&mut self, sample: Option<Sample>, turn: &mut Turn<Self>) {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
-        let is_busy = sample.is_some_and(|sample| {
-            let is_busy = self.update(|health| health.load.add(&sample, &raft, &view, turn.now));
-            self.advisor.add(sample.usage, turn.now) || is_busy
-        });
+        let is_busy =
+            sample.is_some_and(|sample| self.update(|health| health.load.add(&sample, &raft, &view, turn.now)));
         if self.samples_since_search == 0 {
-            // The advice is published with the next search for problems.
-            let name = view.members.get(self.wiring.member_id).map_or("", |member| &member.name);
-            self.health.advice = self.advisor.advice(&self.health.load, name);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
             turn.run(Effect::UpdatePrefixes, SHORT_TIMEOUT, Message::NoResult);
             if self.main_writer.begin_search(store_of(&view), self.wiring.quota_bytes, turn.now) {
@@ -238,8 +229,9 @@ impl Monitor {
             self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::SlowLeader });
         }
         let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
+        let is_slow = self.detector.is_slow();
         let before = self.update(|health| {
-            health.speed = speed;
+            (health.speed, health.is_slow) = (speed, is_slow);
             // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.
             health.lacks_space_quorum = now.lacks_space_quorum();
             std::mem::replace(&mut health.problems, problems)
@@ -331,15 +323,7 @@ impl Monitor {
             main_writer: self.main_writer.name(store_of(&view)).map(str::to_owned),
             disks: self.health.disks.clone(),
             is_disk_full: self.health.is_disk_full,
-            paused_actors: load.paused_actors().map(str::to_owned).collect(),
-            bottleneck: load.bottleneck().filter(|(actor, _)| *actor != CLIENTS).map(|(actor, _)| Bottleneck {
-                actor: match view.members.iter().find(|member| actor == format!("peer-{}", hex(member.id))) {
-                    Some(member) => format!("the member {}", member.name),
-                    None => format!("the actor {actor}"),
-                },
-                wait_time: load.wait_time(actor),
-                reason: load.explain_wait(actor),
-            }),
+            paused_actors: load.paused_actors.clone(),
             certificates: self.certificates.clone(),
             membership_problems: self.wiring.handle.membership_problems.load().to_vec(),
             ..observed

@@ -1,21 +1,21 @@
-//! Measures how much work waits for each part of the member, and how much each part has done in the last seconds. With
-//! these numbers, operators find the part that slows down the others.
+//! Measures how much work waits for each part of the member, and how much each part has done in the last seconds. These
+//! numbers are no diagnosis: work also waits for a part that waits for another one. See `problems::slowness`.
 //!
 //! - **The bottleneck** is the part where most work waits, averaged over a few seconds. Log entries
 //!   are counted by what they wait for: this member's disk, the member that completes a quorum, or the applier. Data
 //!   that clients do not read counts as waiting for `clients`.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{placement, tuning::ActorState};
+use actd_kit::actor::tuning::ActorState;
 use actd_replica::raft::{CurrentState, Inspection};
 use actd_store::{apply::View, cluster::ids::hex};
 
-use super::{advice::Usage, counters::EarlierCounters};
+use super::counters::EarlierCounters;
 
 /// Interval between two measurements of the waiting work while the member is busy.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,17 +35,6 @@ pub(crate) const BOTTLENECK_WAITING_MIN: f64 = 0.5;
 /// that waits for them.
 pub const CLIENTS: &str = "clients";
 
-/// Returns the usual reason why work waits for `part`, which is the name of an actor or [`CLIENTS`].
-fn usual_wait_reason(part: &str) -> String {
-    match part.split('-').next().unwrap_or(part) {
-        CLIENTS => "clients read their responses and events too slowly".to_owned(),
-        "wal" => "log entries wait for this member's disk".to_owned(),
-        "peer" => "log entries wait for another member, which is needed for a quorum".to_owned(),
-        "apply" => "committed requests wait to be executed".to_owned(),
-        _ => format!("work waits for the actor that {}", placement::actor_info(part).task),
-    }
-}
-
 /// The statistics at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
@@ -57,7 +46,8 @@ pub struct Sample {
     pub watch_lag: u64,
     /// Number of gRPC calls since the process started.
     pub calls: u64,
-    pub usage: Usage,
+    /// Whether requests wait at a gate.
+    pub is_gate_full: bool,
 }
 
 /// The load of the last seconds.
@@ -68,8 +58,6 @@ pub struct Load {
     pub waiting: BTreeMap<&'static str, f64>,
     /// The sum of all samples since the last call of [`Load::take_longest_wait`], and their number.
     sample_sums: (BTreeMap<&'static str, u64>, u64),
-    /// The samples of the last second, each with the index of the newest applied log entry.
-    last_samples: VecDeque<(BTreeMap<&'static str, u64>, u64)>,
     /// The last two copies of the counters, the older one first.
     earlier_copies: [Option<Arc<EarlierCounters>>; 2],
     /// Since this time, at least one watcher has always been behind the newest revision. `None` if no watcher is
@@ -77,9 +65,8 @@ pub struct Load {
     lagging_since: Option<Instant>,
     /// The state of raft at the last sample. `None` if raft did not respond in time.
     pub inspection: Option<Inspection>,
-    /// The state of each actor at the last sample, and whether this member was the leader.
-    actor_states: Vec<(&'static str, ActorState)>,
-    is_leader: bool,
+    /// The actors that were paused at the last sample.
+    pub(super) paused_actors: Vec<String>,
     /// The time of the last sample, and the sum of calls and applied log entries until then.
     last_activity: Option<(Instant, u64)>,
     /// When the member was last seen to be busy.
@@ -109,12 +96,12 @@ impl Load {
             }
         }
         sample.insert(CLIENTS, measured.unread);
-        let is_busy = self.add_measurement(sample, view.applied_index, view.applied_index + measured.calls, now);
+        let is_busy = self.add_measurement(sample, view.applied_index + measured.calls, now);
         let is_lagging = measured.watch_lag > 0;
         self.lagging_since = self.lagging_since.or(Some(now)).filter(|_| is_lagging);
-        self.actor_states = measured.actors.iter().map(|(name, _, state)| (*name, *state)).collect();
-        self.is_leader = raft.is_leader;
-        is_busy || self.inspection.is_none() || is_lagging
+        let paused = measured.actors.iter().filter(|(.., state)| *state == ActorState::Paused);
+        self.paused_actors = paused.map(|(name, ..)| (*name).to_owned()).collect();
+        is_busy || self.inspection.is_none() || is_lagging || measured.is_gate_full
     }
 
     pub(super) fn add_counters(&mut self, counters: Arc<EarlierCounters>) {
@@ -122,30 +109,19 @@ impl Load {
     }
 
     /// Adds a measurement, and returns whether the member is busy. `activity` is the sum of all calls and applied entries.
-    fn add_measurement(
-        &mut self,
-        sample: BTreeMap<&'static str, u64>,
-        applied: u64,
-        activity: u64,
-        now: Instant,
-    ) -> bool {
+    fn add_measurement(&mut self, sample: BTreeMap<&'static str, u64>, activity: u64, now: Instant) -> bool {
         let (last_at, last_activity) = self.last_activity.replace((now, activity)).unwrap_or((now, activity));
         let elapsed = (now - last_at).max(SAMPLE_INTERVAL);
         if !self.is_busy(last_at) {
             // A quiet member takes only one sample a second. Count the skipped samples as empty.
             let left_out = (elapsed.div_duration_f64(SAMPLE_INTERVAL).round() as usize).min(SAMPLES_PER_SECOND) - 1;
-            let (empty, applied) = (BTreeMap::new(), self.last_samples.back().map_or(applied, |(_, index)| *index));
-            for _ in 0..left_out {
-                self.add_sample(&empty);
-                self.add_last_sample(empty.clone(), applied);
-            }
+            (0..left_out).for_each(|_| self.add_sample(&BTreeMap::new()));
         }
         let rate = activity.saturating_sub(last_activity) as f64 / elapsed.as_secs_f64();
         if rate >= BUSY_RATE_MIN || sample.values().any(|waiting| *waiting > 0) {
             self.busy_at = Some(now);
         }
         self.add_sample(&sample);
-        self.add_last_sample(sample, applied);
         self.is_busy(now)
     }
 
@@ -164,28 +140,6 @@ impl Load {
         }
         // Remove actors that no longer exist, for example those for removed members.
         self.waiting.retain(|part, average| sample.contains_key(part) || *average > 0.01);
-    }
-
-    /// Adds a sample to those of the last second.
-    fn add_last_sample(&mut self, sample: BTreeMap<&'static str, u64>, applied_index: u64) {
-        self.last_samples.push_back((sample, applied_index));
-        if self.last_samples.len() > SAMPLES_PER_SECOND {
-            self.last_samples.pop_front();
-        }
-    }
-
-    /// Returns how long a request has waited for `part` on average in the last second, by Little's law. Returns `None` if
-    /// requests wait, but no log entries were applied.
-    pub fn wait_time(&self, part: &str) -> Option<Duration> {
-        let waiting: u64 = self.last_samples.iter().filter_map(|(sample, _)| sample.get(part)).sum();
-        let index = |sample: Option<&(BTreeMap<_, _>, u64)>| sample.map_or(0, |(_, index)| *index);
-        let applied = index(self.last_samples.back()).saturating_sub(index(self.last_samples.front()));
-        match (waiting, applied) {
-            (0, _) => Some(Duration::ZERO),
-            (_, 0) => None,
-            // Each sample stands for the time until the next one.
-            _ => Some(SAMPLE_INTERVAL.mul_f64(waiting as f64 / applied as f64)),
-        }
     }
 
     /// Returns the name of the actor for which most work waits, and the amount of this work. The name is [`CLIENTS`] if
@@ -216,21 +170,6 @@ impl Load {
     /// Returns up to which index the log of the member `id` matches the leader's log. Only the leader knows this.
     pub fn matched_index(&self, id: u64) -> Option<u64> {
         self.inspection.as_ref()?.progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched)
-    }
-
-    pub(super) fn paused_actors(&self) -> impl Iterator<Item = &'static str> {
-        self.actor_states.iter().filter(|(_, state)| *state != ActorState::Running).map(|(name, _)| *name)
-    }
-
-    /// Explains in a few words why work waits for `part`, which is the name of an actor or [`CLIENTS`].
-    pub fn explain_wait(&self, part: &str) -> String {
-        match self.actor_states.iter().find(|(name, _)| *name == part).map(|(_, state)| *state) {
-            Some(ActorState::Running) if part.starts_with("peer-") && !self.is_leader => {
-                "messages wait for the connection to another member".to_owned()
-            }
-            None | Some(ActorState::Running) => usual_wait_reason(part),
-            Some(ActorState::Paused) => "an operator has paused it".to_owned(),
-        }
     }
 }
 
@@ -267,14 +206,13 @@ mod tests {
     fn a_member_is_busy_while_work_waits_or_calls_are_frequent() {
         let (mut state, start) = (Load::default(), Instant::now());
         let mut measure = |ms, waiting, activity| {
-            state.add_measurement(BTreeMap::from([("wal", waiting)]), 0, activity, start + Duration::from_millis(ms))
+            state.add_measurement(BTreeMap::from([("wal", waiting)]), activity, start + Duration::from_millis(ms))
         };
         assert!(!measure(0, 0, 5000) && !measure(1000, 0, 5099));
         assert!(measure(2000, 0, 5199), "100 calls in a second");
         assert!(measure(2900, 0, 5199) && !measure(3000, 0, 5199));
         assert!(measure(4000, 10, 5199), "work waits");
         assert!(state.waiting["wal"] < 10.0 * 2.0 * SAMPLE_WEIGHT, "one sample does not stand for a whole second");
-        assert_eq!(state.last_samples.len(), SAMPLES_PER_SECOND);
     }
     use actd_replica::raft::Progress;
 
@@ -289,13 +227,6 @@ mod tests {
         (0..100).for_each(|_| state.add_sample(&sample(30, 1)));
         let (part, waiting) = state.bottleneck().unwrap();
         assert!(part == "wal" && (28.0..30.0).contains(&waiting), "{part} {waiting}");
-        // Only the last second counts for the waiting time.
-        for (waiting, applied, expected) in [(3, 6, Some(500)), (3, 0, None), (0, 0, Some(0))] {
-            for n in 0..SAMPLES_PER_SECOND as u64 {
-                state.add_last_sample(BTreeMap::from([("wal", waiting)]), 100 + n * applied / 9);
-            }
-            assert_eq!(state.wait_time("wal").map(|time| time.as_millis()), expected);
-        }
         // An actor that no longer exists is removed.
         (0..400).for_each(|_| state.add_sample(&BTreeMap::from([("apply", 0)])));
         assert_eq!(state.waiting.keys().collect::<Vec<_>>(), [&"apply"]);

@@ -25,7 +25,6 @@
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
 //! - **A panic** ends the process.
 
-pub mod advice;
 mod core;
 pub mod counters;
 pub mod files;
@@ -41,10 +40,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use actd_client::admin::{
-    load::Advice,
-    problems::{Problem, ProblemKind},
-};
+use actd_client::admin::problems::{Problem, ProblemKind};
 use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, Guard};
@@ -71,7 +67,8 @@ pub struct Health {
     pub speed: Speed,
     /// All problems that exist now, the worst first.
     pub problems: Vec<Problem>,
-    pub advice: Vec<Advice>,
+    /// Whether requests or syncs were slow in the last second.
+    pub is_slow: bool,
     /// The disks that could be read.
     pub disks: Vec<DiskObservation>,
     /// Whether so little disk space is left that this member accepts no writes.

@@ -18,6 +18,7 @@ mod detector;
 pub(crate) mod memory;
 pub(crate) mod silence;
 mod slow_leader;
+pub mod slowness;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +28,7 @@ use actd_client::admin::problems::{
     DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, SLOW_REQUESTS, STORE_DAMAGED, Severity, WRITES_PAUSED,
 };
 use actd_kit::logs::timestamp;
-pub use detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation};
+pub use detector::{Detector, DiskObservation, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
 /// The problems that a member tells the others, because clients of all members may notice them.

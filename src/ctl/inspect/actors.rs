@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use actd_cli::{Command, Exit, Task, exit::write};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
-    load::{ActorLoad, Advice, Bottleneck, LoadReport},
+    load::{ActorLoad, LoadReport},
 };
 use actd_kit::go::GoDuration;
 use clap::Args;
@@ -75,7 +75,7 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
 fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_all: bool) -> Result<String, Exit> {
     // The name of a kind, such as `peer`, stands for all its actors.
     let is_meant = |own: &str| name.is_none_or(|name| own == name || own.split('-').next() == Some(name));
-    let (mut actors, mut knobs, mut help, mut notes) = (Vec::new(), Vec::new(), BTreeSet::new(), String::new());
+    let (mut actors, mut knobs, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (member, report) in &answers.members {
         for actor in report.actors.iter().filter(|actor| kind == Kind::Actor && is_meant(&actor.name)) {
             if !actor.is_housekeeping || actor.is_paused || shows_all || name.is_some() {
@@ -86,15 +86,11 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
         // The limits of raft take effect at the gate `proposals`.
         let is_at_gate = |knob: &KnobLoad| kind == Kind::Gate && knob.name == "raft" && is_meant("proposals");
         for knob in report.knobs.iter().filter(|knob| knob.kind == kind && is_meant(&knob.name) || is_at_gate(knob)) {
-            let limit = format!("{} {} {}", knob.kind, knob.name, knob.key);
+            let limit = format!("{} {} {}", knob.kind, knob.name, knob.setting);
             let waited = if knob.waited < 0.005 { String::new() } else { format!("{:.2} s/s", knob.waited) };
             knobs.push(vec![limit, member.clone(), knob.value.clone(), knob.used.clone(), waited]);
-            help.extend(name.map(|_| format!("{}: {}\n", knob.key, knob.help)));
+            help.extend(name.map(|_| format!("{}: {}\n", knob.setting, knob.help)));
         }
-        if let Some(Bottleneck { actor, text, .. }) = &report.bottleneck {
-            notes += &format!("{member}: Most requests wait for {actor}: {text}\n");
-        }
-        notes += &advice_text(member, &report.advice);
     }
     if let Some(name) = name.filter(|_| help.is_empty()) {
         return Err(Exit::failed(format!("there is no {kind} {name:?}; `actdctl {kind}s` lists them")));
@@ -106,7 +102,6 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
     Ok(String::from_iter(help)
         + &table(&["actor", "member", "waiting", "messages/s", "busy", "wait p99", "work p99"], actors)
         + &table(&["limit", "member", "value", "used", "waited for it"], knobs)
-        + &notes
         + &answers.missing_text())
 }
 
@@ -120,14 +115,6 @@ fn actor_row(member: &str, actor: &ActorLoad) -> Vec<String> {
         format_seconds(actor.wait_p99_seconds),
         format_seconds(actor.service_p99_seconds),
     ]
-}
-
-pub(super) fn advice_text(member: &str, advice: &[Advice]) -> String {
-    let lines = |Advice { text, command }: &Advice| match command.as_str() {
-        "" => format!("{member}: {text}\n"),
-        _ => format!("{member}: {text}\n  Try: {command}\n"),
-    };
-    advice.iter().map(lines).collect()
 }
 
 /// Puts each row below the earlier ones with the same first cell.

@@ -46,8 +46,8 @@ const PAGES: [(&str, &str); 10] = [
 
 /// The fields whose texts come from the program or from the operator, and never from clients.
 const HARMLESS_FIELDS: &str = "about actd actor alert bottleneck build client_urls commit default doing effect etcdcluster \
-    etcdserver id identity kind lead leader leadtransferee member name protects raftState release role setting severity since \
-    source stage state storage thread time too_high too_low value version vote";
+    etcdserver help id identity kind lead leader leadtransferee member name raftState release role setting severity since \
+    source stage state storage thread time used value version vote";
 /// The labels of metrics whose values come from clients.
 const HIDDEN_LABELS: [&str; 2] = ["prefix", "owner"];
 

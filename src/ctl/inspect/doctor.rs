@@ -17,7 +17,7 @@ use actd_client::{
         ClusterStatus, MemberStatus,
         problems::{
             CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, NOT_SERVING, PREFIX_FULL, Problem,
-            ProblemKind, STORE_FILLS, STORE_FULL,
+            ProblemKind, SLOW_REQUESTS, STORE_FILLS, STORE_FULL,
             Severity::{self, Critical, Note, Warning},
             TOO_FEW_PODS,
         },
@@ -207,7 +207,10 @@ impl Findings {
     /// Returns the problems as text, the worst first.
     fn text(&self) -> String {
         let mut sorted: Vec<_> = self.0.iter().collect();
-        sorted.sort_by_key(|finding| finding.problem.severity);
+        // Slow requests without a known cause may follow from the other problems, and these from one that has a command.
+        sorted.sort_by_key(|Finding { problem, .. }| {
+            (problem.severity, problem.advice == SLOW_REQUESTS.advice, !problem.advice.starts_with("Try:"))
+        });
         let text = |Finding { members, problem }: &Finding| {
             let Problem { severity, since, text, effect, advice, .. } = problem;
             let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
@@ -544,9 +547,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
             (_, all) => format!("{answering} of {all} members checked.\n"),
         };
-        let advice: String =
-            members.iter().map(|member| super::actors::advice_text(&member.name, &member.advice)).collect();
-        write((outside_text + &advice + &summary + &past).as_bytes())?;
+        write((outside_text + &summary + &past).as_bytes())?;
     }
     match found.exit_code() {
         0 => Ok(()),

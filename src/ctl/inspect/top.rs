@@ -10,7 +10,7 @@ use std::{
 use actd_cli::{Command, Exit, Task, exit::write, go};
 use actd_client::admin::{
     keys::MissingMember,
-    load::{Bottleneck, LoadReport},
+    load::LoadReport,
     problems::{MEMBER_TROUBLE, Problem, Severity},
 };
 use actd_kit::go::GoDuration;
@@ -145,8 +145,7 @@ impl ScreenData {
         found
     }
 
-    /// Returns what is wrong and what to do, the worst problem first. If there is no problem, returns a line about the
-    /// bottleneck.
+    /// Returns what is wrong and what to do, the worst problem first.
     fn status_lines(&self, width: u16) -> Vec<Line<'static>> {
         let wrap = |text: &str| wrap_text(text, usize::from(width)).into_iter().map(Line::from);
         if let Some(error) = &self.error {
@@ -170,17 +169,7 @@ impl ScreenData {
         }
         lines.extend(missing_text(&self.missing).lines().flat_map(wrap).map(Stylize::yellow));
         if lines.is_empty() {
-            let bottlenecks =
-                self.reports.iter().filter_map(|(name, report)| Some((name, report.bottleneck.as_ref()?)));
-            match bottlenecks.max_by(|a, b| a.1.waiting.total_cmp(&b.1.waiting)) {
-                Some((name, Bottleneck { actor, text, .. })) => {
-                    lines.extend(wrap(&format!("No problems. Most requests wait for {actor} on {name}: {text}")));
-                }
-                None => lines.push(Line::from("No problems. Hardly any requests wait.").green()),
-            }
-        }
-        for (name, report) in &self.reports {
-            lines.extend(super::actors::advice_text(name, &report.advice).lines().flat_map(wrap));
+            lines.push(Line::from("No problems.").green());
         }
         lines
     }
@@ -482,7 +471,7 @@ mod tests {
             let leader = json!({
                 "member": { "term": 2, "requests_per_second": 1200.0, "keys": 7, "store_bytes": 20480, "revision": 9 },
                 "members": [{ "name": "b", "role": "follower", "lag_entries": 12 }, { "name": "c", "role": "follower" }],
-                "bottleneck": { "actor": "wal", "text": "log entries wait for this member's disk" },
+                "bottleneck": { "actor": "wal" },
                 "actors": [{ "name": "wal", "waiting": 3.25, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }],
                 "owners": owners,
                 "prefixes": [{ "prefix": "/registry/pods/", "lists_per_second": 77.0 }],
@@ -493,10 +482,7 @@ mod tests {
             ]));
         }
         let summary = "2 of 2 members · 1234 requests/s · keys: 7 · 20 kB";
-        check(
-            &state,
-            &[summary, "q: quit", "Most requests wait for wal on a", "not connected", "500 µs", "50 %", "█▄"],
-        );
+        check(&state, &[summary, "q: quit", "No problems.", "not connected", "500 µs", "50 %", "█▄"]);
         state.pane = Pane::Owners;
         check(&state, &["alice", "42", "50 %", "2.0 MB", "a: actors"]);
         state.pane = Pane::Prefixes;
@@ -504,11 +490,11 @@ mod tests {
         state.missing = vec![MissingMember { name: "c".to_owned(), reason: "connection refused".to_owned() }];
         let screen = check(&state, &["2 of 3 members", "Cannot ask member c: connection refused", "voter", NO_ANSWER]);
         assert!(!screen.contains("No problems"), "{screen}");
-        // A problem replaces the line about the bottleneck. Its advice is shown completely.
+        // A problem replaces this line. Its advice is shown completely.
         state.missing.clear();
         state.reports[1].1.problems = vec![Problem::new(&NO_QUORUM, "2026-12-23T12:03:07Z".to_owned(), "a missing")];
         let screen = check(&state, &["critical: No quorum: ", "(on b, since"]);
-        assert!(!screen.contains("Most requests wait"), "{screen}");
+        assert!(!screen.contains("No problems"), "{screen}");
         check(&state, &NO_QUORUM.advice.split(' ').collect::<Vec<_>>());
     }
 

@@ -19,7 +19,7 @@ struct Entries {
     gates: Vec<Gate>,
     threads: Vec<ThreadStats>,
     /// The limits with which the actors and gates were created.
-    defaults: Arc<Values>,
+    defaults: Values,
     /// The limits that override `defaults`. They also apply to actors that start later.
     limits: Values,
 }
@@ -40,7 +40,7 @@ impl Registry {
 
     pub fn add_actor(&self, actor: &Arc<Stats>, wake: impl Fn() + Send + Sync + 'static) {
         let mut entries = self.entries();
-        Arc::make_mut(&mut entries.defaults).extend(control::limits_of_actor(actor));
+        entries.defaults.extend(control::limits_of_actor(actor));
         control::limit_actor(actor, |setting| entries.value(setting));
         entries.actors.push((actor.clone(), Arc::new(wake)));
     }
@@ -52,7 +52,7 @@ impl Registry {
 
     pub fn add_gate(&self, gate: &Gate) {
         let mut entries = self.entries();
-        Arc::make_mut(&mut entries.defaults).extend(control::limits_of_gate(gate));
+        entries.defaults.extend(control::limits_of_gate(gate));
         control::limit_gate(gate, |setting| entries.value(setting));
         entries.gates.push(gate.clone());
     }
@@ -70,10 +70,6 @@ impl Registry {
         for gate in &entries.gates {
             control::limit_gate(gate, |setting| entries.value(setting));
         }
-    }
-
-    pub fn defaults(&self) -> Arc<Values> {
-        self.entries().defaults.clone()
     }
 
     /// Returns the default of a setting, or `None` if no such actor has run on this member.

@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -117,12 +118,47 @@ impl ThreadStats {
     }
 }
 
-/// Returns the CPU time of the whole process.
-pub fn process_cpu_time() -> Duration {
-    let mut time = libc::timespec::default();
-    // SAFETY: the function writes one `timespec`, and the pointer refers to one.
-    unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+/// For how many seconds this process could not run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CpuWaits {
+    /// Its cgroup had used up its CPU limit.
+    pub throttled: f64,
+    /// All cores were busy. This is the longest wait of one of the threads that handle requests.
+    pub for_core: f64,
+}
+
+impl CpuWaits {
+    /// Returns the sums since the start. They are 0 if the system does not tell them.
+    pub fn read() -> Self {
+        let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+        let for_core = fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|task| {
+            let name = read(task.path().join("comm"));
+            ["raft", "wal", "apply", "rpc-"].iter().find(|known| name.starts_with(*known))?;
+            read(task.path().join("schedstat")).split(' ').nth(1)?.parse::<f64>().ok()
+        });
+        let groups = read("/proc/self/cgroup".into());
+        let throttled = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).flat_map(
+            |(controllers, group)| {
+                let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
+                let root = Path::new("/sys/fs/cgroup").join(controllers);
+                // A parent can have the limit. And in a container, the root is the group of the container.
+                let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
+                groups.filter_map(move |group| throttled_nanos(&read(root.join(group).join("cpu.stat"))))
+            },
+        );
+        Self { throttled: throttled.fold(0.0, f64::max) / 1e9, for_core: for_core.fold(0.0, f64::max) / 1e9 }
+    }
+
+    pub fn per_second_since(&self, earlier: &Self, time: Duration) -> Self {
+        let rate = |now: f64, before: f64| (now - before) / time.as_secs_f64().max(1.0);
+        Self { throttled: rate(self.throttled, earlier.throttled), for_core: rate(self.for_core, earlier.for_core) }
+    }
+}
+
+/// Reads `cpu.stat` of cgroup v1 or v2.
+fn throttled_nanos(stat: &str) -> Option<f64> {
+    let field = |name| stat.lines().find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok());
+    field("throttled_time ").or_else(|| Some(field("throttled_usec ")? * 1e3))
 }
 
 /// Returns the CPU time of all threads of the process by name, also of those that libraries have started. Empty without
@@ -186,6 +222,12 @@ mod tests {
         wait_until(&|| stats.delays.sum() >= Duration::from_millis(5));
         drop(stop);
         running.join().unwrap().unwrap_err();
+    }
+
+    #[test]
+    fn throttling_is_read_from_both_versions_of_cgroups() {
+        let stats = ["nr_throttled 3\nthrottled_time 7000\n", "nr_throttled 3\nthrottled_usec 7\n", "usage_usec 7\n"];
+        assert_eq!(stats.map(throttled_nanos), [Some(7e3), Some(7e3), None]);
     }
 
     #[test]

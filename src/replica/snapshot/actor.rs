@@ -25,7 +25,7 @@
 use std::{
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -80,18 +80,10 @@ pub enum Effect {
     SaveIndex(Arc<dyn Storage>, Arc<View>),
 }
 
-/// Numbers of jobs of one kind. The actor updates them after each turn.
-#[derive(Default)]
-struct JobCounts {
-    running: AtomicUsize,
-    waiting: AtomicUsize,
-}
-
 /// Passes jobs to the snapshotter.
 #[derive(Clone)]
 pub struct Snapshotter {
     sender: Sender<Message, ()>,
-    counts: Arc<[JobCounts; JobKind::ALL.len()]>,
     /// Time at which the current checkpoint began. Its thread sets this.
     pub(super) checkpoint_start: Arc<ArcSwapOption<Instant>>,
     /// Set from a request until its checkpoint begins.
@@ -106,8 +98,8 @@ impl Snapshotter {
     /// Creates the inbox of the actor, which [`super::start`] needs.
     pub fn new() -> (Self, SnapshotterInbox) {
         let (sender, inbox) = Inbox::new("snapshotter", INBOX_MESSAGES_MAX, usize::MAX);
-        let (counts, checkpoint_start, is_checkpoint_requested, last_refusal) = Default::default();
-        (Self { sender, counts, checkpoint_start, is_checkpoint_requested, last_refusal }, inbox)
+        let (checkpoint_start, is_checkpoint_requested, last_refusal) = Default::default();
+        (Self { sender, checkpoint_start, is_checkpoint_requested, last_refusal }, inbox)
     }
 
     /// Starts a checkpoint without waiting for the next tick. Takes no lock if one is already requested.
@@ -131,12 +123,6 @@ impl Snapshotter {
     /// Returns how long the current checkpoint has been running. Zero if there is none.
     pub fn checkpoint_time(&self, now: Instant) -> Duration {
         self.checkpoint_start.load().as_deref().map_or(Duration::ZERO, |start| now.saturating_duration_since(*start))
-    }
-
-    /// Returns how many jobs of this kind are running and how many are waiting.
-    pub fn counts(&self, kind: JobKind) -> (usize, usize) {
-        let JobCounts { running, waiting } = &self.counts[kind as usize];
-        (running.load(Relaxed), waiting.load(Relaxed))
     }
 }
 
@@ -248,13 +234,10 @@ impl Actor for SnapshotterActor {
             self.snapshotter.is_checkpoint_requested.store(false, Relaxed);
             turn.run(Effect::Checkpoint, NO_TIMEOUT, Message::CheckpointEnded);
         }
-        for kind in JobKind::ALL {
-            let (queue, counts) = (&mut self.queues[kind as usize], &self.snapshotter.counts[kind as usize]);
+        for (kind, queue) in JobKind::ALL.into_iter().zip(&mut self.queues) {
             while let Some(job) = queue.start_next() {
                 turn.run(Effect::Run(job), NO_TIMEOUT, Message::JobEnded(kind));
             }
-            counts.running.store(queue.running(), Relaxed);
-            counts.waiting.store(queue.waiting(), Relaxed);
         }
     }
 }
@@ -309,7 +292,6 @@ mod tests {
         let limit = JobKind::Download.running_max();
         let start = |_| count_effects(&mut actor, Message::Start(Job::Download(Box::new(GoneClient))));
         assert_eq!((0..=limit).map(start).sum::<usize>(), limit);
-        assert_eq!(actor.snapshotter.counts(JobKind::Download), (limit, 1));
         assert_eq!(count_effects(&mut actor, Message::JobEnded(JobKind::Download)), 1);
         assert_eq!([(); 2].map(|()| count_effects(&mut actor, Message::CheckpointEnded)), [1, 0]);
     }

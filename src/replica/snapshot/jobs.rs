@@ -92,14 +92,6 @@ impl<J> JobQueue<J> {
     pub fn end(&mut self) {
         self.running -= 1;
     }
-
-    pub fn running(&self) -> usize {
-        self.running
-    }
-
-    pub fn waiting(&self) -> usize {
-        self.waiting.len()
-    }
 }
 
 #[cfg(test)]
@@ -116,7 +108,7 @@ mod tests {
             assert_eq!(started, (0..limit).collect::<Vec<_>>(), "{kind:?}");
             queue.end();
             assert_eq!((queue.start_next(), queue.start_next()), (Some(limit), None));
-            assert_eq!((queue.running(), queue.waiting()), (limit, 1));
+            assert_eq!((queue.running, queue.waiting.len()), (limit, 1));
         }
     }
 

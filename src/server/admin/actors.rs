@@ -12,7 +12,7 @@ use std::{
 
 use actd_client::admin::{
     limits::{BudgetReport, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
-    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad, SenderWait},
+    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad},
 };
 use actd_control::{
     accounts::owners,
@@ -30,7 +30,6 @@ use actd_kit::{
     },
     web::{self, BodyError, Response},
 };
-use actd_replica::snapshot::jobs::JobKind;
 use actd_store::{
     cluster::{Member, ids::hex, version::ETCD_VERSION},
     mvcc::prefix_sizes::prefix_summary,
@@ -116,9 +115,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
         ["", "actors", name] => {
             let actors = node.registry.actors();
             let actor = actors.iter().find(|actor| actor.name == name).ok_or_else(|| not_found("actor", name))?;
-            let mut actor_json = json!(report.actor_load(actor));
-            actor_json["types"] = report.message_type_totals(actor);
-            Ok(actor_json)
+            Ok(json!(report.actor_load(actor)))
         }
         ["", name @ ("budgets" | "limits" | "causes")] => {
             // These responses contain prefixes, which reveal names of keys.
@@ -316,16 +313,7 @@ impl StatusReport<'_> {
             },
             members: members.collect(),
             problems: self.health.problems.clone(),
-            bottleneck: load.bottleneck().map(|(actor, waiting)| Bottleneck {
-                actor: actor.to_owned(),
-                waiting,
-                seconds: match actor {
-                    CLIENTS => Some(load.watch_lag(self.now).as_secs_f64()),
-                    _ => load.wait_time(actor).map(|time| time.as_secs_f64()),
-                },
-                text: load.explain_wait(actor),
-            }),
-            advice: self.health.advice.clone(),
+            bottleneck: load.bottleneck().map(|(actor, waiting)| Bottleneck { actor: actor.to_owned(), waiting }),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
             knobs: node.knob_loads(),
             owners,
@@ -338,7 +326,6 @@ impl StatusReport<'_> {
         overview["threads"] = node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect();
         overview["thread_cpu_seconds"] =
             threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
-        overview["gates"] = node.registry.gates().iter().map(gate_json).collect();
         overview
     }
 
@@ -396,66 +383,8 @@ impl StatusReport<'_> {
             ),
             refused: snapshot.refusals.iter().map(|(_, count)| count).sum::<u64>(),
             restarts: snapshot.restarts,
-            blocks: snapshot
-                .total_sender_wait
-                .map(|(actor, time)| SenderWait { actor: actor.to_owned(), seconds: time.as_secs_f64() }),
             is_housekeeping: placement::actor_info(actor.name).is_housekeeping,
             is_paused: snapshot.state != ActorState::Running,
-            state: self.actor_state(actor.name),
-        }
-    }
-
-    /// Returns for each type of message how many the actor has handled since the start of the server, how long they
-    /// waited in the inbox, and how long the actor worked on them.
-    fn message_type_totals(&self, actor: &Stats) -> Value {
-        let kinds = actor.snapshot(self.now).kinds;
-        kinds
-            .iter()
-            .map(|kind| {
-                let counts = kind.wait_times.counts();
-                let value = json!({
-                    "messages": counts.total(),
-                    "wait_seconds": kind.wait_times.sum().as_secs_f64(),
-                    "wait_p99_seconds": kind.wait_times.quantile(0.99, &counts),
-                    "service_seconds": kind.service_times.sum().as_secs_f64(),
-                    "service_p99_seconds": kind.service_times.quantile(0.99, &kind.service_times.counts()),
-                });
-                (kind.name.to_owned(), value)
-            })
-            .collect()
-    }
-
-    /// Returns a few values from the actor's state that help to diagnose problems.
-    fn actor_state(&self, name: &str) -> Value {
-        let node = self.node;
-        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
-        match name.split_once('-').map_or(name, |(kind, _)| kind) {
-            "raft" => json!({
-                "term": raft.term,
-                "leader": hex(raft.leader),
-                "last_index": raft.last_index,
-                "commit": raft.commit,
-                "proposals_pending": node.replica.raft_status().proposals_pending.load(std::sync::atomic::Ordering::Relaxed),
-            }),
-            "wal" => json!({ "last_index": raft.last_index }),
-            "apply" => json!({
-                "applied": view.applied_index,
-                "revision": view.kv.revision,
-                "compact_revision": view.kv.compact_revision,
-            }),
-            "lease_expirer" => json!({ "leases": view.leases.len() }),
-            "snapshotter" => {
-                let counts = JobKind::ALL.map(|kind| {
-                    let (running, waiting) = node.snapshotter.counts(kind);
-                    (kind.name().to_owned(), json!({ "running": running, "waiting": waiting }))
-                });
-                counts.into_iter().collect()
-            }
-            "watch_hub" => {
-                let hub = name.rsplit('-').next().and_then(|index| node.watches.hubs.get(index.parse::<usize>().ok()?));
-                json!({ "lag_revisions": hub.map(|hub| hub.lag()) })
-            }
-            _ => json!({}),
         }
     }
 }

@@ -45,7 +45,6 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         write_p99_seconds: node.write_p99(),
         connections: node.traffic.connections(),
         problems: health.problems.clone(),
-        advice: health.advice.clone(),
         cost,
         owners,
         prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),

@@ -32,7 +32,7 @@ use crate::node::{Caller, Error, Node};
 
 /// Timeout for a change of the whole cluster. `actdctl` waits 5 s for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Without a quorum, a report shows after this time what this member knows.
+/// A report waits this long for a quorum. Then it shows what this member knows.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 const NOT_JOINED: &str = "the member that has received the request has not joined its cluster yet, so it does not know \
      whether a login is needed; use another member";

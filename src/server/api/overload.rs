@@ -152,7 +152,6 @@ fn overload_details(node: &Node) -> HashMap<String, String> {
     if let Some((actor, waiting)) = health.load.bottleneck() {
         details.insert("actor".to_owned(), actor.to_owned());
         details.insert("waiting".to_owned(), format!("{waiting:.0}"));
-        details.insert("reason".to_owned(), health.load.explain_wait(actor));
     }
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
         let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());
@@ -178,7 +177,7 @@ fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>
             reason = detail("reason"),
             gates,
             suppressed,
-            "refused a request because this member is overloaded or its store is full"
+            "a request has failed; `actdctl doctor` may know why"
         );
     }
     add_details(status, "OVERLOADED", refusal_details)

@@ -11,26 +11,30 @@ use actd_control::{
     accounts::owners,
     monitor::{
         Control, Effect, Message, Monitor, Period, Wiring,
-        advice::{ActorUsage, GateUsage, Usage},
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
         load::Sample,
-        problems::{MemberObservation, Observation},
+        problems::{
+            MemberObservation, Observation,
+            slowness::{Counters, Requests},
+        },
     },
 };
 use actd_kit::{
     actor::{
         Environment, Inbox, Sender, Worker,
         placement::{ActorThreads, stop_actor},
-        threads::{self, ThreadStats},
+        threads::{CpuWaits, ThreadStats},
         timers::unix_time,
         watchdog,
     },
+    metrics::AtomicHistogram,
+    sim,
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
-use actd_store::{mvcc::growth, watch::HubClient};
+use actd_store::{mvcc::growth, request::durations::RequestKind, watch::HubClient};
 
 use super::security::self_signed_dir;
 use crate::node::{Caller, Handles, Node};
@@ -219,16 +223,9 @@ fn sample_load(node: &Node) -> Sample {
     limits.proposal_window.adapt();
     let unread = limits.answer_pieces.slot_usage().0 + limits.whole_answers.slot_usage().0;
     let blocked_watchers: usize = hubs.iter().map(|hub| hub.blocked_watchers()).sum();
-    let (actors, now) = (node.registry.actors(), Instant::now());
+    let actors = node.registry.actors();
     Sample {
-        usage: Usage {
-            gates: node.registry.gates().iter().map(GateUsage::of).collect(),
-            actors: actors.iter().map(|actor| ActorUsage::of(actor, now)).collect(),
-            defaults: node.registry.defaults(),
-            cpu_time: threads::process_cpu_time(),
-            // There is one hub for each core.
-            cores: hubs.len(),
-        },
+        is_gate_full: node.registry.gates().iter().any(|gate| gate.waiting() > 0),
         actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64, actor.controls.state())).collect(),
         unread: (blocked_watchers + unread) as u64,
         watch_lag: hubs.iter().map(|hub| hub.lag()).max().unwrap_or(0),
@@ -263,6 +260,28 @@ fn measure_period(node: &Node, last: &Period) -> Period {
         reads,
         writes,
         memory_bytes: crate::admin::resident_bytes(),
+    }
+}
+
+fn slowness_counters(node: &Node, now: Instant) -> Counters {
+    let (metrics, actors) = (node.replica.metrics(), node.registry.actors());
+    let requests = |times: &AtomicHistogram, kinds| Requests {
+        count: times.counts().total() as f64,
+        time: times.sum().as_secs_f64(),
+        stages: metrics.stages.totals(kinds).map(|(_, time)| time.as_secs_f64()),
+    };
+    Counters {
+        writes: requests(&metrics.write_times, &[RequestKind::Put, RequestKind::Txn, RequestKind::DeleteRange]),
+        reads: requests(&metrics.read_times, &[RequestKind::Range]),
+        apply_time: actors
+            .iter()
+            .find(|actor| actor.name == "apply")
+            .map_or(0.0, |actor| actor.busy_time(now).as_secs_f64()),
+        store_wait: metrics.store.store_blocked.with(&[]).sum().as_secs_f64(),
+        expired_leases: metrics.lease_expiry_delays.with(&[]).counts().total() as f64,
+        budget_wait: metrics.budget_wait.with(&[]).sum().as_secs_f64(),
+        knobs: node.registry.knobs(),
+        cpu: (node.health().is_slow && sim::machine().is_none()).then(CpuWaits::read),
     }
 }
 
@@ -321,7 +340,9 @@ fn observe(node: &Node) -> Observation {
         store_damage: replica.storage().load().damage(),
         rewrite_failure: node.maintenance.defragmenter.failure(),
         snapshot_refusal: node.snapshotter.refusal(now),
-        heavy_writes: owners::heavy_writes(&owners),
+        counters: slowness_counters(node, now),
+        greedy_writer: owners::greedy_writer(&owners),
+        greedy_reader: owners::greedy_reader(&owners),
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
         full_prefixes: node.full_prefixes(shows_keys),
         reached_limits: owners::reached_limits(&owners)

@@ -45,7 +45,7 @@ impl Node {
                 used += &format!(" of {} admitted now, {} waiting", gate.window().0, gate.waiting());
             }
             let (value, Setting { kind, name, key }) = (setting.format(value), setting);
-            KnobLoad { kind, name, key, help: help.to_owned(), value, used, waited }
+            KnobLoad { kind, name, setting: key, help: help.to_owned(), value, used, waited }
         };
         self.knob_uses().into_iter().map(load).collect()
     }

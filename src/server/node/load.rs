@@ -169,6 +169,7 @@ impl Replica {
             return None;
         }
         self.metrics.budget_delays.increment(1);
+        self.metrics.budget_wait.with(&[]).add(0, wait);
         Some(tokio::time::sleep(wait))
     }
 

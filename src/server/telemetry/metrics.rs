@@ -91,6 +91,7 @@ actd_kit::metrics_table! {
         budget_refusals: Labeled<Counter>, "actd_budget_refusals_total",
             "Number of calls that the budget of an owner or a prefix has refused. They are part of the failed calls in grpc_server_handled_total.";
         budget_delays: Counter, "actd_budget_delays_total", "Number of requests that have waited for the rate limit of an owner or a prefix.";
+        budget_wait: MetricFamily, "actd_budget_wait_seconds_total", "Time for which requests have waited for the rate limit of an owner or a prefix.";
         rpc_messages_received: Labeled<Counter>, "grpc_server_msg_received_total",
             "Number of messages received from clients.";
         rpc_messages_sent: Labeled<Counter>, "grpc_server_msg_sent_total", "Number of messages sent to clients.";

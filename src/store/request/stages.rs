@@ -124,13 +124,23 @@ impl StageMetrics {
         }
     }
 
-    /// Returns for each stage the number of writes of all types, and the total time that they have spent in this stage.
-    pub fn write_totals(&self) -> [(u64, Duration); STAGE_NAMES.len()] {
+    /// Returns for each stage the number of requests of these types, and the total time that they have spent in this stage.
+    pub fn totals(&self, kinds: &[RequestKind]) -> [(u64, Duration); STAGE_NAMES.len()] {
         std::array::from_fn(|stage| {
-            let writes = self.times.iter().enumerate().filter(|(kind, _)| *kind != RequestKind::Range as usize);
-            let times = writes.filter_map(|(_, stages)| stages[stage].get());
+            let times = kinds.iter().filter_map(|kind| self.times[*kind as usize][stage].get());
             times.fold((0, Duration::ZERO), |(count, sum), t| (count + t.counts().total(), sum + t.sum()))
         })
+    }
+
+    /// Like [`Self::totals`], for the writes of clients.
+    pub fn write_totals(&self) -> [(u64, Duration); STAGE_NAMES.len()] {
+        self.totals(&[
+            RequestKind::Put,
+            RequestKind::Txn,
+            RequestKind::DeleteRange,
+            RequestKind::LeaseGrant,
+            RequestKind::V2,
+        ])
     }
 }
 

@@ -9,12 +9,16 @@ use std::{
 
 use actd_client::admin::{
     problems as kinds,
-    problems::{PROBLEM_KINDS, Problem, ProblemKind},
+    problems::{PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
 use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
-use super::{IndexHistory, LeaderChanges, format_bytes, format_time, silence, slow_leader::SlowLeader};
+use super::{
+    IndexHistory, LeaderChanges, format_bytes, format_time, silence,
+    slow_leader::SlowLeader,
+    slowness::{Cause, Counters, Finding, Greedy, Slowness},
+};
 use crate::monitor::Found;
 
 /// Refusals of the last minute count.
@@ -32,8 +36,8 @@ const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 /// A member is behind if it lacks log entries that are older than this.
 const LAG_MAX: Duration = Duration::from_secs(3);
-/// Requests are slow if they wait longer than this for one actor.
-const WAIT_MAX: Duration = Duration::from_millis(100);
+/// No quorum waits for a learner, so it gets this long to catch up after it has connected.
+const LEARNER_CATCH_UP_TIME: Duration = Duration::from_secs(60);
 /// Percentage of the quota from which the store counts as almost full.
 const QUOTA_PERCENT_MAX: u64 = 80;
 /// The growth of the store is computed from sizes of at most this age.
@@ -89,8 +93,10 @@ pub struct Observation {
     pub growing_prefix: Option<String>,
     /// The owner that has written most of the data.
     pub main_writer: Option<String>,
-    /// Texts that name the owners behind many writes, behind many lists or watchers, and behind full prefixes.
-    pub heavy_writes: Option<String>,
+    pub counters: Counters,
+    pub greedy_writer: Option<Greedy>,
+    pub greedy_reader: Option<Greedy>,
+    /// Texts that name the owners behind many lists or watchers, and behind full prefixes.
     pub heavy_reads: Vec<String>,
     pub full_prefixes: Vec<String>,
     /// Texts that name the rate limits that refuse requests.
@@ -110,8 +116,6 @@ pub struct Observation {
     pub apply_time: Duration,
     /// The actors that an operator has paused.
     pub paused_actors: Vec<String>,
-    /// The actor for which most requests wait.
-    pub bottleneck: Option<Bottleneck>,
     /// Number of refused requests and connections since the start, by reason.
     pub refusals: BTreeMap<String, u64>,
     /// The files with certificates, and when they expire: time since 1970.
@@ -184,14 +188,6 @@ impl DiskObservation {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-pub struct Bottleneck {
-    pub actor: String,
-    /// Average time that a request waits. `None` if no requests are completed.
-    pub wait_time: Option<Duration>,
-    pub reason: String,
-}
-
 /// A problem that was observed, perhaps for too short a time to be reported.
 struct Observed {
     details: String,
@@ -207,6 +203,9 @@ pub struct Detector {
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
     pub(crate) slow_leader: SlowLeader,
+    slowness: Slowness,
+    /// What to do about slow requests, if their cause is known.
+    slowness_advice: Option<String>,
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
@@ -228,7 +227,7 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
     Duration::from_millis(match kind.id {
         // The members of a cluster do not start at the same moment.
         "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
-        "no_quorum" | "no_leader" | "slow_requests" => 1_000,
+        "no_quorum" | "no_leader" => 1_000,
         "member_away" => 2_000,
         // After a partition, connections in the two directions do not open at the same moment.
         "wrong_address" => 3_000,
@@ -258,6 +257,7 @@ impl Detector {
         found.extend(self.leader_changes.problem());
         found.extend(self.slow_leader.problem(now));
         found.extend(now.membership_problems.iter().chain(&now.backup_problems).cloned());
+        self.find_slowness(now, &mut found);
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let age = silence::age_of(kind, now);
@@ -274,7 +274,37 @@ impl Detector {
         let reported = self.observed.iter().map(|(position, observed)| (PROBLEM_KINDS[*position], observed));
         let reported =
             reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
-        reported.map(|(kind, o)| Problem::new(kind, format_time(o.first_unix_time), &o.details)).collect()
+        let problem = |(kind, observed): (&ProblemKind, &Observed)| {
+            let problem = Problem::new(kind, format_time(observed.first_unix_time), &observed.details);
+            let advice = self.slowness_advice.clone().filter(|_| kind.id == kinds::SLOW_REQUESTS.id);
+            Problem { advice: advice.unwrap_or(problem.advice), ..problem }
+        };
+        reported.map(problem).collect()
+    }
+
+    /// Whether requests or syncs were slow in the last second.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.slowness.is_slow_now() || self.last_syncs.0 > SYNC_TIME_MAX
+    }
+
+    /// One cause gives one problem, so this must see all others.
+    fn find_slowness(&mut self, now: &Observation, found: &mut Findings) {
+        let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
+        let finding = self.slowness.update(now, is_outage);
+        found.retain(|(kind, _)| kind.id != kinds::DISK_SLOW.id || !self.slowness.may_be_throttled());
+        let Some(Finding { cause, symptom }) = finding else { return };
+        let slow_disk = found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id);
+        let (details, advice) = match (cause, slow_disk) {
+            (Cause::OwnDisk, Some((_, details))) => return *details += &format!(", so {symptom}"),
+            (Cause::OwnDisk, None) => (
+                format!("on {}, they wait for a sync of the log; {symptom}", now.name_of(now.own_id)),
+                Some(kinds::DISK_SLOW.advice.into()),
+            ),
+            (Cause::Known(cause, advice), _) => (format!("{cause}; {symptom}"), Some(advice)),
+            (Cause::Unknown, _) => (symptom, None),
+        };
+        self.slowness_advice = advice;
+        found.push((&kinds::SLOW_REQUESTS, details));
     }
 
     /// Returns for how long a problem has existed. `None` if the last observation, at `uptime`, has not found it.
@@ -306,7 +336,13 @@ impl Detector {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
         for member in now.members.iter().filter(|member| member.is_connected && member.id != now.own_id) {
-            if let Some((matched, age)) = member.matched.and_then(|m| Some((m, lag(&self.last_indexes, m)?))) {
+            // A member that has just joined or returned needs a moment for the entries that it has missed.
+            let connected_for = member.connected_for.unwrap_or(Duration::MAX);
+            let is_new = connected_for < if member.is_learner { LEARNER_CATCH_UP_TIME } else { LAG_MAX };
+            if let Some((matched, age)) = member.matched.and_then(|m| Some((m, lag(&self.last_indexes, m)?)))
+                && !is_new
+            {
+                let age = if matched == 0 { age.min(connected_for) } else { age };
                 late.push(lag_text(&member.name, now.last_index.saturating_sub(matched), age));
             }
         }
@@ -333,7 +369,10 @@ impl Detector {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
         } else if self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - synced_at <= SYNC_AGE_MAX {
-            found.push((&kinds::DISK_SLOW, format!("a sync of the log takes {} ms", sync_time.as_millis())));
+            found.push((
+                &kinds::DISK_SLOW,
+                format!("on {}, a sync of the log takes {} ms", now.name_of(now.own_id), sync_time.as_millis()),
+            ));
         }
         // Nothing is known about the disks if they do not respond.
         let Some(fullest) = now.disks.iter().min_by_key(|disk| disk.free_bytes.saturating_sub(disk.reserve_bytes))
@@ -471,7 +510,10 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     let is_voter = connected.iter().any(|member| member.id == now.own_id);
     if connected.len() < quorum && is_voter {
         let needed = quorum - connected.len();
-        found.push((&kinds::NO_QUORUM, format!("{} missing, {needed} of them needed", names(missing))));
+        found.push((
+            &kinds::NO_QUORUM,
+            format!("{} cannot be reached, and {needed} of them must come back", names(missing)),
+        ));
     } else {
         if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
             found.push((&kinds::NO_LEADER, String::new()));
@@ -546,7 +588,7 @@ fn find_replacement_problems(now: &Observation, found: &mut Findings) {
     }
 }
 
-/// Finds paused actors, slow requests, greedy owners and certificates that expire soon.
+/// Finds paused actors, greedy owners and certificates that expire soon.
 fn find_other_problems(now: &Observation, found: &mut Findings) {
     let is_needed = |actor: &&String| ["raft", "wal", "apply"].contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
@@ -554,16 +596,6 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
         if !actors.is_empty() {
             found.push((kind, actors.into_iter().cloned().collect::<Vec<_>>().join(", ")));
         }
-    }
-    if let Some(Bottleneck { actor, wait_time, reason }) = &now.bottleneck
-        && wait_time.is_none_or(|time| time > WAIT_MAX)
-    {
-        let time = match wait_time {
-            Some(time) if *time < Duration::from_secs(1) => format!("{} ms", time.as_millis()),
-            _ => "more than a second".to_owned(),
-        };
-        let loads: String = now.heavy_writes.iter().chain(&now.heavy_reads).map(|load| format!("; {load}")).collect();
-        found.push((&kinds::SLOW_REQUESTS, format!("they wait {time} for {actor}, because {reason}{loads}")));
     }
     for (kind, texts) in [
         (&kinds::PREFIX_FULL, &now.full_prefixes),

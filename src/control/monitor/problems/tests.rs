@@ -4,15 +4,16 @@ use actd_client::admin::problems::{PROBLEM_KINDS, Problem, Severity};
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    detector::{Bottleneck, Detector, DiskObservation, MemberObservation, Observation},
+    detector::{Detector, DiskObservation, MemberObservation, Observation},
     silence::Silences,
+    slowness::Requests,
 };
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
 const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
 
 /// A healthy cluster of three members, led by member 1.
-fn healthy() -> Observation {
+pub(super) fn healthy() -> Observation {
     let member = |(id, name): (u64, &str)| MemberObservation {
         id,
         name: name.to_owned(),
@@ -80,7 +81,7 @@ fn members_that_are_not_connected() {
     let text = check(&["member_away"], |now| disconnect(now, &["b"]));
     assert_eq!(text, "Not all members are connected: b missing, if one more fails, all writes fail");
     let text = check(&["no_quorum"], |now| disconnect(now, &["b", "c"]));
-    assert_eq!(text, "No quorum: too few members are connected: b, c missing, 1 of them needed");
+    assert_eq!(text, "No quorum: too few members are connected: b, c cannot be reached, and 1 of them must come back");
     let text = check(&["member_away"], |now| {
         now.members[2].is_learner = true;
         disconnect(now, &["c"]);
@@ -270,25 +271,31 @@ fn refused_requests_of_the_last_minute() {
 #[test]
 fn other_problems() {
     check(&["writes_paused", "actor_paused"], |now| now.paused_actors = vec!["compactor".into(), "apply".into()]);
-    let wait = |millis| {
-        let wait_time = Some(Duration::from_millis(millis));
-        Some(Bottleneck {
-            actor: "apply".to_owned(),
-            wait_time,
-            reason: "committed requests wait to be executed".to_owned(),
-        })
+    let slow_writes = |has_slow_syncs: bool, is_paused: bool, throttled: f64| {
+        let (mut detector, mut now, mut found) = (Detector::default(), healthy(), Vec::new());
+        now.paused_actors.extend(is_paused.then(|| "apply".to_owned()));
+        for second in 0..9 {
+            now.uptime = Duration::from_secs(second);
+            now.log_syncs = (second, Duration::from_millis(if has_slow_syncs { 400 * second } else { 0 }));
+            let time = second as f64;
+            now.counters.writes = Requests { count: 2.0 * time, time, stages: [0.0, 0.0, time, 0.0, 0.0, 0.0] };
+            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled: throttled * time, for_core: 0.0 });
+            found = detector.update(&now);
+        }
+        found
     };
-    let text = check(&["slow_requests"], |now| {
-        (now.bottleneck, now.heavy_writes) = (wait(300), Some("alice writes much".to_owned()));
-    });
-    assert!(text.ends_with("because committed requests wait to be executed; alice writes much"), "{text}");
+    assert_eq!(ids(&slow_writes(true, false, 0.9)), ["slow_requests"], "a CPU limit makes syncs long, too");
+    let found = slow_writes(true, false, 0.0);
+    assert_eq!(ids(&found), ["disk_slow"]);
+    assert!(found[0].text.ends_with("takes 400 ms, so writes take 500 ms on average"), "{found:?}");
+    assert_eq!(
+        (ids(&slow_writes(false, false, 0.0)), ids(&slow_writes(false, true, 0.0))),
+        (vec!["slow_requests"], vec!["writes_paused"])
+    );
     let text = check(&["heavy_reads"], |now| now.heavy_reads = vec!["bob has 10000 watchers".to_owned()]);
     assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
     check(&["budget_reached"], |now| now.reached_limits = vec!["the owner bob has reached a limit".to_owned()]);
     check(&["prefix_full"], |now| now.full_prefixes = vec!["writes of bob are refused".to_owned()]);
-    let mut now = healthy();
-    now.bottleneck = wait(50);
-    assert_eq!(ids(&Run::default().observe(5, &now)), [""; 0]);
     let file = |now: &mut Observation, days: u64| {
         now.certificates = vec![("server.crt".to_owned(), now.unix_time + Duration::from_secs(days * 24 * 3600))];
     };

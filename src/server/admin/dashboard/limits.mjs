@@ -67,16 +67,16 @@ export function showLimits() {
   $("new-budget").hidden = !may_change;
   setTable($("knob-table"), [["Limit", "text"], ["Value", NUMBER], ["Used", `full ${NUMBER}`], ["Waited for it", NUMBER], ["", "right"]],
     knobs.map(knob => [
-      [el("b", {}, knob.name), ` ${knob.key}`, el("small", { class: "soft" }, knob.help)], knob.value, knob.used,
+      [el("b", {}, knob.name), ` ${knob.setting}`, el("small", { class: "soft" }, knob.help)], knob.value, knob.used,
       knob.waited < 0.005 ? "–" : el("span", { class: "pill warning" }, `${knob.waited.toFixed(2)} s/s`),
-      button("Change…", `${knob.name} ${knob.key}`, () => changeKnob(knob)),
-    ]), index => ({ "data-name": knobs[index].key }));
+      button("Change…", `${knob.name} ${knob.setting}`, () => changeKnob(knob)),
+    ]), index => ({ "data-name": knobs[index].setting }));
 }
 
-function changeKnob({ kind, name, key, value, help }) {
+function changeKnob({ kind, name, setting, value, help }) {
   // The name without its number stands for all watch hubs.
   const [group] = name.split("-");
-  return change(kind, group, `Limit of the ${kind} ${group}`, [help], { [key]: value });
+  return change(kind, group, `Limit of the ${kind} ${group}`, [help], { [setting]: value });
 }
 
 /** Opens the dialog for an owner or a prefix. Without `name`, the dialog asks for it. */

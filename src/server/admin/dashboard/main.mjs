@@ -2,7 +2,7 @@
 
 import { address } from "./address.mjs";
 import { api, post, setLogin, storage, token } from "./api.mjs";
-import { showAdvice, showBanner, showNoAnswer } from "./banner.mjs";
+import { showBanner, showNoAnswer } from "./banner.mjs";
 import { ask } from "./dialog.mjs";
 import { $, findAll, pause, redraw } from "./dom.mjs";
 import { showHistory } from "./history.mjs";
@@ -69,7 +69,7 @@ function showState() {
   const title = `${name}, ${!role ? "starting" : own.members.some(member => member.role === "leader") ? role : "no leader"}`;
   document.title = `actd: ${title}`;
   $("who").textContent = title;
-  showAccess(own); showBanner(); showAdvice();
+  showAccess(own); showBanner();
   for (const [tab, show] of Object.entries(VIEWS)) if (!$(tab).hidden) show();
 }
 const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });

@@ -14,8 +14,6 @@ const isVoter = member => !["learner", "standby"].includes(member.role);
 const nameOf = member => member.name || member.id;
 const leaderOf = members => members.find(member => member.answers && member.role === "leader");
 
-export const isSlow = bottleneck => Boolean(bottleneck) && (bottleneck.seconds ?? Infinity) > SLOW;
-
 /**
  * Returns the first line of the banner for a member that reports no problem. The server reports a problem only when it has
  * lasted for a while, so the page checks the facts before it calls the cluster healthy.

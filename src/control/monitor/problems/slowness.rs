@@ -1,0 +1,289 @@
+//! Finds out why requests are slow, from where they have spent their time and from what the resource behind that stage did.
+//!
+//! Requests are slow if reads or writes took more than [`SLOW`] on average in most of the last seconds. A cause is named only if
+//! its stage has at least half of the time, and its resource explains this:
+//!
+//! | requests wait | evidence | cause |
+//! |---|---|---|
+//! | while rows are read | one owner reads most rows | that owner |
+//! | anywhere | the cgroup is throttled | the CPU limit |
+//! | at the gate | they wait for its limit, and the applier has time | that limit |
+//! | for the log | the log writer waits for its rate, or its syncs are long | that rate, or the disk |
+//! | for other members | a needed member has long syncs, or long round trips | its disk, or that member |
+//! | for the applier | its store is full, or it is busy with one owner or with expired leases | the disk, or that load |
+//! | anywhere else | a thread waits for a core | the machine |
+//!
+//! Other waits at the gate follow from a later stage, and waits for a budget are intended. Without evidence, the finding only shows
+//! the stages. Each "Try:" is a trial, which ends by itself.
+
+use std::{collections::VecDeque, time::Duration};
+
+use actd_kit::actor::{knobs::Reading, threads::CpuWaits};
+use actd_store::request::stages::{STAGE_NAMES, Stage};
+
+use super::{MemberObservation, Observation};
+
+/// Seconds.
+const SLOW: f64 = 0.1;
+/// Requests must have been slow in so many of the last [`PERIODS`] times between two observations.
+const SLOW_PERIODS: usize = 3;
+const PERIODS: usize = 5;
+/// The applier has no time for more work if it works for this part of the time.
+const BUSY: f64 = 0.7;
+/// A resource that is missing for this part of the time slows requests down.
+const MISSING: f64 = 0.3;
+
+/// Counters since the start of the process. Times are in seconds.
+#[derive(Clone, Debug, Default)]
+pub struct Counters {
+    pub writes: Requests,
+    pub reads: Requests,
+    /// The time for which the applier has worked, and for which it has waited because the store had no room.
+    pub apply_time: f64,
+    pub store_wait: f64,
+    pub expired_leases: f64,
+    pub budget_wait: f64,
+    pub knobs: Vec<Reading>,
+    /// Measured only while requests or syncs are slow.
+    pub cpu: Option<CpuWaits>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Requests {
+    pub count: f64,
+    pub time: f64,
+    /// Of a read, only the wait for a read round has stages.
+    pub stages: [f64; STAGE_NAMES.len()],
+}
+
+impl Requests {
+    fn average_since(&self, earlier: &Self) -> Self {
+        let count = (self.count - earlier.count).max(1.0);
+        let stages = std::array::from_fn(|stage| (self.stages[stage] - earlier.stages[stage]) / count);
+        Self { count, time: (self.time - earlier.time) / count, stages }
+    }
+}
+
+/// An owner that causes most of one kind of load.
+#[derive(Clone, Debug, Default)]
+pub struct Greedy {
+    pub text: String,
+    /// The arguments of `actdctl limit` that slow it down. `None` if no other owner would gain from this.
+    pub budget: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Finding {
+    pub cause: Cause,
+    /// How slow which requests are.
+    pub symptom: String,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Cause {
+    Unknown,
+    /// The syncs of this member's log, which are a problem of their own.
+    OwnDisk,
+    /// What is wrong, and what to do.
+    Known(String, String),
+}
+
+#[derive(Default)]
+pub(crate) struct Slowness {
+    /// The uptime, the log syncs and the counters of the last observations.
+    samples: VecDeque<(Duration, (u64, Duration), Counters)>,
+}
+
+impl Slowness {
+    /// Whether requests were slow between the last two observations.
+    pub(crate) fn is_slow_now(&self) -> bool {
+        self.slow_periods(|c| &c.writes).last() == Some(true) || self.slow_periods(|c| &c.reads).last() == Some(true)
+    }
+
+    fn slow_periods(&self, of: fn(&Counters) -> &Requests) -> impl Iterator<Item = bool> {
+        let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
+        pairs.map(move |(old, new)| of(&new.2).average_since(of(&old.2)).time > SLOW)
+    }
+
+    fn cpu_samples(&self) -> impl DoubleEndedIterator<Item = (Duration, CpuWaits)> {
+        self.samples.iter().filter_map(|(time, _, counters)| Some((*time, counters.cpu?)))
+    }
+
+    /// In seconds per second.
+    fn cpu_waits(&self) -> CpuWaits {
+        let ends = self.cpu_samples().next().zip(self.cpu_samples().next_back());
+        ends.map(|((began, old), (ended, new))| new.per_second_since(&old, ended - began)).unwrap_or_default()
+    }
+
+    /// Whether this member is throttled, or the next observation will tell. A sync then seems long on any disk.
+    pub(super) fn may_be_throttled(&self) -> bool {
+        self.cpu_waits().throttled > MISSING || self.cpu_samples().count() == 1 && self.samples.len() > 1
+    }
+
+    /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
+    pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
+        let kept = if is_outage { 0 } else { PERIODS };
+        self.samples.drain(..self.samples.len().saturating_sub(kept));
+        self.samples.push_back((now.uptime, now.log_syncs, now.counters.clone()));
+        // Evidence from before the slowness would hide its cause.
+        let first_slow = |of| {
+            let periods = Vec::from_iter(self.slow_periods(of));
+            let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS;
+            periods.iter().position(|slow| *slow).filter(|_| is_slow)
+        };
+        let (writes, reads) = (first_slow(|c| &c.writes), first_slow(|c| &c.reads));
+        let (began, old_syncs, old) = &self.samples[writes.or(reads)?];
+        let period = Period {
+            now,
+            old,
+            seconds: (now.uptime - *began).as_secs_f64(),
+            sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
+            cpu: self.cpu_waits(),
+        };
+        period.diagnose(writes.is_some(), reads.is_some())
+    }
+}
+
+/// The time in which requests were slow.
+struct Period<'a> {
+    now: &'a Observation,
+    old: &'a Counters,
+    seconds: f64,
+    /// The average time of a sync of the log.
+    sync_time: f64,
+    cpu: CpuWaits,
+}
+
+impl Period<'_> {
+    fn name(&self) -> &str {
+        self.now.name_of(self.now.own_id)
+    }
+
+    fn rate(&self, of: impl Fn(&Counters) -> f64) -> f64 {
+        (of(&self.now.counters) - of(self.old)) / self.seconds
+    }
+
+    /// Returns a knob, and for how many seconds work has waited for it in each second.
+    fn knob(&self, name: &str, key: &str) -> Option<(&Reading, f64)> {
+        let is_it = |knob: &&Reading| knob.setting.name == name && knob.setting.key == key;
+        let waited =
+            |counters: &Counters| counters.knobs.iter().find(is_it).map_or(0.0, |knob| knob.waited.as_secs_f64());
+        Some((self.now.counters.knobs.iter().find(is_it)?, self.rate(waited)))
+    }
+
+    fn diagnose(&self, are_writes_slow: bool, are_reads_slow: bool) -> Option<Finding> {
+        let Counters { writes, reads, .. } = &self.now.counters;
+        let (writes, reads) = (writes.average_since(&self.old.writes), reads.average_since(&self.old.reads));
+        let is_reading_slow = are_reads_slow && reads.stages.iter().sum::<f64>() < reads.time / 2.0;
+        let lister = self.now.greedy_reader.as_ref().filter(|_| is_reading_slow);
+        let (what, slow) = if are_writes_slow && lister.is_none() { ("writes", writes) } else { ("reads", reads) };
+        if self.rate(|counters| counters.budget_wait) > slow.time * slow.count / self.seconds / 4.0 {
+            return None;
+        }
+        let cause = lister.map(blame).or_else(|| self.throttling()).or_else(|| self.by_stage(&slow));
+        let cause = cause.or_else(|| self.lack_of_cores()).unwrap_or(Cause::Unknown);
+        let mut symptom = format!("{what} take {} on average", millis(slow.time));
+        if cause == Cause::Unknown {
+            let stages = STAGE_NAMES.iter().zip(slow.stages).filter(|(_, time)| *time >= slow.time / 10.0);
+            symptom.extend(stages.map(|(name, time)| format!(", {} in the stage {name}", millis(time))));
+        }
+        Some(Finding { cause, symptom })
+    }
+
+    fn by_stage(&self, slow: &Requests) -> Option<Cause> {
+        let busy = self.rate(|counters| counters.apply_time);
+        let total_wait = slow.time * slow.count / self.seconds;
+        let mut gate = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
+        if let Some((knob, _)) = gate.find(|(_, waited)| *waited > total_wait / 2.0 && busy < BUSY) {
+            return Some(too_low(knob));
+        }
+        let after_gate: f64 = slow.stages[Stage::Gate as usize + 1..].iter().sum();
+        let is_main = |time: &f64| *time > after_gate / 2.0 && slow.stages.iter().sum::<f64>() > slow.time / 2.0;
+        // A member applies an entry only when it is in its own log, so reads wait for the log in the stage `apply`.
+        let [wal, replicate, apply] =
+            [Stage::Wal, Stage::Replicate, Stage::Apply].map(|stage| slow.stages[stage as usize]);
+        let own_log = || Some(wal + apply).filter(is_main).and_then(|time| self.own_log(time));
+        let applier = || Some(apply).filter(is_main).and_then(|_| self.applier(busy));
+        let rate = || self.knob("wal", "syncs_per_second").filter(|(_, waited)| *waited > 0.5 && after_gate < 0.5);
+        let others = || Some(replicate).filter(is_main).and_then(|time| self.other_members(time));
+        own_log().or_else(applier).or_else(others).or_else(|| rate().map(|(knob, _)| too_low(knob)))
+    }
+
+    /// A write waits for the sync in progress, and then for its own.
+    fn own_log(&self, time: f64) -> Option<Cause> {
+        (self.sync_time > time / 3.0).then_some(Cause::OwnDisk)
+    }
+
+    fn applier(&self, busy: f64) -> Option<Cause> {
+        let expired = self.rate(|counters| counters.expired_leases);
+        if self.rate(|counters| counters.store_wait) > MISSING {
+            let advice = "Use a faster disk for the data directory, or write less.";
+            Some(Cause::Known(
+                format!("the disk of {} does not store new data fast enough", self.name()),
+                advice.into(),
+            ))
+        } else if busy < BUSY {
+            None
+        } else if let Some(writer) = &self.now.greedy_writer {
+            Some(blame(writer))
+        } else {
+            let advice = try_limit(&format!("actor lease_expirer revocations_per_second={:.0}", expired / 4.0));
+            (expired > 1_000.0).then(|| Cause::Known(format!("{expired:.0} leases expire in each second"), advice))
+        }
+    }
+
+    fn other_members(&self, time: f64) -> Option<Cause> {
+        let delays = |member: &MemberObservation| {
+            [member.speed.log_ms.unwrap_or(0) as f64 / 1e3, member.round_trip.unwrap_or_default().as_secs_f64()]
+        };
+        let Observation { members, own_id, leader, .. } = self.now;
+        let voters = members.iter().filter(|member| !member.is_learner);
+        let mut others = Vec::from_iter(voters.clone().filter(|member| member.id != *own_id && member.is_connected));
+        others.sort_by(|a, b| delays(a).iter().sum::<f64>().total_cmp(&delays(b).iter().sum()));
+        // A follower waits for the leader, and the leader for the last member of the fastest quorum.
+        let last_of_quorum = (voters.count() / 2).checked_sub(1).and_then(|position| others.get(position));
+        let needed = others.iter().find(|member| member.id == *leader).or(last_of_quorum)?;
+        let ([sync, round_trip], name) = (delays(needed), &needed.name);
+        // A round trip is also long if the other member gets no CPU time.
+        let (what, part) =
+            if sync > round_trip { ("a sync of the log", "disk") } else { ("a round trip", "network and the CPU") };
+        let cause = format!("{what} takes {} at {name}", millis(sync.max(round_trip)));
+        let advice = format!("Check the {part} of {name}.");
+        // Without a free core, this member cannot measure others.
+        (sync.max(round_trip) > time / 4.0 && self.cpu.for_core < MISSING).then_some(Cause::Known(cause, advice))
+    }
+
+    fn throttling(&self) -> Option<Cause> {
+        let advice = "Raise or remove the CPU limit of its container or service.";
+        (self.cpu.throttled > MISSING)
+            .then(|| Cause::Known(format!("{} is throttled by a CPU limit", self.name()), advice.into()))
+    }
+
+    fn lack_of_cores(&self) -> Option<Cause> {
+        let cause = format!("{} waits for a free core for {:.0} % of the time", self.name(), 100.0 * self.cpu.for_core);
+        let advice = "Find out what keeps the cores of its machine busy, or give it more cores.";
+        (self.cpu.for_core > MISSING).then(|| Cause::Known(cause, advice.into()))
+    }
+}
+
+fn blame(owner: &Greedy) -> Cause {
+    let only_client = || "Make this client send less. `actdctl top` shows its load by prefix.".to_owned();
+    Cause::Known(owner.text.clone(), owner.budget.as_deref().map_or_else(only_client, try_limit))
+}
+
+fn too_low(Reading { setting, value, .. }: &Reading) -> Cause {
+    let higher = setting.format(value.saturating_mul(4)).replace(' ', "");
+    let advice = try_limit(&format!("{} {} {}={higher}", setting.kind, setting.name, setting.key));
+    Cause::Known(format!("they wait for the limit {setting}, which is {}", setting.format(*value)), advice)
+}
+
+fn try_limit(arguments: &str) -> String {
+    format!("Try: `actdctl limit {arguments} --for=10m`")
+}
+
+fn millis(seconds: f64) -> String {
+    format!("{:.0} ms", seconds * 1e3)
+}
+
+#[cfg(test)]
+mod tests;

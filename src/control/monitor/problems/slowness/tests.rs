@@ -1,0 +1,140 @@
+use actd_kit::actor::Knob;
+
+use super::*;
+use crate::monitor::problems::tests::healthy;
+
+/// Adds 40 requests, which have spent these times in stages, and `rest` seconds elsewhere.
+fn add(requests: &mut Requests, stages: &[(Stage, f64)], rest: f64) {
+    requests.count += 40.0;
+    requests.time += 40.0 * (rest + stages.iter().map(|(_, time)| time).sum::<f64>());
+    stages.iter().for_each(|(stage, time)| requests.stages[*stage as usize] += 40.0 * time);
+}
+
+/// Returns the finding after some seconds, in each of which `second` happens.
+fn after(seconds: u64, mut second: impl FnMut(&mut Observation)) -> Option<Finding> {
+    let (mut slowness, mut now) = (Slowness::default(), healthy());
+    let mut found = slowness.update(&now, false);
+    for _ in 0..seconds {
+        now.uptime += Duration::from_secs(1);
+        second(&mut now);
+        found = slowness.update(&now, false);
+    }
+    found
+}
+
+/// Returns the cause and the advice if writes take 400 ms in `stage`.
+fn cause(stage: Stage, mut evidence: impl FnMut(&mut Observation)) -> String {
+    let found = after(4, |now| {
+        add(&mut now.counters.writes, &[(stage, 0.4)], 0.0);
+        evidence(now);
+    });
+    match found.expect("writes are slow").cause {
+        Cause::Known(cause, advice) => format!("{cause}. {advice}"),
+        cause => format!("{cause:?}"),
+    }
+}
+
+fn slow_syncs(now: &mut Observation) {
+    now.log_syncs = (now.log_syncs.0 + 4, now.log_syncs.1 + Duration::from_secs(1));
+}
+
+fn alice() -> Option<Greedy> {
+    Some(Greedy { text: "alice".to_owned(), budget: Some("owner alice requests_per_second=5".to_owned()) })
+}
+
+#[test]
+fn a_short_disturbance_and_a_budget_are_no_finding() {
+    assert_eq!(after(2, |now| add(&mut now.counters.writes, &[(Stage::Wal, 3.0)], 0.0)), None);
+    assert_eq!(after(9, |now| add(&mut now.counters.writes, &[(Stage::Wal, 0.09)], 0.0)), None);
+    let with_budget = after(9, |now| {
+        add(&mut now.counters.writes, &[(Stage::Gate, 0.9), (Stage::Wal, 0.01)], 0.0);
+        now.counters.budget_wait += 36.0;
+    });
+    assert_eq!(with_budget, None);
+}
+
+#[test]
+fn without_evidence_only_the_stages_are_shown() {
+    let found = after(4, |now| add(&mut now.counters.writes, &[(Stage::Raft, 0.01), (Stage::Apply, 0.39)], 0.0));
+    let symptom = "writes take 400 ms on average, 390 ms in the stage apply".to_owned();
+    assert_eq!(found, Some(Finding { cause: Cause::Unknown, symptom }));
+}
+
+#[test]
+fn evidence_counts_only_for_its_stage() {
+    assert_eq!(
+        [Stage::Wal, Stage::Apply, Stage::Replicate].map(|stage| cause(stage, slow_syncs)),
+        ["OwnDisk", "OwnDisk", "Unknown"]
+    );
+    let writer = |busy: f64| {
+        move |now: &mut Observation| {
+            now.counters.apply_time += busy;
+            now.greedy_writer = alice();
+        }
+    };
+    assert_eq!(
+        cause(Stage::Apply, writer(0.9)),
+        "alice. Try: `actdctl limit owner alice requests_per_second=5 --for=10m`"
+    );
+    assert_eq!([cause(Stage::Apply, writer(0.3)), cause(Stage::Wal, writer(0.9))], ["Unknown", "Unknown"]);
+    assert!(cause(Stage::Apply, |now| now.counters.store_wait += 0.8).starts_with("the disk of a does not store"));
+    let expiry = cause(Stage::Apply, |now| {
+        now.counters.apply_time += 0.9;
+        now.counters.expired_leases += 40_000.0;
+    });
+    assert!(expiry.contains("revocations_per_second=10000 "), "{expiry}");
+}
+
+#[test]
+fn only_a_member_that_is_needed_is_named() {
+    let slow = |ids: &'static [usize], leader| {
+        cause(Stage::Replicate, |now| {
+            now.leader = leader;
+            ids.iter().for_each(|id| now.members[id - 1].speed.log_ms = Some(200 + *id as u64));
+        })
+    };
+    assert_eq!([slow(&[2], 1), slow(&[2], 3)], ["Unknown", "Unknown"]);
+    assert_eq!(slow(&[2, 3], 1), "a sync of the log takes 202 ms at b. Check the disk of b.");
+    let far =
+        cause(Stage::Replicate, |now| (now.leader, now.members[2].round_trip) = (3, Some(Duration::from_millis(190))));
+    assert!(far.starts_with("a round trip takes 190 ms at c"), "{far}");
+}
+
+#[test]
+fn a_rate_is_not_taken_for_a_slow_disk() {
+    let knob = Knob::all_of("wal").remove(0);
+    knob.set(10);
+    let found = cause(Stage::Wal, |now| {
+        knob.add_wait(Duration::from_millis(900));
+        now.counters.knobs = vec![knob.read("wal")];
+    });
+    assert!(found.ends_with("Try: `actdctl limit actor wal syncs_per_second=40 --for=10m`"), "{found}");
+}
+
+#[test]
+fn a_reader_is_named_only_if_reading_is_slow() {
+    let reads = |stages: &[(Stage, f64)], rest| {
+        let found = after(4, |now| {
+            add(&mut now.counters.reads, stages, rest);
+            now.greedy_reader = alice();
+        });
+        found.expect("reads are slow").cause
+    };
+    assert!(matches!(reads(&[], 2.0), Cause::Known(name, _) if name == "alice"));
+    assert_eq!(reads(&[(Stage::Replicate, 2.0)], 0.1), Cause::Unknown);
+}
+
+#[test]
+fn a_cpu_limit_explains_everything_and_busy_cores_only_the_rest() {
+    let with_cpu = |throttled, has_slow_syncs| {
+        cause(Stage::Wal, |now| {
+            let seconds = now.uptime.as_secs_f64();
+            now.counters.cpu = Some(CpuWaits { throttled: throttled * seconds, for_core: 0.6 * seconds });
+            if has_slow_syncs {
+                slow_syncs(now);
+            }
+        })
+    };
+    assert!(with_cpu(0.8, true).contains("throttled") && with_cpu(0.0, false).contains("a free core for 60 %"));
+    assert_eq!(with_cpu(0.0, true), "OwnDisk");
+}
