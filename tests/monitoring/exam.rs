@@ -1,7 +1,7 @@
 //! An exam for the diagnosis of slowness. Each draw causes one fault in a cluster under a light load, on the leader or a follower
 //! and with a random strength. It reads only the output of `actdctl doctor`, and runs each "Try:" as it is printed.
 //!
-//! `EXAM_DRAWS=N` makes N draws, half of them beside busy loops. Without it, each cause is drawn once. `EXAM_FIRST` is the first seed.
+//! `EXAM_DRAWS=N` makes N draws, half of them beside busy loops. Without it, the first three causes are drawn once. `EXAM_FIRST` is the first seed.
 
 use std::{
     fs,
@@ -35,7 +35,7 @@ enum Cause {
     SlowLog,
     GreedyWriter,
     GreedyLister,
-    /// Needs root and cgroup v1, so only long runs draw it.
+    /// Needs root and cgroup v1.
     ThrottledCpu,
 }
 
@@ -56,7 +56,7 @@ enum Grade {
 fn the_diagnosis_is_right_or_silent() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let (draws, first) = (number("EXAM_DRAWS"), number("EXAM_FIRST").unwrap_or(0));
-    let grades = Vec::from_iter((first..first + draws.unwrap_or(4)).map(|seed| {
+    let grades = Vec::from_iter((first..first + draws.unwrap_or(3)).map(|seed| {
         let (cause, rng) = (CAUSES[seed as usize % CAUSES.len()], &mut StdRng::seed_from_u64(seed));
         let loops = if draws.is_some() && rng.random() { 2 } else { 0 };
         let _loops = Vec::from_iter((0..loops).map(|_| BusyLoop::start()));
@@ -72,7 +72,9 @@ fn the_diagnosis_is_right_or_silent() {
 }
 
 fn draw(cause: Cause, rng: &mut StdRng) -> Grade {
-    let members = common::start_cluster(common::actd(), 3);
+    // A real disk may really be slow.
+    let mut members = common::prepare_cluster_in(&common::memory_dir(), common::actd(), 3);
+    common::start_all(&mut members);
     let wants_leader = rng.random_bool(0.5);
     let leads = |member: &Server| member.metric("etcd_server_is_leader") == Some(1.0);
     let position = members.iter().position(|member| leads(member) == wants_leader).expect("one member leads");

@@ -31,6 +31,8 @@ pub struct Leases {
     /// Ids are not used again.
     pub last_id: i64,
     pub clock_drift_permille: u32,
+    /// The time between two revocations, if their rate is limited.
+    pub revocation_interval: Duration,
     leases: BTreeMap<i64, Lease>,
     /// The ids of the requests of clients. Any other revocation is an expiry.
     client_requests: BTreeSet<u64>,
@@ -161,7 +163,8 @@ impl Leases {
         };
         // A leader extends leases by the time in which it could not renew them.
         assert!(
-            now <= latest + error + EXPIRY_DELAY_MAX || machine.disturbed_until >= leader.since,
+            now <= latest + error + EXPIRY_DELAY_MAX + self.revocation_interval * leader.revoked.len() as u32
+                || machine.disturbed_until >= leader.since,
             "a leader ends lease {id} at {now:?}, but its time was over at {latest:?}"
         );
     }

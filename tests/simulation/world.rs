@@ -67,6 +67,9 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         (delays().rng, clients().rng) = (StdRng::from_rng(&mut rng), StdRng::from_rng(&mut rng));
         clients().leases.clock_drift_permille = mix.clock_drift_permille as u32;
+        let rate = mix.tuning.iter().find(|(setting, _)| setting.key == "revocations_per_second");
+        let rate = rate.and_then(|(_, value)| value.parse::<u32>().ok());
+        clients().leases.revocation_interval = rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate);
         clients().mix = mix.clone();
         mix.has_small_limits.then(|| sim::use_small_limits());
         std::fs::write(root.join("key"), "secret").unwrap();

@@ -28,7 +28,7 @@ const OWNERS_MAX: usize = 10_000;
 const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
 const HEAVY_APPLY_SHARE: f64 = 0.4;
-const HEAVY_BYTES_PER_SECOND: f64 = 5e6;
+const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
 /// it, stores it, and copies it again when files are merged.
 pub(super) const REQUEST_COST: f64 = 25e-6;

@@ -1,7 +1,5 @@
 //! The use of the knobs in the last seconds, for the admin API, the metrics and the search for problems.
 
-use std::time::Duration;
-
 use actd_client::admin::limits::KnobLoad;
 use actd_control::monitor::problems::format_bytes;
 use actd_kit::actor::{knobs::Reading, tuning::Setting};
@@ -37,7 +35,7 @@ impl Node {
         let load = |KnobUse { reading: Reading { setting, help, value, .. }, used, waited }| {
             let mut used = match &setting {
                 setting if setting.is_size() => format_bytes(used as u64),
-                setting if setting.is_time() => format!("{:.1?}", Duration::from_micros(used as u64)),
+                setting if setting.is_time() => format!("{:.1}ms", used / 1e3),
                 _ => format!("{used:.0}"),
             };
             if (setting.name.as_str(), setting.key.as_str()) == ("proposals", "slots") {

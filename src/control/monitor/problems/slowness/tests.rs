@@ -1,4 +1,4 @@
-use actd_kit::actor::Knob;
+use actd_kit::actor::{Gate, Knob};
 
 use super::*;
 use crate::monitor::problems::tests::healthy;
@@ -112,16 +112,18 @@ fn a_rate_is_not_taken_for_a_slow_disk() {
 }
 
 #[test]
-fn a_reader_is_named_only_if_reading_is_slow() {
-    let reads = |stages: &[(Stage, f64)], rest| {
+fn a_reader_is_named_only_if_lists_wait_for_each_other() {
+    let reads = |wait_at_gate| {
+        let mut lists = Gate::new("lists", 4, usize::MAX).knobs().next().unwrap();
         let found = after(4, |now| {
-            add(&mut now.counters.reads, stages, rest);
-            now.greedy_reader = alice();
+            add(&mut now.counters.reads, &[], 2.0);
+            lists.waited += Duration::from_secs_f64(40.0 * wait_at_gate);
+            (now.counters.knobs, now.greedy_reader) = (vec![lists.clone()], alice());
         });
         found.expect("reads are slow").cause
     };
-    assert!(matches!(reads(&[], 2.0), Cause::Known(name, _) if name == "alice"));
-    assert_eq!(reads(&[(Stage::Replicate, 2.0)], 0.1), Cause::Unknown);
+    assert!(matches!(reads(1.8), Cause::Known(name, _) if name == "alice"));
+    assert_eq!(reads(0.1), Cause::Unknown);
 }
 
 #[test]
