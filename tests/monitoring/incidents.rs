@@ -95,7 +95,7 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     // The quorum is lost. The member that is left tells it at once, and says who is missing.
     members[0].kill();
     members[2].kill();
-    assert_eq!(wait_for(&members[1], "no_quorum", "missing").seen_by, ["n1"]);
+    assert_eq!(wait_for(&members[1], "no_quorum", "cannot be reached").seen_by, ["n1"]);
     let text = run_with_all(&members, "doctor --since=1h");
     assert!(text.contains("goes on  critical  No quorum") && text.contains("records of n2 are missing"), "{text}");
     let dir = tempfile::tempdir().expect("create a directory");

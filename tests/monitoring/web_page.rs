@@ -235,8 +235,8 @@ fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() 
     open("leases", "#lease-table", &long_key);
     open("space", "#space-table", "/");
     open("internals", "#actor-table", "wal");
-    open("limits", "#gate-table", "proposals");
-    browser.click("#gate-table [data-name=proposals] button");
+    open("limits", "#knob-table", "proposals");
+    browser.click("#knob-table [aria-label$='proposals bytes']");
     browser.wait_for("document.querySelector('dialog [name=bytes]')?.value === '48 MiB'");
     assert_nothing_is_cut_off(&browser);
     click_in_dialog(&browser, "Cancel");
