@@ -207,7 +207,7 @@ impl Findings {
     /// Returns the problems as text, the worst first.
     fn text(&self) -> String {
         let mut sorted: Vec<_> = self.0.iter().collect();
-        // Slow requests without a known cause may follow from the other problems, and these from one that has a command.
+        // Causes come before their effects: first problems with a command to try, last slow requests without a known cause.
         sorted.sort_by_key(|Finding { problem, .. }| {
             (problem.severity, problem.advice == SLOW_REQUESTS.advice, !problem.advice.starts_with("Try:"))
         });

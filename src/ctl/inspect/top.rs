@@ -490,7 +490,7 @@ mod tests {
         state.missing = vec![MissingMember { name: "c".to_owned(), reason: "connection refused".to_owned() }];
         let screen = check(&state, &["2 of 3 members", "Cannot ask member c: connection refused", "voter", NO_ANSWER]);
         assert!(!screen.contains("No problems"), "{screen}");
-        // A problem replaces this line. Its advice is shown completely.
+        // A problem replaces "No problems". Its advice is shown completely.
         state.missing.clear();
         state.reports[1].1.problems = vec![Problem::new(&NO_QUORUM, "2026-12-23T12:03:07Z".to_owned(), "a missing")];
         let screen = check(&state, &["critical: No quorum: ", "(on b, since"]);

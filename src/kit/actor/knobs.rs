@@ -170,7 +170,7 @@ impl Knob {
         self.0.value.load(Relaxed)
     }
 
-    /// Returns whether the value has changed. Earlier work does not count against the new value.
+    /// Returns whether the value has changed. After a change, the next work starts without a wait.
     pub fn set(&self, value: u64) -> bool {
         let has_changed = self.0.value.swap(value, Relaxed) != value;
         if has_changed {
@@ -188,7 +188,7 @@ impl Knob {
         self.spend_part(amount, 1.0, began);
     }
 
-    /// Like [`Self::spend`], for work that may have skipped its wait. Later work does not have to make up for this.
+    /// Like [`Self::spend`], for work that may have started early, such as a vote. Later work does not wait longer because of it.
     pub fn spend_without_debt(&self, amount: f64, began: Instant) {
         self.0.paid_at.fetch_min(self.nanos(began), Relaxed);
         self.spend(amount, began);
@@ -230,7 +230,7 @@ impl Knob {
         self.sleep();
     }
 
-    /// For a knob that is no rate.
+    /// Sets the current use of a knob that limits a time, such as `queue_delay`.
     pub fn set_used(&self, time: Duration) {
         self.0.used.store((time.as_micros() as f64).to_bits(), Relaxed);
     }

@@ -11,9 +11,9 @@ const EXHAUSTED: f64 = 0.9;
 
 pub(crate) struct KnobUse {
     pub reading: Reading,
-    /// In the unit of the value.
+    /// The use, in the unit of the knob. For a rate, it is the average of the last seconds.
     pub used: f64,
-    /// Seconds per second.
+    /// For how many seconds work has waited for the knob in each second.
     pub waited: f64,
 }
 

@@ -70,8 +70,8 @@ const FULL_STORE_POLL: Duration = Duration::from_millis(2);
 
 /// The computation of a hash checks the knob `compaction_percent` after this much work.
 const HASH_STEP: Duration = Duration::from_millis(1);
-/// After this time, a compaction ignores that knob. Its hash must be complete before the next compaction, which Kubernetes
-/// requests every five minutes. And until it is complete, the store cannot free the disk space of old rows.
+/// After this time, a compaction ignores `compaction_percent`. Its hash must be complete before the next compaction,
+/// which Kubernetes requests every five minutes. And until it is complete, the store cannot free the disk space of old rows.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(180);
 
 /// Returns how much of a compaction's work counts against `compaction_percent`. It falls to 0 in the second half of the time until

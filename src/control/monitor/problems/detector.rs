@@ -287,7 +287,7 @@ impl Detector {
         self.slowness.is_slow_now() || self.last_syncs.0 > SYNC_TIME_MAX
     }
 
-    /// One cause gives one problem, so this must see all others.
+    /// Must run last: if another problem in `found` explains slow requests, they are not reported separately.
     fn find_slowness(&mut self, now: &Observation, found: &mut Findings) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
         let finding = self.slowness.update(now, is_outage);

@@ -115,7 +115,7 @@ impl Slowness {
         ends.map(|((began, old), (ended, new))| new.per_second_since(&old, ended - began)).unwrap_or_default()
     }
 
-    /// Whether this member is throttled, or the next observation will tell. A sync then seems long on any disk.
+    /// Whether this member is throttled, or this is not known yet. Throttling makes syncs seem long on any disk.
     pub(super) fn may_be_throttled(&self) -> bool {
         self.cpu_waits().throttled > MISSING || self.cpu_samples().count() == 1 && self.samples.len() > 1
     }
