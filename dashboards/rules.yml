@@ -1,6 +1,5 @@
 # Recording rules and alerts for a cluster that Prometheus scrapes as one job. The alerts whose names begin with `etcd` have
-# the names of etcd's own, so that silences and routes stay valid. Each description says what to do. Members find most problems
-# themselves (actd_problem); these alerts have the same texts as the dashboard and `actdctl doctor`.
+# the names of etcd's own, so that silences and routes stay valid. Each description says what to do.
 groups:
   - name: actd-recording
     rules:
@@ -15,38 +14,6 @@ groups:
 
   - name: etcd
     rules:
-      - alert: etcdMembersDown
-        expr: count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcdmembersdown
-          summary: "{{ $labels.job }}: Not all members are connected"
-          description: "Clients notice nothing while more than half of the members are connected. Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first."
-      - alert: etcdInsufficientMembers
-        expr: sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1
-        for: 3m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcdinsufficientmembers
-          summary: "{{ $labels.job }}: No quorum: too few members are connected"
-          description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
-      - alert: etcdNoLeader
-        expr: etcd_server_has_leader == 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcdnoleader
-          summary: "{{ $labels.instance }}: There is no leader"
-          description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
-      - alert: etcdHighNumberOfLeaderChanges
-        expr: max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcdhighnumberofleaderchanges
-          summary: "{{ $labels.job }}: The leader changes often"
-          description: "At each change, writes wait for up to two seconds. Check the disks, the CPUs and the network of the members that lost the leadership."
       # Calls that a budget has refused do not count: an operator has asked for that. actdBudgetReached reports them.
       - alert: etcdHighNumberOfFailedGRPCRequests
         expr: >
@@ -73,7 +40,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdgrpcrequestsslow
           summary: "1 % of the {{ $labels.grpc_method }} calls to {{ $labels.instance }} take longer than {{ $value | humanizeDuration }}"
-          description: Open the member's /dashboard. It shows where requests spend their time. Needs --metrics=extensive.
+          description: Run `actdctl doctor`. Needs --metrics=extensive.
       - alert: etcdMemberCommunicationSlow
         expr: histogram_quantile(0.99, sum by (le, job, instance, To) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
         for: 10m
@@ -90,14 +57,6 @@ groups:
           runbook_url: config/manual/runbook.md#etcdhighnumberoffailedproposals
           summary: "{{ $value | printf \"%.0f\" }} proposals a second fail on {{ $labels.instance }}"
           description: The cluster often has no leader, or it is overloaded. Look for changes of the leader first.
-      - alert: etcdHighFsyncDurations
-        expr: actd_problem{problem="disk_slow"} == 1 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcdhighfsyncdurations
-          summary: "{{ $labels.instance }}: The disk is slow"
-          description: "Every write through this member waits for it. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
       - alert: etcdHighCommitDurations
         expr: histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.25
         for: 10m
@@ -106,14 +65,6 @@ groups:
           runbook_url: config/manual/runbook.md#etcdhighcommitdurations
           summary: "Commits to the store of {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: The disk is too slow for the amount of data that is written. Use a faster one, or write less.
-      - alert: etcdDatabaseQuotaLowSpace
-        expr: actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#etcddatabasequotalowspace
-          summary: "{{ $labels.instance }}: The store is almost full"
-          description: "Clients notice nothing yet. When the quota is reached, puts fail. See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes."
       - alert: etcdExcessiveDatabaseGrowth
         expr: predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 14400) > (etcd_server_quota_backend_bytes > 0)
         for: 10m
@@ -133,22 +84,6 @@ groups:
 
   - name: actd
     rules:
-      - alert: actdActorStuck
-        expr: actd_actor_doing_seconds > 10
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdactorstuck
-          summary: "{{ $labels.instance }}: The disk does not respond"
-          description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
-      - alert: actdActorPaused
-        expr: actd_problem{problem="actor_paused"} == 1
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdactorpaused
-          summary: "{{ $labels.instance }}: An operator has paused an actor"
-          description: "The work of this actor waits. Resume it with `actdctl limit actor NAME state=running`."
       - alert: actdInboxFull
         expr: instance_actor:actd_actor_inbox:usage > 0.8
         for: 5m
@@ -165,14 +100,6 @@ groups:
           runbook_url: config/manual/runbook.md#actddifferentdata
           summary: "Members of {{ $labels.job }} have different data at the same revision"
           description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
-      - alert: actdWatchLag
-        expr: actd_watch_lag_seconds > 60 and on (instance, job) max by (instance, job) (actd_watch_lag_revisions) > 1000
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdwatchlag
-          summary: "A watcher on {{ $labels.instance }} has been behind for {{ $value | humanizeDuration }}"
-          description: Its client reads too slowly or not at all. Events are not lost, unless a compaction removes them first.
       - alert: actdLeasesExpireLate
         expr: histogram_quantile(0.99, sum by (le, job, instance) (rate(actd_lease_expiry_delay_seconds_bucket[5m]))) > 5
         for: 5m
@@ -180,7 +107,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdleasesexpirelate
           summary: "Leases on {{ $labels.instance }} end {{ $value | humanizeDuration }} after they have expired"
-          description: Locks of dead clients are held so much longer. The leader is overloaded; its /dashboard names the reason.
+          description: Locks of dead clients are held so much longer. Run `actdctl doctor`.
       - alert: actdStorageBlocksWrites
         expr: rate(actd_store_blocked_seconds_total[5m]) > 0.1
         for: 10m
@@ -197,6 +124,12 @@ groups:
           runbook_url: config/manual/runbook.md#actdthreadstalls
           summary: "Requests on the thread {{ $labels.thread }} of {{ $labels.instance }} wait up to {{ $value | humanizeDuration }} for others"
           description: The machine has too little CPU, or clients send very large requests. Compare with process_cpu_seconds_total.
+
+  # The problems that members find themselves, with the texts of `actdctl doctor`.
+  # The rest is generated: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current
+
+  - name: problems
+    rules:
       - alert: actdClusterSplit
         expr: actd_problem{problem="cluster_split"} == 1
         for: 1m
@@ -205,22 +138,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdclustersplit
           summary: "{{ $labels.instance }}: Two clusters with different data have the same ID"
           description: "Clients get different data, depending on the member that they use. Each side serves while it has a quorum. Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. config/manual/disasters.md has the details."
-      - alert: actdDifferentRevisions
-        expr: actd_problem{problem="different_revisions"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#actddifferentrevisions
-          summary: "{{ $labels.instance }}: Members have different revisions after the same log entry"
-          description: "Their data differs, so answers depend on the member that a client asks. Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members."
-      - alert: actdWrongAddress
-        expr: actd_problem{problem="wrong_address"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdwrongaddress
-          summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
-          description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
       - alert: actdEntriesLost
         expr: actd_problem{problem="entries_lost"} == 1
         for: 1m
@@ -237,6 +154,38 @@ groups:
           runbook_url: config/manual/runbook.md#actdtoofewpods
           summary: "{{ $labels.instance }}: The StatefulSet was made too small for a quorum"
           description: "All writes and linearizable reads fail. Scale it back to this size. When all pods are ready, it can shrink again."
+      - alert: etcdInsufficientMembers
+        expr: sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#etcdinsufficientmembers
+          summary: "{{ $labels.job }}: No quorum"
+          description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
+      - alert: etcdNoLeader
+        expr: etcd_server_has_leader == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#etcdnoleader
+          summary: "{{ $labels.instance }}: There is no leader"
+          description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
+      - alert: actdDifferentRevisions
+        expr: actd_problem{problem="different_revisions"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actddifferentrevisions
+          summary: "{{ $labels.instance }}: Members have different revisions after the same log entry"
+          description: "Their data differs, so answers depend on the member that a client asks. Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members."
+      - alert: actdWrongAddress
+        expr: actd_problem{problem="wrong_address"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdwrongaddress
+          summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
+          description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m
@@ -261,30 +210,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdspacealarmleft
           summary: "{{ $labels.instance }}: The store has space again, but the alarm NOSPACE is still active"
           description: "Puts fail. Reads and deletions work. Run `actdctl alarm disarm`."
-      - alert: actdMemberTrouble
-        expr: actd_problem{problem="member_trouble"} == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdmembertrouble
-          summary: "{{ $labels.instance }}: Another member has a problem"
-          description: "If that member leads the cluster, clients of all members notice it. Look at the dashboard of that member, or run `actdctl doctor`."
-      - alert: actdDisksFull
-        expr: actd_problem{problem="disks_full"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#actddisksfull
-          summary: "{{ $labels.instance }}: The disks of too many members are almost full"
-          description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
-      - alert: actdStoreDamaged
-        expr: actd_problem{problem="store_damaged"} == 1
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdstoredamaged
-          summary: "{{ $labels.instance }}: A file of the store is damaged"
-          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup."
       - alert: actdDiskFull
         expr: actd_problem{problem="disk_full"} == 1
         for: 1m
@@ -293,6 +218,30 @@ groups:
           runbook_url: config/manual/runbook.md#actddiskfull
           summary: "{{ $labels.instance }}: The disk is almost full"
           description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete keys and run `actdctl compaction now`. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
+      - alert: actdDisksFull
+        expr: actd_problem{problem="disks_full"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actddisksfull
+          summary: "{{ $labels.instance }}: The disks of too many members are almost full"
+          description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
+      - alert: actdActorStuck
+        expr: actd_actor_doing_seconds > 10
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdactorstuck
+          summary: "{{ $labels.instance }}: The disk does not respond"
+          description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+      - alert: actdStoreDamaged
+        expr: actd_problem{problem="store_damaged"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdstoredamaged
+          summary: "{{ $labels.instance }}: A file of the store is damaged"
+          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup."
       - alert: actdNoRoomForSnapshot
         expr: actd_problem{problem="no_room_for_snapshot"} == 1
         for: 1m
@@ -317,38 +266,38 @@ groups:
           runbook_url: config/manual/runbook.md#actdcertificateexpired
           summary: "{{ $labels.instance }}: A TLS certificate has expired"
           description: "Clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
+      - alert: etcdHighFsyncDurations
+        expr: max by (job, instance) (actd_problem{problem="disk_slow"}) == 1 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#etcdhighfsyncdurations
+          summary: "{{ $labels.instance }}: The disk is slow"
+          description: "Every write through this member waits for it. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
       - alert: actdSlowRequests
-        expr: actd_problem{problem="slow_requests"} == 1
+        expr: max without (cause) (actd_problem{problem="slow_requests"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
           description: "Requests wait longer than usual. `actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load."
-      - alert: actdPrefixFull
-        expr: actd_problem{problem="prefix_full"} == 1
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdprefixfull
-          summary: "{{ $labels.instance }}: A prefix has reached its budget"
-          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
-      - alert: actdBudgetReached
-        expr: actd_problem{problem="budget_reached"} == 1
+      - alert: actdMemberTrouble
+        expr: actd_problem{problem="member_trouble"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          runbook_url: config/manual/runbook.md#actdbudgetreached
-          summary: "{{ $labels.instance }}: A budget refuses requests"
-          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
-      - alert: actdLimitTooLow
-        expr: actd_problem{problem="limit_too_low"} == 1
-        for: 5m
+          runbook_url: config/manual/runbook.md#actdmembertrouble
+          summary: "{{ $labels.instance }}: Another member has a problem"
+          description: "If that member leads the cluster, clients of all members notice it. Look at the dashboard of that member, or run `actdctl doctor`."
+      - alert: etcdMembersDown
+        expr: count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0
+        for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: config/manual/runbook.md#actdlimittoolow
-          summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
-          description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
+          runbook_url: config/manual/runbook.md#etcdmembersdown
+          summary: "{{ $labels.job }}: Not all members are connected"
+          description: "Clients notice nothing while more than half of the members are connected. Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first."
       - alert: actdVoterMissing
         expr: actd_problem{problem="voter_missing"} == 1
         for: 5m
@@ -373,14 +322,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdmemberdiskfull
           summary: "{{ $labels.instance }}: The disk of another member is almost full"
           description: "That member refuses writes. The other members work. Free space on the disk of that member, or enlarge it."
-      - alert: actdSpaceNotFreed
-        expr: actd_problem{problem="space_not_freed"} == 1
-        for: 5m
+      - alert: etcdDatabaseQuotaLowSpace
+        expr: actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95
+        for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: config/manual/runbook.md#actdspacenotfreed
-          summary: "{{ $labels.instance }}: The disk space of deleted data cannot be freed"
-          description: "Clients notice nothing yet. But the store needs more disk space than its data. If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself."
+          runbook_url: config/manual/runbook.md#etcddatabasequotalowspace
+          summary: "{{ $labels.instance }}: The store is almost full"
+          description: "Clients notice nothing yet. When the quota is reached, puts fail. See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes."
       - alert: actdDiskFills
         expr: actd_problem{problem="disk_fills"} == 1
         for: 5m
@@ -389,6 +338,14 @@ groups:
           runbook_url: config/manual/runbook.md#actddiskfills
           summary: "{{ $labels.instance }}: The disk has little space left"
           description: "Clients notice nothing yet. When it is almost full, this member refuses writes. Free space on this disk, or enlarge it."
+      - alert: actdSpaceNotFreed
+        expr: actd_problem{problem="space_not_freed"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdspacenotfreed
+          summary: "{{ $labels.instance }}: The disk space of deleted data cannot be freed"
+          description: "Clients notice nothing yet. But the store needs more disk space than its data. If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself."
       - alert: actdBackupLate
         expr: actd_problem{problem="backup_late"} == 1
         for: 5m
@@ -429,6 +386,46 @@ groups:
           runbook_url: config/manual/runbook.md#actdrequestsrefused
           summary: "{{ $labels.instance }}: Requests of clients are refused"
           description: "These clients get errors. The log and the error of the client have the reason."
+      - alert: actdPrefixFull
+        expr: actd_problem{problem="prefix_full"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdprefixfull
+          summary: "{{ $labels.instance }}: A prefix has reached its budget"
+          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
+      - alert: actdBudgetReached
+        expr: actd_problem{problem="budget_reached"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdbudgetreached
+          summary: "{{ $labels.instance }}: A budget refuses requests"
+          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
+      - alert: actdLimitTooLow
+        expr: actd_problem{problem="limit_too_low"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdlimittoolow
+          summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
+          description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
+      - alert: actdWatchLag
+        expr: actd_problem{problem="watchers_behind"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdwatchlag
+          summary: "{{ $labels.instance }}: Watchers are behind"
+          description: "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing. If a client reads too slowly, check this client and its network. The others are catching up; `actdctl actors` shows whether a limit slows them down."
+      - alert: etcdHighNumberOfLeaderChanges
+        expr: max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#etcdhighnumberofleaderchanges
+          summary: "{{ $labels.job }}: The leader changes often"
+          description: "At each change, writes wait for up to two seconds. Check the disks, the CPUs and the network of the members that lost the leadership."
       - alert: actdCertificateExpires
         expr: actd_problem{problem="certificate_expires"} == 1
         for: 5m
@@ -437,6 +434,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdcertificateexpires
           summary: "{{ $labels.instance }}: A TLS certificate expires within 30 days"
           description: "Clients notice nothing yet. Afterwards, clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
+      - alert: actdActorPaused
+        expr: actd_problem{problem="actor_paused"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdactorpaused
+          summary: "{{ $labels.instance }}: An operator has paused an actor"
+          description: "The work of this actor waits. Resume it with `actdctl limit actor NAME state=running`."
       - alert: actdDifferentReleases
         expr: actd_problem{problem="different_releases"} == 1
         for: 5m

@@ -27,7 +27,7 @@ tests:
           - exp_labels: {severity: critical, job: actd}
             exp_annotations:
               runbook_url: config/manual/runbook.md#etcdinsufficientmembers
-              summary: "actd: No quorum: too few members are connected"
+              summary: "actd: No quorum"
               description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
       - eval_time: 5m
         alertname: etcdNoLeader

@@ -20,7 +20,7 @@ mod members;
 mod membership;
 mod mixed_clusters;
 mod problems;
-mod relay;
+pub(crate) mod relay;
 mod repair;
 mod site;
 mod snapshots;

@@ -37,7 +37,13 @@ pub struct SlowSyncs(Child);
 
 impl SlowSyncs {
     pub fn start(strace: &Path, server: &Server, micros: u64) -> Self {
+        Self::of_file(strace, server, None, micros)
+    }
+
+    /// With a `file`, delays only the syncs of this file.
+    pub fn of_file(strace: &Path, server: &Server, file: Option<&Path>, micros: u64) -> Self {
         let child = Command::new(strace)
+            .args(file.iter().flat_map(|file| [Path::new("-P"), file]))
             .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-o", "/dev/null"])
             .args(["-e", &format!("inject=fdatasync,fsync:delay_enter={micros}")])
             .args(["-p", &server.pid().to_string()])

@@ -36,7 +36,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::wait::{Outcome, eventually, eventually_async, pause, repeat_while_refused};
+pub use self::wait::{Outcome, eventually, eventually_async, long_pause, pause, repeat_while_refused};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);

@@ -95,3 +95,8 @@ pub fn pause() {
 fn sleep(time: Duration) {
     std::thread::sleep(time);
 }
+
+/// Waits between two attempts that are expensive.
+pub fn long_pause() {
+    sleep(Duration::from_millis(300));
+}

@@ -2,15 +2,9 @@
 
 import assert from "node:assert/strict";
 import test from "node:test";
-import { overlaps, spanOf, spanOfIncident, waits, zoom } from "../../src/server/admin/dashboard/series.mjs";
+import { overlaps, spanOf, spanOfIncident, zoom } from "../../src/server/admin/dashboard/series.mjs";
 
 const NOW = 1_800_000_000;
-
-test("the longest wait comes first", () => {
-  const history = { start: 100, interval_seconds: 5, bottleneck: ["wal", null, "apply", "apply", null, "wal", "apply"] };
-  assert.deepEqual(waits(history, { from: 100, to: 135 }), [["apply", 15], ["wal", 10]]);
-  assert.deepEqual(waits(history, { from: 105, to: 115 }), [["apply", 5]]);
-});
 
 test("the default period fits the data, up to an hour", () => {
   assert.deepEqual([0, 300, 301, 3000, 50000].map(age => spanOf({}, NOW, NOW - age).last), [300, 300, 900, 3600, 3600]);

@@ -13,7 +13,6 @@ use actd_client::pb::etcdserverpb::{
 };
 use common::{
     Client, Server,
-    browser::Browser,
     calls::{WatchStream, block_on},
     eventually, eventually_async,
 };
@@ -347,18 +346,10 @@ fn a_sighup_during_the_start_does_not_end_the_server() {
     eventually("the new limit", || knob(server.client_port, "syncs_per_second")["value"] == "60");
 }
 
-/// Waits until `/actors`, `/metrics` and the web page report `actor` as the bottleneck.
-async fn wait_for_bottleneck(server: &Server, browser: Option<&Browser>, actor: &str) {
-    eventually_async(async || {
-        let found = get(server, "/actors")["bottleneck"]["actor"].clone();
-        (found == actor).then_some(()).ok_or_else(|| format!("the bottleneck is {found}, not {actor}"))
-    })
-    .await;
-    assert_eq!(server.metric(&format!("actd_bottleneck{{actor=\"{actor}\"}}")), Some(1.0));
-    if let Some(browser) = browser {
-        browser.open(&format!("{}/dashboard#/internals", server.endpoint()));
-        browser.wait_for(&format!("'{actor}'.startsWith(document.querySelector('.node.worst')?.dataset.actor)"));
-    }
+/// Waits until `/actors` and `/metrics` show that messages wait for `actor`.
+async fn wait_for_queue(server: &Server, actor: &str, label: &str) {
+    eventually_async(async || get(server, &format!("/actors/{actor}"))["messages"].as_u64() > Some(0)).await;
+    assert!(server.metric(&format!("actd_actor_inbox_messages{{actor=\"{label}\"}}")) > Some(0.0));
 }
 
 /// Starts 50 puts in the background. While an actor is paused, they wait. Dropping the returned `JoinSet` cancels them.
@@ -371,17 +362,7 @@ pub fn start_puts(client: &Client) -> JoinSet<()> {
 }
 
 #[test]
-fn a_paused_actor_is_named_as_the_bottleneck() {
-    check_paused_actors(None);
-}
-
-#[test]
-#[ignore = "needs chromium"]
-fn the_web_page_names_a_paused_actor_as_the_bottleneck() {
-    check_paused_actors(Some(Browser::start(1280)));
-}
-
-fn check_paused_actors(browser: Option<Browser>) {
+fn work_waits_for_a_paused_actor() {
     let server = start(&[]);
     let program = common::server_under_test();
     let mut second = Server::prepare_in(&std::env::temp_dir(), &program, &[]);
@@ -390,7 +371,7 @@ fn check_paused_actors(browser: Option<Browser>) {
         for actor in ["apply", "wal"] {
             patch(&server, &format!("/actors/{actor}"), &json!({ "state": "paused" }));
             let _waiting = start_puts(&client);
-            wait_for_bottleneck(&server, browser.as_ref(), actor).await;
+            wait_for_queue(&server, actor, actor).await;
             patch(&server, &format!("/actors/{actor}"), &json!({ "state": "running" }));
             client.kv.put(put("after")).await.expect("the member works again");
         }
@@ -404,46 +385,37 @@ fn check_paused_actors(browser: Option<Browser>) {
         let peer = names.into_iter().find(|name| name.starts_with("peer-")).expect("the other member");
         patch(&server, &format!("/actors/{peer}"), &json!({ "state": "paused" }));
         let _waiting = start_puts(&client);
-        wait_for_bottleneck(&server, browser.as_ref(), peer).await;
+        wait_for_queue(&server, peer, "peer-m1").await;
     });
 }
 
 #[test]
-#[ignore = "needs chromium"]
-fn clients_that_do_not_read_are_named_as_the_bottleneck() {
-    let (server, browser) = (start(&[]), Some(Browser::start(1280)));
+#[ignore = "slow"]
+fn a_watcher_that_does_not_read_is_named() {
+    let server = start(&[]);
     block_on(async {
         let mut client = Client::connect(&server).await;
         // A watcher that does not read its events.
         let watch =
-            WatchStream::with_watcher(&client, WatchCreateRequest { key: "k".into(), ..Default::default() }).await;
+            WatchStream::with_watcher(&client, WatchCreateRequest { key: "/a/k".into(), ..Default::default() }).await;
         let mut writer = Client::connect(&server).await;
-        let large_put = || PutRequest { key: "k".into(), value: vec![b'x'; 1_000_000].into(), ..Default::default() };
+        let large_put = || PutRequest { key: "/a/k".into(), value: vec![b'x'; 1_000_000].into(), ..Default::default() };
         for _ in 0..40 {
             writer.kv.put(large_put()).await.expect("a put");
         }
-        wait_for_bottleneck(&server, browser.as_ref(), "clients").await;
-        assert!(server.metric("actd_watch_lag_seconds").is_some_and(|seconds| seconds > 0.0));
         client.kv.put(put("other")).await.expect("a put on the same connection");
-        drop(watch);
-
-        // Clients that request long lists and do not read the responses.
-        let server = start(&[]);
-        let mut writer = Client::connect(&server).await;
-        for n in 0..20 {
-            writer.kv.put(PutRequest { key: n.to_string().into(), ..large_put() }).await.expect("a put");
+        let is_named = |prefix: &str, below: &str| {
+            let text = format!("a watcher of 127.0.0.1 {below}has been behind for ");
+            server.metric(&format!(r#"actd_watch_lag_seconds{{owner="127.0.0.1",prefix="{prefix}"}}"#)) >= Some(5.0)
+                && get(&server, "/actors")["problems"].to_string().contains(&text)
+        };
+        eventually_async(async || is_named("/a/", "below /a/ ")).await;
+        for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+            crate::support::run_successfully(&server, command);
         }
-        let body = r#"{"key":"AA==","range_end":"AA=="}"#;
-        let address = ("127.0.0.1", server.client_port);
-        let head = format!("POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        let readers: Vec<TcpStream> = (0..5)
-            .map(|_| {
-                let mut socket = TcpStream::connect(address).expect("the server accepts connections");
-                socket.write_all(head.as_bytes()).expect("write to the socket");
-                socket
-            })
-            .collect();
-        wait_for_bottleneck(&server, browser.as_ref(), "clients").await;
-        drop(readers);
+        // The watcher has lost its permission, or its prefix is hidden.
+        let shows_prefix = |path| common::http_get(server.client_port, path).expect("a page").contains("/a/");
+        eventually_async(async || !shows_prefix("/metrics") && !shows_prefix("/actors")).await;
+        drop(watch);
     });
 }

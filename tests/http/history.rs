@@ -12,7 +12,7 @@ fn points(server: &Server) -> BTreeMap<i64, Value> {
     let history = get(server, "/history");
     let (start, interval) = (history["start"].as_i64().expect("a time"), history["interval_seconds"].as_i64());
     let mut arrays = history["series"].as_object().expect("the series").clone();
-    for name in ["bottleneck", "leader", "leader_changes"] {
+    for name in ["leader", "leader_changes"] {
         arrays.insert(name.to_owned(), history[name].clone());
     }
     let mut found = BTreeMap::new();
@@ -29,28 +29,25 @@ fn points(server: &Server) -> BTreeMap<i64, Value> {
 }
 
 #[test]
-fn the_history_shows_a_bottleneck_and_survives_restarts() {
-    // Without syncs, a busy disk cannot make the log writer the bottleneck.
+fn the_history_shows_slow_writes_and_survives_restarts() {
     let mut server = start(&["--unsafe-no-fsync"]);
     block_on(async {
         let mut client = Client::connect(&server).await;
         client.kv.put(put("k")).await.expect("a put");
         assert_eq!(client.record("k").await.expect("the key exists").version, 1);
-        // Requests wait for the applier, until it counts as the bottleneck of the whole period.
         patch(&server, "/actors/apply", &json!({ "state": "paused" }));
         let mut puts = start_puts(&client);
-        eventually_async(async || get(&server, "/actors")["bottleneck"]["waiting"].as_f64() >= Some(5.0)).await;
+        eventually_async(async || get(&server, "/actors/apply")["oldest_seconds"].as_f64() >= Some(0.1)).await;
         patch(&server, "/actors/apply", &json!({ "state": "running" }));
         while puts.join_next().await.is_some() {}
     });
     let file = server.data_dir().join("member/history");
     let is_saved = || fs::read(&file).expect("the file exists")[16..].iter().any(|byte| *byte != 0);
-    let before = eventually("the bottleneck and the slow writes are saved", || {
+    let before = eventually("the slow writes are saved", || {
         let points = points(&server);
         // If a period ends while the applier is paused, the slow writes belong to the next one.
         let has_slow_writes = points.values().any(|point| point["write_p99_seconds"].as_f64() >= Some(0.01));
-        let has_bottleneck = points.values().any(|point| point["bottleneck"] == "apply");
-        if is_saved() && has_slow_writes && has_bottleneck { Ok(points) } else { Err(points) }
+        if is_saved() && has_slow_writes { Ok(points) } else { Err(points) }
     });
     println!("{before:#?}");
     let largest = |name: &str| before.values().filter_map(|point| point[name].as_f64()).fold(0.0, f64::max);
@@ -59,7 +56,6 @@ fn the_history_shows_a_bottleneck_and_survives_restarts() {
         ("write_p99_seconds", 0.01),
         ("read_p99_seconds", 0.00001),
         ("memory_bytes", 1e6),
-        ("waiting", 0.5),
     ];
     for (name, minimum) in minimums {
         assert!(largest(name) >= minimum, "{name}: {before:#?}");
@@ -76,7 +72,6 @@ fn the_history_shows_a_bottleneck_and_survives_restarts() {
     }
     let day = get(&server, "/history?period=day");
     assert_eq!((&day["interval_seconds"], day["leader"].as_array().map(Vec::len)), (&json!(120), Some(720)));
-    assert!(day["bottleneck"].as_array().is_some_and(|names| names.contains(&json!("apply"))), "{day}");
     let (status, refused) = send(server.client_port, "GET", "/history?period=week", "", "");
     assert_eq!((status, &refused["error"]), (400, &json!("unknown period \"week\"; use hour or day")));
 }

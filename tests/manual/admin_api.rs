@@ -25,11 +25,7 @@ const REQUESTS: &[(&str, &str, &str)] = &[
     ("GET /metrics", "", "The [metrics](metrics.md), for Prometheus."),
     ("GET /dashboard", "", "The dashboard. Its scripts are below this path."),
     ("GET /cluster", "ClusterStatus", "The state and the problems of all members."),
-    (
-        "GET /history?period=day",
-        "",
-        "Rates, latencies, sizes and bottlenecks of this member in the last `hour` or `day`.",
-    ),
+    ("GET /history?period=day", "", "Rates, latencies and sizes of this member in the last `hour` or `day`."),
     (
         "GET /incidents?since=1h",
         "Story",

@@ -93,19 +93,23 @@ fn cell(text: &str) -> String {
 
 /// Checks that the generated part of a page is `generated`. With `UPDATE_EXPECTED`, writes it instead.
 pub(crate) fn check_generated(name: &str, generated: &str) {
-    let page = read_page(name);
-    let (written, current) = page.split_once(GENERATED).expect("the page marks its generated part");
-    let generated = format!("\n{}\n", generated.trim());
+    check_generated_file(&format!("config/manual/{name}"), GENERATED, generated);
+}
+
+/// Like [`check_generated`], for any file of the repository whose generated part follows `marker`.
+fn check_generated_file(name: &str, marker: &str, generated: &str) {
+    let page = read(&repository(name));
+    let (written, current) = page.split_once(marker).expect("the file marks its generated part");
+    let generated = format!("\n{}\n", generated.trim_start_matches('\n').trim_end());
     if current == generated {
         return;
     }
     if std::env::var_os("UPDATE_EXPECTED").is_some() {
-        let path = repository("config/manual").join(name);
-        return fs::write(path, [written, GENERATED, &generated].concat()).expect("write the page");
+        return fs::write(repository(name), [written, marker, &generated].concat()).expect("write the page");
     }
     let (old, new): (BTreeSet<_>, BTreeSet<_>) = (current.lines().collect(), generated.lines().collect());
     panic!(
-        "config/manual/{name} is out of date. Run: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current\n\
+        "{name} is out of date. Run: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current\n\
          only in the page: {:#?}\nmissing in the page: {:#?}",
         old.difference(&new).collect::<Vec<_>>(),
         new.difference(&old).collect::<Vec<_>>()

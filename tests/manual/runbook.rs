@@ -1,10 +1,48 @@
-//! Generates the runbook: one entry for each alert in `dashboards/rules.yml`. An entry begins with a quotation that is made
+//! Generates the alerts for problems from their texts in the source, and the runbook: one entry for each alert in `dashboards/rules.yml`. An entry begins with a quotation that is made
 //! from the alert. The text below the quotation is written by hand, and is kept.
 
 use actd_client::admin::problems::PROBLEM_KINDS;
 use serde_json::Value;
 
-use super::{cell, check_generated, read, read_page, repository};
+use super::{cell, check_generated, check_generated_file, read, read_page, repository};
+
+/// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for members that
+/// run etcd, or that are down.
+#[rustfmt::skip]
+const CONDITIONS: [(&str, &str, &str); 9] = [
+    ("etcdMembersDown", r#"count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0"#, "10m"),
+    ("etcdInsufficientMembers", r#"sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1"#, "3m"),
+    ("etcdNoLeader", "etcd_server_has_leader == 0", "1m"),
+    ("etcdHighNumberOfLeaderChanges", r#"max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4"#, "5m"),
+    ("etcdHighFsyncDurations", r#"max by (job, instance) (actd_problem{problem="disk_slow"}) == 1 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
+    ("etcdDatabaseQuotaLowSpace", r#"actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95"#, "10m"),
+    ("actdActorStuck", "actd_actor_doing_seconds > 10", "30s"),
+    // A new cause must not begin the waiting time again.
+    ("actdSlowRequests", r#"max without (cause) (actd_problem{problem="slow_requests"}) == 1"#, "5m"),
+    ("actdActorPaused", r#"actd_problem{problem="actor_paused"} == 1"#, "15m"),
+];
+
+fn check_alerts_of_problems() {
+    let mut rules = "  - name: problems\n    rules:\n".to_owned();
+    for kind in PROBLEM_KINDS.iter().filter(|kind| !kind.alert.is_empty()) {
+        let (name, severity) = (kind.alert, kind.severity.name());
+        let default = format!(r#"actd_problem{{problem="{}"}} == 1"#, kind.id);
+        let default = (name, &*default, if severity == "critical" { "1m" } else { "5m" });
+        let (_, condition, time) = CONDITIONS.into_iter().find(|row| row.0 == name).unwrap_or(default);
+        let label = if condition.contains("by (job)") { "job" } else { "instance" };
+        let lines = [
+            format!("expr: {condition}"),
+            format!("for: {time}"),
+            format!("labels: {{severity: {severity}}}"),
+            "annotations:".to_owned(),
+            format!("  runbook_url: config/manual/runbook.md#{}", name.to_lowercase()),
+            format!("  summary: \"{{{{ $labels.{label} }}}}: {}\"", kind.title),
+            format!("  description: \"{} {}\"", kind.effect, kind.advice),
+        ];
+        rules += &format!("      - alert: {name}\n        {}\n", lines.join("\n        "));
+    }
+    check_generated_file("dashboards/rules.yml", "--test integration reference_is_current\n", &rules);
+}
 
 fn alerts() -> Vec<Value> {
     let rules: Value = serde_saphyr::from_str(&read(&repository("dashboards/rules.yml"))).expect("YAML");
@@ -29,6 +67,7 @@ fn without_templates(summary: &str) -> String {
 
 #[test]
 fn runbook_reference_is_current() {
+    check_alerts_of_problems();
     let (page, mut runbook) = (read_page("runbook.md"), String::new());
     for alert in alerts() {
         let (name, annotations) = (text(&alert["alert"]), &alert["annotations"]);

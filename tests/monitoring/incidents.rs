@@ -109,7 +109,7 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     signal(&members[frozen], Signal::STOP);
     let other = &members[(frozen + 1) % 3];
     eventually("a report", || {
-        get_json(other, "/actors")["problems"].to_string().contains(&format!("n{frozen} missing, if"))
+        get_json(other, "/actors")["problems"].to_string().contains(&format!("n{frozen} cannot be reached; if"))
     });
     signal(&members[frozen], Signal::CONT);
     wait_for(other, "frozen", &format!("n{frozen} stood still"));
@@ -231,7 +231,7 @@ fn keys_and_secrets_stay_out_of_bundles_and_away_from_strangers() {
     check("the bundle of root", bundle(&server, "--user root:pw "));
     let told_to = |user| {
         let output = run(&server, &format!("--user {user}:pw doctor --since=1h")).stdout;
-        String::from_utf8_lossy(&output).split_once("Incidents since").expect("a story").1.to_owned()
+        String::from_utf8_lossy(&output).split_once(" since ").expect("a story").1.to_owned()
     };
     check("another user", told_to("alice"));
     assert!(told_to("root").contains("mostly below /MARKER/jobs/"));

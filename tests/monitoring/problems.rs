@@ -163,5 +163,5 @@ fn certificates_that_expire_soon() {
         &[format!("--cert-file={cert}"), format!("--key-file={key}")],
     );
     let text = expect_problem(&server, "certificate_expires");
-    assert!(text.contains(&format!("{cert} on {}", days(10).date())), "{text}");
+    assert!(text.contains(&format!("{cert} is valid until {}", days(10).date())), "{text}");
 }

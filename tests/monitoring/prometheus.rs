@@ -1,26 +1,59 @@
-//! Tests the dashboards and alert rules in `dashboards/` with a real Prometheus that scrapes two members. Every query
-//! must return data, and no alert may fire on a healthy cluster.
+//! Tests the boards and alert rules in `dashboards/` with a real Prometheus that scrapes two clusters under a known load.
 
 use std::{
     collections::BTreeSet,
     path::PathBuf,
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
-use actd_client::{
-    admin::problems::PROBLEM_KINDS,
-    pb::etcdserverpb::{MemberAddRequest, PutRequest, WatchCreateRequest},
-};
+use actd_client::pb::etcdserverpb::{PutRequest, WatchCreateRequest};
 use common::{
     Client, Server,
-    calls::{WatchStream, block_on, get, put},
+    calls::{WatchStream, get, get_range, put},
 };
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
 
 use crate::http::actors::patch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Nobody can read a panel with more lines.
+const LINES_MAX: usize = 40;
+/// Each member of the cluster under test gets this many puts, gets and new leases in a second. The other cluster gets more.
+const RATE: f64 = 10.0;
+
+/// The title of a panel, its legend, and the expected number of lines and the value of each, within a fifth.
+const KNOWN_VALUES: [(&str, &str, usize, f64); 17] = [
+    ("Members with a leader", "", 1, 1.0),
+    ("Keys", "", 1, 1.0),
+    ("Members", "", 3, 1.0),
+    // A put, a failed put, a get and a lease in each round.
+    ("Requests, by member", "{{instance}}", 3, 4.0 * RATE),
+    ("Failed requests", "{{instance}} {{grpc_code}}", 3, RATE),
+    ("Owners: requests", "{{owner}}", 1, 12.0 * RATE),
+    ("Owners: watchers", "{{owner}}", 1, 3.0),
+    ("Owners: refused requests", "{{owner}}", 1, 0.0),
+    ("Prefixes: keys", "{{prefix}}", 1, 1.0),
+    // A put, a new lease and an expired one for each member.
+    ("Proposals", "{{instance}}", 3, 9.0 * RATE),
+    ("Connected members", "{{instance}} → {{Remote}}", 6, 1.0),
+    ("Watchers", "{{instance}} watchers", 3, 1.0),
+    ("Events", "{{instance}}", 3, 3.0 * RATE),
+    ("Leases", "granted", 1, 3.0 * RATE),
+    ("Leases", "revoked", 1, 3.0 * RATE),
+    ("Leases", "expired", 1, 3.0 * RATE),
+    ("Refused or dropped messages", "{{instance}} {{actor}} {{reason}}", 0, 0.0),
+];
+/// These panels are empty, or may be, until something is wrong.
+const TROUBLE_PANELS: [&str; 6] = [
+    "Critical problems",
+    "Problems",
+    "Slowest watchers: revisions",
+    "Slowest watchers: time",
+    "Limits: time waited",
+    "Gates: waiting now",
+];
 
 fn dashboards() -> PathBuf {
     common::repository().join("dashboards")
@@ -38,146 +71,208 @@ fn alerts_fire_when_they_should() {
     assert!(output.status.success(), "{output:?}");
 }
 
-#[test]
-fn alerts_have_the_same_texts_as_the_other_tools() {
-    let rules = std::fs::read_to_string(dashboards().join("rules.yml")).expect("read the rules");
-    for kind in PROBLEM_KINDS.iter().filter(|kind| !kind.alert.is_empty()) {
-        let begin =
-            rules.find(&format!("- alert: {}\n", kind.alert)).unwrap_or_else(|| panic!("no alert {}", kind.alert));
-        let alert = rules[begin + 1..].split("- alert: ").next().expect("the alert");
-        let alert = &rules[begin..][..alert.len() + 1];
-        let description = format!("description: \"{} {}\"\n", kind.effect, kind.advice);
-        assert!(
-            alert.contains(&format!("}}}}: {}\"\n", kind.title)) && alert.contains(&description),
-            "{alert}\n{kind:?}"
-        );
-        let severity = format!("{{severity: {}}}", kind.severity.name());
-        assert!(alert.contains(&severity), "{alert}\n{kind:?}");
-    }
+/// A query of a board, as Grafana sends it for the cluster `actd-one` and the default of all other variables.
+#[derive(Debug)]
+struct Query {
+    title: String,
+    legend: String,
+    text: String,
 }
 
-/// Returns the queries of all dashboards, each with the title of its panel.
-fn dashboard_queries() -> Vec<(String, String)> {
+fn queries() -> Vec<Query> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(dashboards()).expect("read the directory") {
-        let path = entry.expect("an entry").path();
-        if path.extension().is_none_or(|extension| extension != "json") {
-            continue;
-        }
-        let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
+    let paths = std::fs::read_dir(dashboards()).expect("read the directory").map(|entry| entry.unwrap().path());
+    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
         let board: Value = serde_json::from_slice(&std::fs::read(&path).expect("read the board")).expect("JSON");
-        let panels = board["panels"].as_array().expect("panels");
-        let ids: BTreeSet<u64> = panels.iter().filter_map(|panel| panel["id"].as_u64()).collect();
-        assert_eq!(ids.len(), panels.len(), "{name}: two panels have the same id, or a panel has no id");
-        for annotation in board["annotations"]["list"].as_array().expect("annotations") {
-            found.push((format!("{name}: annotation"), annotation["expr"].as_str().expect("a query").to_owned()));
-        }
-        for panel in panels {
-            assert!(panel["description"].as_str().is_some_and(|text| !text.is_empty()), "{name}: {}", panel["title"]);
-            for target in panel["targets"].as_array().expect("targets") {
-                let query = target["expr"].as_str().expect("a query");
-                found.push((format!("{name}: {}", panel["title"]), query.to_owned()));
+        let list = |value: &Value| value.as_array().expect("a list").clone();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let mut add = |title: &Value, query: &Value| {
+            let mut expr = text(&query["expr"]).replace("$__rate_interval", "10s").replace("$job", "actd-one");
+            for variable in list(&board["templating"]["list"]) {
+                expr = expr.replace(&format!("${}", text(&variable["name"])), &text(&variable["allValue"]));
             }
+            found.push(Query { title: text(title), legend: text(&query["legendFormat"]), text: expr });
+        };
+        list(&board["annotations"]["list"]).iter().for_each(|annotation| add(&annotation["name"], annotation));
+        let panels = list(&board["panels"]);
+        let ids: BTreeSet<u64> = panels.iter().filter_map(|panel| panel["id"].as_u64()).collect();
+        assert_eq!(ids.len(), panels.len(), "{path:?}: two panels have the same id, or a panel has no id");
+        for panel in panels {
+            assert_ne!(text(&panel["description"]), "", "{path:?}: {}", panel["title"]);
+            list(&panel["targets"]).iter().for_each(|target| add(&panel["title"], target));
         }
     }
-    assert!(found.len() > 40, "{found:?}");
+    assert!(found.len() > 80, "{found:?}");
     found
 }
 
-/// Sends a query to Prometheus. Returns the list of series, or the error.
-fn query_prometheus(port: u16, query: &str) -> Result<Vec<Value>, String> {
-    let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
-    let text = common::http_get(port, &format!("/api/v1/query?query={query}")).ok_or("no response")?;
-    let answer: Value = serde_json::from_str(&text).map_err(|e| format!("{e}: {text}"))?;
-    answer["data"]["result"].as_array().cloned().ok_or_else(|| answer.to_string())
+struct Prometheus(Child, u16);
+
+impl Prometheus {
+    /// Returns the labels and the value of each line.
+    fn query(&self, query: &str) -> Result<Vec<(Value, f64)>, String> {
+        let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
+        let (_, text) = common::http_response(self.1, &format!("/api/v1/query?query={query}")).ok_or("no response")?;
+        let answer: Value = serde_json::from_str(&text).map_err(|e| format!("{e}: {text}"))?;
+        let line = |line: &Value| (line["metric"].clone(), line["value"][1].as_str().unwrap().parse().unwrap());
+        Ok(answer["data"]["result"].as_array().ok_or(text)?.iter().map(line).collect())
+    }
+
+    /// Says what is wrong with the result of a query.
+    fn check(&self, Query { title, legend, text }: &Query, may_be_empty: bool) -> Result<(), String> {
+        let lines = self.query(text).map_err(|e| format!("{title}: {e}"))?;
+        let is_right = match KNOWN_VALUES.iter().find(|known| (known.0, known.1) == (title, legend)) {
+            Some((.., count, expected)) => {
+                lines.len() == *count && lines.iter().all(|(_, value)| (value - expected).abs() <= expected / 5.0)
+            }
+            None => lines.len() <= LINES_MAX && (may_be_empty || !lines.is_empty()),
+        };
+        let is_foreign = |(labels, _): &(Value, f64)| labels.to_string().contains("other");
+        let is_foreign = lines.iter().filter(|(labels, _)| labels["prefix"] != "(other)").any(is_foreign);
+        let is_huge = lines.iter().any(|(_, value)| *value > 1e15);
+        if is_right && !is_foreign && !is_huge {
+            Ok(())
+        } else {
+            Err(format!("{title}, {legend}: {} lines: {lines:?}", lines.len()))
+        }
+    }
 }
 
-/// Sends requests of all kinds, so that every metric has samples.
-async fn send_various_requests(server: &Server) {
-    let mut client = Client::connect(server).await;
-    let mut watch =
-        WatchStream::with_watcher(&client, WatchCreateRequest { key: "/app/k".into(), ..Default::default() }).await;
-    client.grant(1).await;
-    for n in 0..20 {
-        client.put(put("/app/k", n.to_string())).await.expect("a put");
-        client.range(get("/app/k")).await.expect("a range");
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
-    watch.events(20).await;
-    client.put(PutRequest::default()).await.expect_err("a put without a key");
+}
+
+/// Watches `key`, and sends a put, a failed put, a get and a new lease `rate` times in a second.
+fn start_load(runtime: &Runtime, member: &Server, key: &'static str, rate: f64) {
+    let client = runtime.block_on(Client::connect(member));
+    let create = WatchCreateRequest { key: key.into(), ..Default::default() };
+    let mut watch = runtime.block_on(WatchStream::with_watcher(&client, create));
+    runtime.spawn(async move { while let Ok(Some(_)) = watch.message().await {} });
+    runtime.spawn(async move {
+        let mut ticks = tokio::time::interval(Duration::from_secs_f64(1.0 / rate));
+        loop {
+            ticks.tick().await;
+            let mut client = client.clone();
+            tokio::spawn(async move {
+                _ = client.put(put(key, "v")).await;
+                _ = client.put(PutRequest::default()).await;
+                _ = client.range(get(key)).await;
+                _ = client.lease.lease_grant(actd_client::pb::etcdserverpb::LeaseGrantRequest { ttl: 1, id: 0 }).await;
+            });
+        }
+    });
+}
+
+/// Waits until `faults` returns nothing.
+fn wait_until_right(faults: impl Fn() -> Vec<String>) {
+    let deadline = Instant::now() + TIMEOUT;
+    while let found @ [_, ..] = &faults()[..] {
+        assert!(Instant::now() < deadline, "{found:#?}");
+        common::long_pause();
+    }
 }
 
 #[test]
 #[ignore = "needs prometheus"]
-fn every_panel_has_data_and_no_alert_fires() {
-    let prometheus = common::tool("prometheus");
-    let program = common::server_under_test();
+fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
     // On a disk that others use, slow syncs would rightly cause alerts.
-    let dir = tempfile::tempdir().expect("create a directory");
-    let flags = ["--metrics=extensive", &format!("--backup-url=file://{}", dir.path().join("backup").display())];
-    let server = Server::start_in(&common::memory_dir(), &program, &flags);
-    let mut second = Server::prepare_in(&common::memory_dir(), &program, &flags);
-    let [port, _] = common::free_ports();
-    block_on(async {
-        let [first_url, second_url] = [&server, &second].map(|member| format!("http://127.0.0.1:{}", member.peer_port));
-        let add = MemberAddRequest { peer_urls: vec![second_url.clone()], is_learner: false };
-        Client::connect(&server).await.cluster.member_add(add).await.expect("a second member");
-        second.join("m1", &format!("m0={first_url},m1={second_url}"));
+    let dir = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
+    let mut members = common::prepare_cluster_in(&common::memory_dir(), common::actd(), 3);
+    let backup = format!("--backup-url=file://{}", dir.path().join("backup").display());
+    members.iter_mut().for_each(|member| member.add_flags(&[&backup]));
+    common::start_all(&mut members);
+    let other = Server::start_in(&common::memory_dir(), common::actd(), &["--metrics=extensive"]);
+    let target = |name: String, member: &Server| json!({ "targets": [format!("127.0.0.1:{}", member.client_port)], "labels": { "instance": name } });
+    let targets = Vec::from_iter(members.iter().enumerate().map(|(n, member)| target(format!("n{n}"), member)));
+    let config = json!({
+        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+        "rule_files": [dashboards().join("rules.yml")],
+        "scrape_configs": [
+            { "job_name": "actd-one", "static_configs": targets },
+            { "job_name": "actd-other", "static_configs": [target("n0".to_owned(), &other)] },
+        ],
     });
-    let config = format!(
-        "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [{}]\nscrape_configs:\n  \
-         - {{job_name: actd, static_configs: [{{targets: [\"127.0.0.1:{}\", \"127.0.0.1:{}\"]}}]}}\n",
-        dashboards().join("rules.yml").display(),
-        server.client_port,
-        second.client_port
-    );
-    std::fs::write(dir.path().join("prometheus.yml"), config).expect("write the configuration");
-    let mut prometheus = Command::new(prometheus)
-        .arg(format!("--config.file={}", dir.path().join("prometheus.yml").display()))
-        .arg(format!("--storage.tsdb.path={}", dir.path().join("data").display()))
-        .arg(format!("--web.listen-address=127.0.0.1:{port}"))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("Prometheus starts");
-    let (of_problems, dashboard_queries): (Vec<_>, Vec<_>) = dashboard_queries()
-        .into_iter()
-        .partition(|(_, query)| query.contains("actd_problem") || query.contains("actd_owner_refusals"));
-    let without_data = |(_, query): &&(String, String)| {
-        let query = query.replace("$__rate_interval", "20s").replace("$instance", ".*");
-        !matches!(query_prometheus(port, &query), Ok(found) if !found.is_empty())
-    };
-    let deadline = Instant::now() + TIMEOUT;
-    let (mut missing, alerts) = loop {
-        block_on(async { tokio::join!(send_various_requests(&server), send_various_requests(&second)) });
-        let missing: Vec<_> = dashboard_queries.iter().filter(without_data).cloned().collect();
-        // An alert is pending for some time before it fires, so pending alerts count, too. With few samples, one stall
-        // of a busy machine makes an alert about delays pending, until more samples have arrived.
-        let alerts = query_prometheus(port, "ALERTS");
-        if (missing.is_empty() && alerts.as_ref().is_ok_and(Vec::is_empty)) || Instant::now() > deadline {
-            break (missing, alerts);
-        }
-        common::pause();
-    };
-    block_on(async {
-        let mut client = Client::connect(&server).await;
-        client.set("/large", vec![b'x'; 1_000_000]).await;
-        let budget = json!({ "kind": "owner", "name": "127.0.0.1", "values": { "bytes_per_second": 1000 } });
-        assert_eq!(patch(&server, "/limits", &budget).0, 200);
-        common::eventually_async(async || client.range(get("/large")).await.err().ok_or("not refused")).await;
+    std::fs::write(dir.path().join("prometheus.yml"), config.to_string()).expect("write the configuration");
+    let [port] = common::free_ports();
+    let mut command = Command::new(common::tool("prometheus"));
+    command.args([
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        &format!("--web.listen-address=127.0.0.1:{port}"),
+    ]);
+    let prometheus =
+        Prometheus(command.current_dir(dir.path()).stderr(Stdio::null()).spawn().expect("Prometheus starts"), port);
+    let runtime = Runtime::new().unwrap();
+    members.iter().for_each(|member| start_load(&runtime, member, "/app/k", RATE));
+    start_load(&runtime, &other, "/other/k", 4.0 * RATE);
+
+    let queries = queries();
+    for (title, legend, ..) in KNOWN_VALUES {
+        assert!(queries.iter().any(|query| query.title == title && query.legend == legend), "{title}: {legend}");
+    }
+    let is_for_trouble = |query: &&Query| TROUBLE_PANELS.contains(&&*query.title);
+    wait_until_right(|| {
+        let wrong = queries.iter().filter_map(|query| prometheus.check(query, is_for_trouble(&query)).err());
+        // Pending alerts count, too. With few samples, one stall of a busy machine makes an alert about delays pending, until more
+        // samples have arrived.
+        let alerts = Some(prometheus.query("ALERTS")).filter(|alerts| !alerts.as_ref().is_ok_and(Vec::is_empty));
+        wrong.chain(alerts.map(|alerts| format!("{alerts:?}"))).collect()
     });
+
+    // A watcher that does not read, a burst of refusals, and then writes that wait at a narrow gate.
+    let mut client = runtime.block_on(Client::connect(&members[0]));
+    let create = WatchCreateRequest { key: "/large".into(), ..Default::default() };
+    let _unread = runtime.block_on(WatchStream::with_watcher(&client, create));
+    let mut greedy = runtime.block_on(Client::connect_from(&members[0], [127, 0, 0, 9].into()));
+    (0..8).for_each(|_| _ = runtime.block_on(greedy.set("/large", vec![b'x'; 1_000_000])));
+    let refusals = r#"actd_owner_refusals_total{owner="127.0.0.9"}"#;
+    common::eventually("a counter at 0", || prometheus.query(refusals).is_ok_and(|lines| lines.len() == 1));
+    let budget = json!({ "kind": "owner", "name": "127.0.0.9", "values": { "bytes_per_second": 1000 } });
+    assert_eq!(patch(&members[0], "/limits", &budget).0, 200);
+    common::eventually("a refusal", || runtime.block_on(greedy.range(get("/large"))).is_err());
+    let has_burst =
+        |counter| prometheus.query(&format!("increase({counter}[1m]) > 0")).is_ok_and(|lines| lines.len() == 1);
+    common::eventually("the burst", || has_burst(refusals) && has_burst("actd_budget_refusals_total"));
+    runtime.block_on(client.set("k", ""));
+    let gate = json!({ "kind": "gate", "name": "proposals", "values": { "slots": 1 } });
+    assert_eq!(patch(&members[0], "/limits", &gate).0, 200);
     // A paused applier is critical, and a paused verifier is a warning.
     for actor in ["apply", "verifier"] {
-        patch(&server, &format!("/actors/{actor}"), &json!({ "state": "paused" }));
+        patch(&members[0], &format!("/actors/{actor}"), &json!({ "state": "paused" }));
     }
-    let deadline = Instant::now() + TIMEOUT;
-    while of_problems.iter().any(|query| without_data(&query)) && Instant::now() < deadline {
-        common::pause();
-    }
-    missing.extend(of_problems.iter().filter(without_data).cloned());
+    wait_until_right(|| {
+        queries.iter().filter(is_for_trouble).filter_map(|query| prometheus.check(query, false).err()).collect()
+    });
     let rules = common::http_get(port, "/api/v1/rules").expect("a response");
-    prometheus.kill().expect("Prometheus runs");
-    prometheus.wait().expect("it has ended");
-    assert!(missing.is_empty(), "without data: {missing:#?}");
-    assert_eq!(alerts, Ok(Vec::new()));
     assert!(rules.contains(r#""health":"ok""#) && !rules.contains(r#""health":"err""#), "{rules}");
+}
+
+#[test]
+fn a_member_has_at_most_1500_series_of_its_own() {
+    let members = common::start_cluster(common::actd(), 3);
+    common::calls::block_on(async {
+        let mut watches = Vec::new();
+        for n in 0..40 {
+            let (prefix, address) = (format!("/{n}/"), [127, 0, 1, n]);
+            let mut client = Client::connect_from(&members[0], address.into()).await;
+            let create = WatchCreateRequest { key: format!("{prefix}k").into(), ..Default::default() };
+            watches.push(WatchStream::with_watcher(&client, create).await);
+            client.set(format!("{prefix}k"), "v").await;
+            client.range(get_range(prefix, format!("/{n}0"))).await.expect("a list");
+        }
+        let page = || common::http_get(members[0].client_port, "/metrics").expect("read /metrics");
+        let is_full = |page: &String| page.matches("\nactd_prefix_keys{").count() == 12;
+        let page = common::eventually_async(async || Some(page()).filter(is_full)).await;
+        let count = |start: &str| page.matches(&format!("\n{start}")).count();
+        // Each RPC thread and its watch hub add series, so the number is for four of them.
+        let threads = count(r#"actd_actor_paused{actor="rpc-"#);
+        let per_thread = page.matches(r#""rpc-0""#).count() + page.matches(r#""watch_hub-0""#).count();
+        let series = count("actd_") - threads * per_thread + 4 * per_thread;
+        println!("{} series with {threads} RPC threads, {per_thread} for each", count("actd_"));
+        assert!(series <= 1_500, "{series}");
+        assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
+        assert!(!page.contains(" 18446744073709"), "a number stands for no limit");
+    });
 }

@@ -126,7 +126,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
             (0..30).map(|_| post(&endpoint, "/v3/kv/put", body)).collect::<Vec<_>>()
         })
     });
-    browser.wait_for("document.querySelector('.node.worst')?.dataset.actor === 'apply'");
+    browser.wait_for("/paused, [1-9]/.test(document.querySelector('#flow [data-actor=apply]').innerText)");
     browser.click("#tab-overview");
     browser.wait_for_text("#status", "paused an actor that all writes need");
     browser.click("#tab-internals");

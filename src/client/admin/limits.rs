@@ -112,6 +112,16 @@ pub fn format_count_limit(limit: Option<u64>) -> String {
     limit.filter(|limit| *limit != u64::MAX).map_or_else(|| NO_LIMIT.to_owned(), |limit| limit.to_string())
 }
 
+/// Formats a size: `1.5 GiB`.
+pub fn format_bytes(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let (mut size, mut unit) = (bytes as f64, 0);
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        (size, unit) = (size / 1024.0, unit + 1);
+    }
+    if unit > 0 && size < 10.0 { format!("{size:.1} {}", UNITS[unit]) } else { format!("{size:.0} {}", UNITS[unit]) }
+}
+
 /// Formats a limit on a size without rounding it, in the unit that gives the smallest number.
 pub fn format_size_limit(limit: Option<u64>) -> String {
     let Some(bytes) = limit.filter(|limit| *limit != u64::MAX) else { return NO_LIMIT.to_owned() };

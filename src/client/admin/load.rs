@@ -11,7 +11,6 @@ pub struct LoadReport {
     pub member: MemberLoad,
     pub members: Vec<MemberConnection>,
     pub problems: Vec<Problem>,
-    pub bottleneck: Option<Bottleneck>,
     pub actors: Vec<ActorLoad>,
     pub knobs: Vec<KnobLoad>,
     /// The owners with the highest rates, in descending order of cost.
@@ -55,14 +54,6 @@ pub struct MemberConnection {
     pub lag_entries: Option<u64>,
 }
 
-/// The actor for which most work waits. It need not be the cause of this wait.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Bottleneck {
-    pub actor: String,
-    pub waiting: f64,
-}
-
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ActorLoad {
@@ -75,7 +66,6 @@ pub struct ActorLoad {
     /// The type of the message that the actor is handling.
     pub doing: Option<String>,
     pub doing_seconds: f64,
-    pub waiting: Option<f64>,
     /// The part of the time in which the actor worked.
     pub busy: f64,
     pub per_second: f64,

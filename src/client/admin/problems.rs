@@ -44,6 +44,25 @@ pub struct ProblemKind {
     pub advice: &'static str,
 }
 
+/// Why requests are slow. The causes from `member` on often follow from an earlier one on another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Cause {
+    Writer,
+    Reader,
+    Logins,
+    Expiry,
+    Limit,
+    Throttling,
+    Log,
+    Store,
+    Member,
+    Network,
+    Cores,
+    #[serde(other)]
+    Unknown,
+}
+
 /// A problem that exists now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -55,13 +74,22 @@ pub struct Problem {
     pub text: String,
     pub effect: String,
     pub advice: String,
+    /// Only `slow_requests` and `disk_slow` have one.
+    pub cause: Option<Cause>,
 }
 
 impl Problem {
     pub fn new(kind: &ProblemKind, since: String, details: &str) -> Self {
         let text = if details.is_empty() { kind.title.to_owned() } else { format!("{}: {details}", kind.title) };
         let (effect, advice) = (kind.effect.to_owned(), kind.advice.to_owned());
-        Self { id: kind.id.to_owned(), severity: kind.severity, since, text, effect, advice }
+        Self { id: kind.id.to_owned(), severity: kind.severity, since, text, effect, advice, cause: None }
+    }
+
+    /// Sorts the worst problems first, and causes before their effects.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let position = PROBLEM_KINDS.iter().position(|kind| kind.id == self.id).unwrap_or(usize::MAX);
+        let is_cause = self.cause.is_some_and(|cause| cause < Cause::Member);
+        (self.severity, !is_cause, self.cause >= Some(Cause::Cores), self.cause, position)
     }
 }
 
@@ -93,7 +121,7 @@ problems! {
         "All writes and linearizable reads fail.",
         "Scale it back to this size. When all pods are ready, it can shrink again.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
-        "No quorum: too few members are connected",
+        "No quorum",
         "All writes and linearizable reads fail.",
         "Start the missing members. If they are lost forever, run `actdctl recover`.";
     NO_LEADER, Critical, "no_leader", "etcdNoLeader",
@@ -220,6 +248,10 @@ problems! {
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
         "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use.";
+    WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
+        "Watchers are behind",
+        "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",
+        "If a client reads too slowly, check this client and its network. The others are catching up; `actdctl actors` shows whether a limit slows them down.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",
@@ -252,6 +284,18 @@ problems! {
         "The leader has changed in the last hour",
         "At the change, writes waited for up to two seconds.",
         "Nothing, if this was a single event.";
+    MEMBER_JOINS, Note, "member_joins", "",
+        "A learner was added, but has not started yet",
+        "Clients notice nothing.",
+        "Start it. If it is not needed, remove it with `actdctl member remove`.";
+    STORE_SLOW, Note, "store_slow", "",
+        "The disk of the store is slow",
+        "Clients notice nothing while the member has memory for new writes.",
+        "If this lasts, use a faster disk for the data directory.";
+    MASS_EXPIRY, Note, "mass_expiry", "",
+        "Many leases expire at once",
+        "Their keys are deleted.",
+        "Nothing, if this is intended. Otherwise find out why their clients have stopped renewing them.";
     HEAVY_READS, Note, "heavy_reads", "",
         "One owner has very many lists or watchers",
         "Other clients still get their share, but may be slower.",

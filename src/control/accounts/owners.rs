@@ -10,14 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::load::OwnerLoad;
+use actd_client::admin::{limits::format_bytes, load::OwnerLoad};
 use actd_kit::{
     actor::{Owner, ReachedLimit, tuning::OwnerBudget},
     web::clients::source_address,
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use crate::monitor::problems::{format_bytes, slowness::Greedy};
+use crate::monitor::problems::slowness::Greedy;
 
 /// The owner of clients with a Unix socket.
 const LOCAL: &str = "local";
@@ -63,6 +63,7 @@ type Sample = (Instant, BTreeMap<u64, Totals>);
 pub struct Totals {
     pub requests: f64,
     pub refused: f64,
+    pub checked_passwords: f64,
     /// Time in which the applier has executed the owner's writes, in seconds.
     pub apply_seconds: f64,
     pub written_bytes: f64,
@@ -97,6 +98,7 @@ impl Totals {
         Self {
             requests: usage.requests.load(Relaxed) as f64,
             refused: usage.refused.load(Relaxed) as f64,
+            checked_passwords: usage.checked_passwords.load(Relaxed) as f64,
             apply_seconds: usage.apply_time().as_secs_f64(),
             written_bytes: usage.written_bytes.load(Relaxed) as f64,
             rows_read: usage.rows_read.load(Relaxed) as f64,
@@ -111,6 +113,7 @@ impl Totals {
         Self {
             requests: rate(self.requests, earlier.requests),
             refused: rate(self.refused, earlier.refused),
+            checked_passwords: rate(self.checked_passwords, earlier.checked_passwords),
             apply_seconds: rate(self.apply_seconds, earlier.apply_seconds),
             written_bytes: rate(self.written_bytes, earlier.written_bytes),
             rows_read: rate(self.rows_read, earlier.rows_read),
@@ -271,6 +274,11 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     let bytes = owner.per_second.sent_bytes;
     let text = format!("{} reads {} a second", owner.name, format_bytes(bytes as u64));
     Some(Greedy { text, budget: budget(reports, owner, "bytes_per_second", bytes) })
+}
+
+/// Returns the owner that sends most of the passwords that must be checked.
+pub fn main_login(reports: &[Report]) -> Option<String> {
+    main_cause(reports, |report| report.per_second.checked_passwords, 1.0).map(|owner| owner.name.clone())
 }
 
 /// Returns a budget with a quarter of `rate`, if another owner would gain from it.

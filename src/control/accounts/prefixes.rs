@@ -276,6 +276,15 @@ impl Prefixes {
         reports
     }
 
+    /// Returns the longest listed prefix of a key, or else its group. Unless `shows_keys` is true, returns only a public one.
+    pub fn name_of(&self, key: &[u8], shows_keys: bool) -> String {
+        let listed = self.listed.load();
+        let shown = listed.iter().filter(|listed| shows_keys || listed.is_public);
+        let longest = shown.map(|listed| listed.prefix.name.as_bytes()).rfind(|name| key.starts_with(name));
+        let name = longest.or(group_of(key).filter(|_| shows_keys));
+        name.map_or(OTHER_KEYS.into(), String::from_utf8_lossy).into_owned()
+    }
+
     /// Describes the rate limits that have refused a request in the last minute.
     pub fn reached_limits(&self, now: Instant, shows_keys: bool) -> Vec<String> {
         let describe = |Listed { prefix, is_public, .. }: &Listed| {

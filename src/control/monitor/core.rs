@@ -250,8 +250,8 @@ impl Monitor {
 
     fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
         self.incidents.on_time(now.uptime, unix_ms(turn));
-        let with_age = |problem| Some((problem, self.detector.age_of(problem, now.uptime)?));
-        let problems: Vec<_> = self.health.problems.iter().filter_map(with_age).collect();
+        let for_story = |problem| self.detector.for_story(problem, now.uptime);
+        let problems: Vec<_> = self.health.problems.iter().filter_map(for_story).collect();
         self.incidents.on_problems(&problems, now);
         self.record_changes(now.has_joined, turn);
         self.save_incidents(turn);
@@ -363,9 +363,8 @@ impl Monitor {
     /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is most
     /// interesting.
     fn add_period(&mut self, period: Period, turn: &mut Turn<Self>) {
-        let longest_wait = self.health.load.take_longest_wait();
         let (status, store_bytes) = (&self.wiring.raft_status, self.wiring.view.load().store_bytes());
-        let point = self.recorder.end_period(period, longest_wait, status, store_bytes, turn.now);
+        let point = self.recorder.end_period(period, status, store_bytes, turn.now);
         let start = periods::ended_period(unix_ms(turn));
         self.update(|health| Arc::make_mut(&mut health.history).add(start, point));
         if self.recorder.begin_save(turn.now) {

@@ -15,13 +15,11 @@ const DAY_INTERVAL: i64 = 120;
 const DAY_LEN: usize = 720;
 
 /// Begins the file. It contains the version of the format.
-pub const HEADER: &[u8; 16] = b"actd history 01\n";
-/// Size of the record of one period: 96 bytes.
-pub(crate) const RECORD_LEN: usize = 8 + 7 * 8 + 4 + BOTTLENECK_LEN + CHECKSUM_LEN;
-/// Longer names of actors are cut off in the file.
-const BOTTLENECK_LEN: usize = 24;
+pub const HEADER: &[u8; 16] = b"actd history 02\n";
+/// Size of the record of one period: 64 bytes.
+pub(crate) const RECORD_LEN: usize = 8 + 6 * 8 + 4 + CHECKSUM_LEN;
 const CHECKSUM_LEN: usize = 4;
-/// Size of the file: 104 kB.
+/// Size of the file: 68 KiB.
 pub(crate) const FILE_LEN: usize = HEADER.len() + (HOUR_LEN + DAY_LEN) * RECORD_LEN;
 
 /// The number of a record in the file, and its content.
@@ -38,10 +36,6 @@ pub struct Point {
     pub store_bytes: u64,
     /// Physical memory of the process.
     pub memory_bytes: u64,
-    /// The average amount of work that waited for the actor where most work waited.
-    pub waiting: f64,
-    /// The name of this actor. `None` if hardly any work waited.
-    pub bottleneck: Option<String>,
     /// The ID of the leader at the end of the period. 0 if there was none.
     pub leader: u64,
     /// How often the leader has changed.
@@ -52,7 +46,6 @@ impl Point {
     /// Summarizes the points of a longer period. Returns `None` if there are none.
     fn merge(points: &[&Point]) -> Option<Point> {
         let last = *points.last()?;
-        let busiest = points.iter().max_by(|a, b| a.waiting.total_cmp(&b.waiting))?;
         let longest = |time: fn(&Point) -> Option<f64>| points.iter().filter_map(|point| time(point)).reduce(f64::max);
         Some(Point {
             requests_per_second: points.iter().map(|point| point.requests_per_second).sum::<f64>()
@@ -61,8 +54,6 @@ impl Point {
             read_p99_seconds: longest(|point| point.read_p99_seconds),
             store_bytes: last.store_bytes,
             memory_bytes: last.memory_bytes,
-            waiting: busiest.waiting,
-            bottleneck: busiest.bottleneck.clone(),
             leader: last.leader,
             leader_changes: points.iter().map(|point| point.leader_changes).sum(),
         })
@@ -77,11 +68,8 @@ impl Point {
         record.put_f64_le(self.read_p99_seconds.unwrap_or(f64::NAN));
         record.put_u64_le(self.store_bytes);
         record.put_u64_le(self.memory_bytes);
-        record.put_f64_le(self.waiting);
         record.put_u64_le(self.leader);
         record.put_u32_le(self.leader_changes);
-        record.extend(self.bottleneck.iter().flat_map(|name| name.bytes()).take(BOTTLENECK_LEN));
-        record.resize(RECORD_LEN - CHECKSUM_LEN, 0);
         record.put_u32_le(crc32c::crc32c(&record));
         record
     }
@@ -99,11 +87,8 @@ impl Point {
             read_p99_seconds: Some(fields.get_f64_le()).filter(|time| !time.is_nan()),
             store_bytes: fields.get_u64_le(),
             memory_bytes: fields.get_u64_le(),
-            waiting: fields.get_f64_le(),
             leader: fields.get_u64_le(),
             leader_changes: fields.get_u32_le(),
-            bottleneck: Some(String::from_utf8_lossy(fields).trim_end_matches('\0').to_owned())
-                .filter(|name| !name.is_empty()),
         };
         Some((start, point))
     }
@@ -265,8 +250,6 @@ mod tests {
             read_p99_seconds: None,
             store_bytes: 7,
             memory_bytes: 70,
-            waiting: 9.0,
-            bottleneck: Some("wal".into()),
             leader: 1,
             leader_changes: 2,
         };
@@ -275,8 +258,6 @@ mod tests {
             write_p99_seconds: Some(0.1),
             store_bytes: 5,
             memory_bytes: 50,
-            waiting: 0.1,
-            bottleneck: None,
             leader: 3,
             leader_changes: 1,
             ..busy.clone()
@@ -336,13 +317,11 @@ mod tests {
             read_p99_seconds: None,
             store_bytes: u64::MAX,
             memory_bytes: 1 << 40,
-            waiting: 3.25,
-            bottleneck: Some("peer-8e9e05c52164694d".into()),
             leader: 0x8e9e_05c5_2164_694d,
             leader_changes: 4,
         };
         history.add(START, full.clone());
-        history.add(START + 10, Point { bottleneck: None, ..full.clone() });
+        history.add(START + 10, Point { write_p99_seconds: None, ..full.clone() });
         save(&mut history, &mut file);
         assert!(history.unsaved().is_empty());
         history.add(START + 20, point(1.0));

@@ -8,7 +8,6 @@ use std::{
 use actd_kit::metrics::BucketCounts;
 use actd_replica::raft;
 
-use super::load::BOTTLENECK_WAITING_MIN;
 use crate::monitor::history::{HOUR_INTERVAL, Point};
 
 const PERIOD_MS: u64 = HOUR_INTERVAL as u64 * 1000;
@@ -41,14 +40,7 @@ impl Recorder {
     }
 
     /// Returns the load since the end of the last period.
-    pub(crate) fn end_period(
-        &mut self,
-        period: Period,
-        longest_wait: Option<(&str, f64)>,
-        raft: &raft::Status,
-        store_bytes: u64,
-        now: Instant,
-    ) -> Point {
+    pub(crate) fn end_period(&mut self, period: Period, raft: &raft::Status, store_bytes: u64, now: Instant) -> Point {
         let leader_changes = raft.leader_changes.load(Relaxed);
         let (began, changes_before) = std::mem::replace(&mut self.last_end, (now, leader_changes));
         let calls = period.calls - self.last_period.calls;
@@ -59,10 +51,6 @@ impl Recorder {
             read_p99_seconds: self.last_period.read_p99_seconds,
             store_bytes,
             memory_bytes: self.last_period.memory_bytes,
-            waiting: longest_wait.map_or(0.0, |(_, waiting)| waiting),
-            bottleneck: longest_wait
-                .filter(|(_, waiting)| *waiting >= BOTTLENECK_WAITING_MIN)
-                .map(|(actor, _)| actor.to_owned()),
             leader: raft.read().leader,
             leader_changes: (leader_changes - changes_before) as u32,
         }

@@ -55,13 +55,3 @@ pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {
 pub fn format_time(unix_time: Duration) -> String {
     format!("{}Z", timestamp(unix_time).get(..19).unwrap_or_default())
 }
-
-/// Formats a size with one unit: `1.5 GiB`.
-pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let (mut size, mut unit) = (bytes as f64, 0);
-    while size >= 1024.0 && unit + 1 < UNITS.len() {
-        (size, unit) = (size / 1024.0, unit + 1);
-    }
-    if unit > 0 && size < 10.0 { format!("{size:.1} {}", UNITS[unit]) } else { format!("{size:.0} {}", UNITS[unit]) }
-}

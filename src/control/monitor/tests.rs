@@ -188,7 +188,6 @@ fn only_a_busy_member_is_sampled_ten_times_a_second() {
         run.pass(3_000);
         run.pass(10_000);
         assert_eq!(["sample", "observe", "disks"].map(|effect| run.count(effect)), [samples, 10, 10]);
-        assert_eq!(run.handle.health().load.bottleneck().is_some(), waiting > 0);
     }
 }
 

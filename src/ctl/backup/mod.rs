@@ -13,10 +13,10 @@ use std::{
 use actd_cli::{
     Command, Exit, Task, connect,
     exit::write,
-    go::format_size,
     http::{parse_json, request},
 };
 use actd_client::admin::keys::RevisionAt;
+use actd_client::admin::limits::format_bytes;
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -389,18 +389,18 @@ fn timeline(catalog: &[Series], now: u64) -> String {
                 let _ = writeln!(text, "  {:<20}  gap of {}", "", format_age(missing));
             }
             for base in series.bases.iter().filter(is_inside) {
-                let (time, size) = (format_second(base.to_second), format_size(base.bytes));
+                let (time, size) = (format_second(base.to_second), format_bytes(base.bytes));
                 let _ = writeln!(text, "  {time}  base at revision {}, {size}", base.to.revision);
             }
             if let Some(newest) = changes.last().filter(|_| span.last > span.first) {
                 let (first, last, size) =
-                    (format_second(span.first), format_second(span.last), format_size(total_bytes(changes.clone())));
+                    (format_second(span.first), format_second(span.last), format_bytes(total_bytes(changes.clone())));
                 let _ = writeln!(text, "  {last}  revision {}; every second since {first}, {size}", newest.to.revision);
             }
             previous_end = (span.last > span.first || !changes.is_empty()).then_some(span.last);
         }
     }
-    let total = format_size(total_bytes(catalog.iter().flat_map(Series::objects)));
+    let total = format_bytes(total_bytes(catalog.iter().flat_map(Series::objects)));
     let newest_second = |series: &Series| {
         series.spans().last().map(|span| span.last).or_else(|| series.bases.last().map(Object::last_second))
     };
@@ -492,7 +492,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
             true => format!("The backup at {url} is intact"),
             false => format!("The other series at {url} are intact"),
         };
-        let (count, size) = (checked.len(), format_size(total_bytes(checked)));
+        let (count, size) = (checked.len(), format_bytes(total_bytes(checked)));
         return write(format!("{result}: {count} objects, {size}.\n").as_bytes());
     }
     write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>().as_bytes())?;
@@ -547,12 +547,12 @@ mod tests {
         let objects = names.map(|name| Object::parse(&format!("99-c1-1/{name}"), 2_000).unwrap());
         let expected = "\
 Series 99-c1-1 (cluster c1)
-  1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
-  1970-01-01T02:01:40Z  base at revision 8, 2.0 kB
-  1970-01-01T02:03:20Z  revision 19; every second since 1970-01-01T02:01:40Z, 2.0 kB
+  1970-01-01T00:01:40Z  base at revision 4, 2.0 KiB
+  1970-01-01T02:01:40Z  base at revision 8, 2.0 KiB
+  1970-01-01T02:03:20Z  revision 19; every second since 1970-01-01T02:01:40Z, 2.0 KiB
                         gap of 10 s
-  1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:31Z, 2.0 kB
-Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
+  1970-01-01T02:05:00Z  revision 25; every second since 1970-01-01T02:03:31Z, 2.0 KiB
+Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 7.8 KiB.
 ";
         assert_eq!(timeline(&Series::group(objects.into(), &Ancestry::default()), 7503), expected);
     }
@@ -563,8 +563,8 @@ Newest second: 1970-01-01T02:05:00Z (3 s ago). Size: 8.0 kB.
         let objects = names.map(|name| Object::parse(&format!("99-c1-1/{name}"), 2_000).unwrap());
         let expected = "\
 Series 99-c1-1 (cluster c1)
-  1970-01-01T00:01:40Z  base at revision 4, 2.0 kB
-Newest second: 1970-01-01T00:01:39Z (1 s ago). Size: 4.0 kB.
+  1970-01-01T00:01:40Z  base at revision 4, 2.0 KiB
+Newest second: 1970-01-01T00:01:39Z (1 s ago). Size: 3.9 KiB.
 ";
         assert_eq!(timeline(&Series::group(objects.into(), &Ancestry::default()), 100), expected);
     }

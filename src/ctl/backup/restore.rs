@@ -168,7 +168,7 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
     if plan.goal != settings.goal {
         text += "The backup ends at this time.\n";
     }
-    text += "Start each member with its usual --listen-… and --advertise-… flags, and:\n\n";
+    text += "Start each member with its usual --listen-* and --advertise-* flags, and:\n\n";
     for (name, dir) in &settings.members {
         text += &format!("  --name={name} --data-dir={}\n", dir.display());
     }

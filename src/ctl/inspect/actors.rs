@@ -100,7 +100,7 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
         false => table::render(headings, &group_by_name(rows)),
     };
     Ok(String::from_iter(help)
-        + &table(&["actor", "member", "waiting", "messages/s", "busy", "wait p99", "work p99"], actors)
+        + &table(&["actor", "member", "inbox", "messages/s", "busy", "wait p99", "work p99"], actors)
         + &table(&["limit", "member", "value", "used", "waited for it"], knobs)
         + &answers.missing_text())
 }
@@ -109,7 +109,7 @@ fn actor_row(member: &str, actor: &ActorLoad) -> Vec<String> {
     vec![
         actor.name.clone(),
         member.to_owned(),
-        actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
+        actor.messages.to_string(),
         format!("{:.1}", actor.per_second),
         if actor.is_paused { "paused".to_owned() } else { format!("{:.0}%", actor.busy * 100.0) },
         format_seconds(actor.wait_p99_seconds),

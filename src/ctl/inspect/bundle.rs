@@ -45,7 +45,7 @@ const PAGES: [(&str, &str); 10] = [
 ];
 
 /// The fields whose texts come from the program or from the operator, and never from clients.
-const HARMLESS_FIELDS: &str = "about actd actor alert bottleneck build client_urls commit default doing effect etcdcluster \
+const HARMLESS_FIELDS: &str = "about actd actor alert build cause client_urls commit default doing effect etcdcluster \
     etcdserver help id identity kind lead leader leadtransferee member name raftState release role setting severity since \
     source stage state storage thread time used value version vote";
 /// The labels of metrics whose values come from clients.

@@ -16,10 +16,11 @@ use actd_client::{
     admin::{
         ClusterStatus, MemberStatus,
         problems::{
-            CORRUPT, HEAVY_READS, MEMBER_AWAY, MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, NOT_SERVING, PREFIX_FULL, Problem,
-            ProblemKind, SLOW_REQUESTS, STORE_FILLS, STORE_FULL,
+            BACKUP_LATE, CORRUPT, Cause, HEAVY_READS, LEADER_CHANGED, LEADER_WAS_SLOW, MEMBER_AWAY, MEMBER_BEHIND,
+            MEMBER_TROUBLE, NO_LEADER, NO_QUORUM, NOT_SERVING, PREFIX_FULL, Problem, ProblemKind, REQUESTS_REFUSED,
+            STORE_FILLS, STORE_FULL,
             Severity::{self, Critical, Note, Warning},
-            TOO_FEW_PODS,
+            TOO_FEW_PODS, WATCHERS_BEHIND,
         },
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
@@ -132,7 +133,7 @@ static DOMINANT_PREFIX: ProblemKind = kind(
 static MEMBER_SILENT: ProblemKind = kind(
     "member_silent",
     Warning,
-    "A member does not answer the others",
+    "Not all members answer",
     "Clients notice nothing while more than half of the members work.",
     "Start the member, or check the network between the peer ports.",
 );
@@ -204,23 +205,23 @@ impl Findings {
         self.add(member, Problem::new(kind, String::new(), details));
     }
 
-    /// Returns the problems as text, the worst first.
+    /// Returns the problems as text, the worst first. A problem that usually comes with an earlier one gets one line below it.
     fn text(&self) -> String {
         let mut sorted: Vec<_> = self.0.iter().collect();
-        // Causes come before their effects: first problems with a command to try, last slow requests without a known cause.
-        sorted.sort_by_key(|Finding { problem, .. }| {
-            (problem.severity, problem.advice == SLOW_REQUESTS.advice, !problem.advice.starts_with("Try:"))
-        });
-        let text = |Finding { members, problem }: &Finding| {
+        sorted.sort_by_key(|finding| finding.problem.rank());
+        let mut blocks: Vec<(&Problem, String)> = Vec::new();
+        for Finding { members, problem } in sorted {
             let Problem { severity, since, text, effect, advice, .. } = problem;
+            if let Some((_, block)) = blocks.iter_mut().find(|(first, _)| comes_with(problem, first)) {
+                *block += &format!("  also:    {text}\n");
+                continue;
+            }
             let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
             let members = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-            format!(
-                "{}: {text}{since}\n  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n",
-                severity.name()
-            )
-        };
-        sorted.into_iter().map(text).collect()
+            let details = format!("  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n");
+            blocks.push((problem, format!("{}: {text}{since}\n{details}", severity.name())));
+        }
+        blocks.into_iter().map(|(_, block)| block).collect()
     }
 
     fn exit_code(&self) -> u8 {
@@ -229,6 +230,22 @@ impl Findings {
             Some(Warning) => WARNINGS,
             Some(Note) | None => 0,
         }
+    }
+}
+
+/// Returns whether `problem` usually comes with `first`, and ends with it.
+fn comes_with(problem: &Problem, first: &Problem) -> bool {
+    let is_one_of = |kinds: &[&ProblemKind]| kinds.iter().any(|kind| kind.id == problem.id);
+    let is_effect_of_delays = problem.cause >= Some(Cause::Member) || is_one_of(&[&MEMBER_BEHIND, &LEADER_WAS_SLOW]);
+    match first.id.as_str() {
+        id if id == NO_QUORUM.id => {
+            is_effect_of_delays || is_one_of(&[&NO_LEADER, &MEMBER_AWAY, &ENDPOINT_AWAY, &LEADER_CHANGED, &BACKUP_LATE])
+        }
+        id if id == MEMBER_AWAY.id => is_one_of(&[&ENDPOINT_AWAY]),
+        _ if first.cause.is_some() => {
+            is_effect_of_delays || is_one_of(&[&REQUESTS_REFUSED, &HEAVY_READS, &DOMINANT_OWNER, &DOMINANT_PREFIX])
+        }
+        _ => false,
     }
 }
 
@@ -364,7 +381,8 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     if !is_reported && !silent.is_empty() {
         let voters = members.iter().filter(|member| member.is_voter()).count();
         let kind = if voters - silent.len() <= voters / 2 { &NO_QUORUM } else { &MEMBER_SILENT };
-        found.add_own("all", kind, &silent.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", "));
+        let names = silent.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
+        found.add_own("all", kind, &format!("{names} cannot be reached"));
     }
     // Their peer ports have answered, so the network is fine.
     let has_no_data = |member: &&MemberStatus| member.error.as_ref().is_some_and(|e| e.ends_with("has no data yet"));
@@ -426,7 +444,7 @@ fn add_etcd_problems(endpoint: &str, status: &StatusResponse, found: &mut Findin
 fn add_port_problems(endpoint: &str, port: &(Option<f64>, Versions), uses_tls: bool, found: &mut Findings) {
     let (clock_ahead, versions) = port;
     if let Some(ahead) = clock_ahead.filter(|ahead| ahead.abs() > CLOCK_SKEW_MAX.as_secs_f64()) {
-        found.add_own(endpoint, &CLOCK_SKEW, &format!("by {:.0} s", ahead.abs()));
+        found.add_own(endpoint, &CLOCK_SKEW, &format!("the difference is {:.0} s", ahead.abs()));
     }
     let host = endpoint.trim_start_matches("http://");
     let is_local = ["127.", "localhost", "[::1]", "unix"].iter().any(|local| host.starts_with(local));
@@ -516,8 +534,9 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         }
     }
     let omits_keys = |Finding { problem, .. }: &Finding| {
-        let is_about_keys =
-            [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS].iter().any(|kind| kind.id == problem.id);
+        let is_about_keys = [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS, &WATCHERS_BEHIND]
+            .iter()
+            .any(|kind| kind.id == problem.id);
         is_about_keys && !problem.text.contains(" below ") || problem.text.contains("a prefix has reached")
     };
     if found.0.iter().any(omits_keys) {
@@ -595,8 +614,26 @@ mod tests {
             text.starts_with("critical: There is no leader: c missing (since 2026-12-23T12:03:07Z)\n  seen by: b\n")
         );
         assert!(text.contains("warning: The store is almost full") && text.contains("seen by: a, b\n"), "{text}");
-        assert!(text.contains("A member does not answer the others: c"), "{text}");
+        assert!(text.contains("Not all members answer: c cannot be reached"), "{text}");
         assert_eq!(found.exit_code(), CLIENTS_AFFECTED);
+    }
+
+    #[test]
+    fn what_comes_with_a_lost_quorum_or_a_slow_disk_stands_below_it() {
+        use actd_client::admin::problems::{DISK_SLOW, SLOW_REQUESTS};
+        let heads = |problems: &[(&ProblemKind, Option<Cause>)]| {
+            let mut found = Findings::default();
+            for (n, (kind, cause)) in problems.iter().enumerate() {
+                found.add("a", Problem { cause: *cause, ..Problem::new(kind, String::new(), &n.to_string()) });
+            }
+            let heads = found.text().lines().filter(|line| !line.starts_with(' ')).collect::<Vec<_>>().join("|");
+            (heads, found.text().matches("  also: ").count())
+        };
+        let outage = [&ENDPOINT_AWAY, &NO_LEADER, &MEMBER_AWAY, &NO_QUORUM].map(|kind| (kind, None));
+        assert_eq!(heads(&outage), ("critical: No quorum: 3".to_owned(), 3));
+        let slow = [Cause::Unknown, Cause::Member, Cause::Writer].map(|cause| (&SLOW_REQUESTS, Some(cause)));
+        let expected = "warning: Requests are slow: 2|warning: The disk is slow: 3";
+        assert_eq!(heads(&[&slow[..], &[(&DISK_SLOW, Some(Cause::Log))]].concat()), (expected.to_owned(), 2));
     }
 
     #[test]

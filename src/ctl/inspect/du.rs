@@ -2,6 +2,7 @@
 
 use actd_cli::{Command, Exit, Task, exit::write, go};
 use actd_client::admin::keys::{OtherChildren, PrefixSize, PrefixSizes, Writer};
+use actd_client::admin::limits::format_bytes;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -62,7 +63,7 @@ fn sizes_table(sizes: &PrefixSizes) -> String {
     };
     let line_of = |size: &PrefixSize, bar: &str, name: &str| {
         let growth = format_growth(size.growth_bytes_per_hour);
-        line(&go::format_size(size.bytes), &growth, &size.keys.to_string(), bar, name)
+        line(&format_bytes(size.bytes), &growth, &size.keys.to_string(), bar, name)
     };
     let mut table = line("SIZE", "PER HOUR", "KEYS", "", "PREFIX");
     for child in children() {
@@ -80,7 +81,7 @@ fn format_growth(bytes_per_hour: Option<i64>) -> String {
     match bytes_per_hour {
         None => String::new(),
         Some(0) => "0".to_owned(),
-        Some(growth) => format!("{}{}", if growth > 0 { '+' } else { '-' }, go::format_size(growth.unsigned_abs())),
+        Some(growth) => format!("{}{}", if growth > 0 { '+' } else { '-' }, format_bytes(growth.unsigned_abs())),
     }
 }
 
@@ -111,11 +112,11 @@ mod tests {
         sizes["others"] = json!({ "count": 3, "keys": 4, "bytes": 99_960 });
         let expected = r#"
     SIZE   PER HOUR       KEYS              PREFIX
-  4.0 MB    +1.5 MB          7  ██████████  /a/b/
-  1.0 MB          0          7  ███         "/a/\n"
+ 3.8 MiB   +1.4 MiB          7  ██████████  /a/b/
+ 977 KiB          0          7  ███         "/a/\n"
     40 B                     1  █           "\xff"
-  100 kB                     4              (3 others)
-  5.1 MB     -20 kB          7              /a/ total
+  98 KiB                     4              (3 others)
+ 4.9 MiB    -20 KiB          7              /a/ total
 "#;
         assert_eq!(format!("\n{}", sizes_table(&serde_json::from_value(sizes).unwrap())), expected);
     }

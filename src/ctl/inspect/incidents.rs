@@ -20,6 +20,7 @@ use crate::connect::Call;
 
 /// Without `--since`, `doctor` mentions the incidents of this period.
 const RECENT: Duration = Duration::from_secs(3600);
+const WORST_MAX: usize = 3;
 /// A member waits for the others for a second.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -83,23 +84,20 @@ pub(crate) fn reminder(story: &Story) -> String {
     format!("{summary}:\n  {}\n`actdctl doctor --since=1h` tells the whole story.\n", worst.text)
 }
 
-/// Returns all incidents, the oldest first, and what may be missing.
+/// Returns the worst incidents, then all of them with the oldest first, and what may be missing.
 pub(crate) fn tell(story: &Story) -> String {
     let since = if story.since_ms == 0 { String::new() } else { format!(" since {}", format_time(story.since_ms)) };
-    let mut text = match story.incidents.is_empty() {
-        true => format!("No incidents{since}.\n"),
-        false => format!("Incidents{since}:\n"),
+    let mut worst: Vec<_> = story.incidents.iter().filter(|incident| incident.severity != Severity::Note).collect();
+    worst.sort_by_key(|it| (it.severity, Reverse(it.end_ms.unwrap_or(story.now_ms).saturating_sub(it.start_ms))));
+    let mut text = match &worst[..] {
+        _ if story.incidents.is_empty() => format!("No incidents{since}.\n"),
+        [] => format!("Incidents{since}, all of them notes:\n"),
+        [first, ..] => {
+            let worst = worst.iter().take_while(|incident| incident.severity == first.severity).take(WORST_MAX);
+            format!("The worst{since}:\n{}\nAll incidents:\n", String::from_iter(worst.copied().map(line)))
+        }
     };
-    for Incident { severity, start_ms, end_ms, text: what, count, seen_by, .. } in &story.incidents {
-        let duration = match end_ms.map(|end| end.saturating_sub(*start_ms)) {
-            None => "goes on".to_owned(),
-            Some(0) => String::new(),
-            Some(millis) => format_duration(millis),
-        };
-        let times = if *count > 1 { format!("{count} times in this period; ") } else { String::new() };
-        let (start, severity, seen_by) = (format_time(*start_ms), severity.name(), seen_by.join(", "));
-        let _ = writeln!(text, "  {start}  {duration:>8}  {severity:<8}  {what} ({times}seen by {seen_by})");
-    }
+    text.extend(story.incidents.iter().map(line));
     for Witness { name, error, recorded_since_ms, dropped_until_ms } in &story.members {
         if let Some(error) = error {
             let _ = writeln!(text, "The records of {name} are missing: {error}");
@@ -112,6 +110,17 @@ pub(crate) fn tell(story: &Story) -> String {
         }
     }
     text
+}
+
+fn line(Incident { severity, start_ms, end_ms, text, count, seen_by, .. }: &Incident) -> String {
+    let duration = match end_ms.map(|end| end.saturating_sub(*start_ms)) {
+        None => "goes on".to_owned(),
+        Some(0) => String::new(),
+        Some(millis) => format_duration(millis),
+    };
+    let times = if *count > 1 { format!("{count} times in this period; ") } else { String::new() };
+    let (start, severity, seen_by) = (format_time(*start_ms), severity.name(), seen_by.join(", "));
+    format!("  {start}  {duration:>8}  {severity:<8}  {text} ({times}seen by {seen_by})\n")
 }
 
 fn format_time(unix_ms: u64) -> String {
@@ -168,7 +177,11 @@ mod tests {
     #[test]
     fn the_story_says_what_is_missing() {
         let expected = "\
-Incidents since 2027-01-15T08:00:00Z:
+The worst since 2027-01-15T08:00:00Z:
+  2027-01-15T08:01:40Z   goes on  critical  The store is full (seen by a, b)
+  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times in this period; seen by a, b)
+
+All incidents:
   2027-01-15T08:00:07Z            note      A limit changed (seen by a, b)
   2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times in this period; seen by a, b)
   2027-01-15T08:01:20Z       10s  warning   The disk is slow (seen by a, b)

@@ -1,7 +1,7 @@
 //! Adds up the load of owners and prefixes over all members, and formats it for `top` and `doctor`. Each member counts only
 //! the requests of its own clients.
 
-use actd_cli::go::format_size;
+use actd_client::admin::limits::format_bytes;
 use actd_client::admin::load::{OTHER_KEYS, OwnerLoad, PrefixLoad};
 use serde::Serialize;
 
@@ -93,8 +93,8 @@ impl ClusterLoad {
                 load.name.clone(),
                 percent(*share),
                 rate(load.requests_per_second),
-                format_size(load.written_bytes_per_second as u64),
-                format_size(load.bytes_per_second as u64),
+                format_bytes(load.written_bytes_per_second as u64),
+                format_bytes(load.bytes_per_second as u64),
                 rate(load.refused_per_second),
                 rate(load.rows_per_second),
                 percent(load.apply),
@@ -114,9 +114,9 @@ impl ClusterLoad {
                 rate(load.lists_per_second),
                 rate(load.writes_per_second),
                 rate(load.deletes_per_second),
-                format_size(load.written_bytes_per_second as u64),
-                format_size(load.sent_bytes_per_second as u64),
-                format_size(load.bytes),
+                format_bytes(load.written_bytes_per_second as u64),
+                format_bytes(load.sent_bytes_per_second as u64),
+                format_bytes(load.bytes),
                 rate(load.events_per_second),
                 load.watchers.to_string(),
                 rate(load.refused_per_second),
@@ -162,7 +162,7 @@ fn dominant<T>(sums: &[Sum<T>], cost: fn(&T) -> f64) -> Option<&Sum<T>> {
 }
 
 fn traffic(requests: f64, written: f64, sent: f64) -> String {
-    let [written, sent] = [written, sent].map(|bytes| format_size(bytes as u64));
+    let [written, sent] = [written, sent].map(|bytes| format_bytes(bytes as u64));
     format!("{} requests, {written} written and {sent} sent a second", rate(requests))
 }
 

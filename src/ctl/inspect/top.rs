@@ -7,9 +7,10 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, exit::write, go};
+use actd_cli::{Command, Exit, Task, exit::write};
 use actd_client::admin::{
     keys::MissingMember,
+    limits::format_bytes,
     load::LoadReport,
     problems::{MEMBER_TROUBLE, Problem, Severity},
 };
@@ -36,7 +37,7 @@ use crate::{
 
 pub(crate) static TOP: Command = Command::new(
     "top",
-    "Shows the load of the cluster, who causes it, and the bottleneck, as a live view.\n\nPress o for owners, p for \
+    "Shows the problems of the cluster, its load and who causes it, as a live view.\n\nPress o for owners, p for \
      prefixes, a for actors, m for the actors of the next member, and q to quit. With --once, with -w json, or without a \
      terminal, it prints the load once.",
 )
@@ -57,7 +58,7 @@ const BARS_MAX: usize = 20;
 const ROWS_MAX: usize = 20;
 /// Width of the lines of text that `--once` prints.
 const TEXT_WIDTH: u16 = 160;
-const MEMBER_HEADINGS: [&str; 6] = ["member", "role", "state", "requests/s", "entries behind", "waits for"];
+const MEMBER_HEADINGS: [&str; 5] = ["member", "role", "state", "requests/s", "entries behind"];
 const NO_ANSWER: &str = "no answer";
 
 /// The table at the bottom of the screen.
@@ -123,7 +124,7 @@ impl ScreenData {
             format!("{} of {} members", self.reports.len(), self.reports.len() + self.missing.len()),
             format!("{requests:.0} requests/s"),
             format!("keys: {}", member.keys),
-            go::format_size(member.store_bytes),
+            format_bytes(member.store_bytes),
             format!("revision {}", member.revision),
         ];
         join_parts_that_fit(parts, width)
@@ -141,7 +142,7 @@ impl ScreenData {
                 }
             }
         }
-        found.sort_by_key(|(problem, _)| problem.severity);
+        found.sort_by_key(|(problem, _)| problem.rank());
         found
     }
 
@@ -193,7 +194,6 @@ impl ScreenData {
                 state.to_owned(),
                 report.and_then(|report| report.member.requests_per_second).map_or_else(String::new, rate),
                 member.and_then(|member| member.lag_entries).map_or_else(String::new, |lag| lag.to_string()),
-                report.and_then(|report| report.bottleneck.as_ref()).map_or_else(String::new, |b| b.actor.clone()),
             ]
         };
         let answering = self.reports.iter().map(|(name, report)| row(name, Some(report)));
@@ -321,7 +321,7 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, block: Block<'_>, state: &Scre
     let rows = report.actors.iter().filter(|actor| !actor.is_housekeeping).map(|actor| {
         vec![
             actor.name.clone(),
-            actor.waiting.map_or_else(String::new, |waiting| format!("{waiting:.1}")),
+            actor.messages.to_string(),
             format_seconds(actor.wait_p99_seconds),
             format_seconds(actor.service_p99_seconds),
             percent(actor.busy),
@@ -329,11 +329,8 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, block: Block<'_>, state: &Scre
             state.bars(member, &actor.name),
         ]
     });
-    let bottleneck = report.bottleneck.as_ref().map(|bottleneck| &bottleneck.actor);
-    let style =
-        |cells: &[String]| if bottleneck == cells.first() { Style::new().yellow().bold() } else { Style::new() };
-    let headings = ["actor", "waiting", "wait p99", "work p99", "busy", "per s", ""];
-    draw_table(frame, area, block.title(format!(" Actors of {member} ")), &headings, rows.collect(), style);
+    let headings = ["actor", "inbox", "wait p99", "work p99", "busy", "per s", ""];
+    draw_table(frame, area, block.title(format!(" Actors of {member} ")), &headings, rows.collect(), |_| Style::new());
 }
 
 /// Draws a table whose columns are as wide as their values. The first one gets at most half of the width.
@@ -464,15 +461,14 @@ mod tests {
     }
 
     #[test]
-    fn the_screen_shows_members_and_actors_and_the_bottleneck() {
+    fn the_screen_shows_members_and_actors() {
         let mut state = ScreenData::default();
         let owners = json!([{ "name": "alice", "requests_per_second": 21.0, "apply": 0.25, "bytes_per_second": 1e6 }]);
         for per_second in [100.0, 50.0] {
             let leader = json!({
                 "member": { "term": 2, "requests_per_second": 1200.0, "keys": 7, "store_bytes": 20480, "revision": 9 },
                 "members": [{ "name": "b", "role": "follower", "lag_entries": 12 }, { "name": "c", "role": "follower" }],
-                "bottleneck": { "actor": "wal" },
-                "actors": [{ "name": "wal", "waiting": 3.25, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }],
+                "actors": [{ "name": "wal", "messages": 3, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }],
                 "owners": owners,
                 "prefixes": [{ "prefix": "/registry/pods/", "lists_per_second": 77.0 }],
             });
@@ -481,10 +477,10 @@ mod tests {
                 ("b", json!({ "member": { "requests_per_second": 34.0 }, "owners": owners })),
             ]));
         }
-        let summary = "2 of 2 members · 1234 requests/s · keys: 7 · 20 kB";
+        let summary = "2 of 2 members · 1234 requests/s · keys: 7 · 20 KiB";
         check(&state, &[summary, "q: quit", "No problems.", "not connected", "500 µs", "50 %", "█▄"]);
         state.pane = Pane::Owners;
-        check(&state, &["alice", "42", "50 %", "2.0 MB", "a: actors"]);
+        check(&state, &["alice", "42", "50 %", "1.9 MiB", "a: actors"]);
         state.pane = Pane::Prefixes;
         check(&state, &["/registry/pods/", "77"]);
         state.missing = vec![MissingMember { name: "c".to_owned(), reason: "connection refused".to_owned() }];
@@ -504,7 +500,7 @@ mod tests {
         let report = json!({
             "member": { "name": "default", "requests_per_second": 12345.6, "keys": 1234567, "store_bytes": 123456789, "revision": 1234567 },
             "members": [{ "name": "default", "role": "leader", "connected": true, "lag_entries": 0 }],
-            "actors": [{ "name": "peer-8e9e05c52164694d", "waiting": 1234.5, "busy": 0.5, "per_second": 99999.0,
+            "actors": [{ "name": "peer-8e9e05c52164694d", "messages": 1234, "busy": 0.5, "per_second": 99999.0,
                          "wait_p99_seconds": 0.0182, "service_p99_seconds": 0.9999 }],
         });
         state.update(answers(&[("default", report)]));

@@ -34,6 +34,7 @@ pub struct State {
 pub struct Usage {
     pub requests: AtomicU64,
     pub refused: AtomicU64,
+    pub checked_passwords: AtomicU64,
     apply_nanos: AtomicU64,
     pub written_bytes: AtomicU64,
     pub rows_read: AtomicU64,

@@ -17,9 +17,6 @@ use crate::{
     metrics::{AtomicHistogram, SHORT_TIME_BUCKETS},
 };
 
-/// Bounds of the histogram buckets for the number of messages in a batch.
-const BATCH_SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
-
 /// A number of events and the total time they took.
 #[derive(Debug, Default)]
 pub struct DurationSum {
@@ -110,7 +107,7 @@ pub struct Stats {
     /// For each kind of message: how long the actor worked on the messages.
     service_times: Vec<Arc<AtomicHistogram>>,
     turns: DurationSum,
-    batch_sizes: Arc<AtomicHistogram>,
+    batches: AtomicU64,
     /// Number of messages that the actor has handled.
     messages: AtomicU64,
     refusals: [AtomicU64; REFUSAL_NAMES.len()],
@@ -146,7 +143,7 @@ impl Stats {
             wait_times: times(),
             service_times: times(),
             turns: DurationSum::default(),
-            batch_sizes: Arc::new(AtomicHistogram::of_sizes(BATCH_SIZE_BUCKETS)),
+            batches: 0.into(),
             messages: 0.into(),
             refusals: Default::default(),
             restarts: 0.into(),
@@ -305,7 +302,7 @@ impl Stats {
         self.turns.add(1, turn_time);
         if messages > 0 {
             self.messages.fetch_add(messages as u64, Relaxed);
-            self.batch_sizes.record_size(messages as u64);
+            self.batches.fetch_add(1, Relaxed);
         }
         self.current_kind.store(self.kinds.len(), Relaxed);
         self.turn_began_nanos.store(0, Relaxed);
@@ -346,7 +343,7 @@ impl Stats {
             oldest_age_seconds: if oldest == 0 { 0.0 } else { self.nanos(now).saturating_sub(oldest) as f64 / 1e9 },
             kinds: self.kinds.iter().enumerate().map(kind).collect(),
             turns: self.turns.read(),
-            batch_sizes: self.batch_sizes.clone(),
+            batches: self.batches.load(Relaxed),
             messages: self.messages.load(Relaxed),
             refusals: REFUSAL_NAMES.iter().zip(&self.refusals).map(|(name, n)| (*name, n.load(Relaxed))).collect(),
             restarts: self.restarts.load(Relaxed),
@@ -374,8 +371,8 @@ pub struct Snapshot {
     pub kinds: Vec<KindTimes>,
     /// Number of completed turns, and their total duration.
     pub turns: (u64, Duration),
-    /// Histogram of the number of messages per turn. Turns without messages are not counted.
-    pub batch_sizes: Arc<AtomicHistogram>,
+    /// Number of turns with messages.
+    pub batches: u64,
     /// Number of messages that the actor has handled.
     pub messages: u64,
     pub refusals: Vec<(&'static str, u64)>,

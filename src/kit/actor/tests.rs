@@ -258,7 +258,7 @@ fn times_are_recorded_for_each_kind_of_message() {
         };
         assert_eq!(snapshot.kinds[0].service_times.counts().total(), 50);
         assert_eq!(snapshot.kinds[1].wait_times.counts().total(), 50);
-        assert!(snapshot.batch_sizes.counts().total() > 0);
+        assert!(snapshot.batches > 0);
     });
 }
 

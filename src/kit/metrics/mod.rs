@@ -31,6 +31,8 @@ pub const SHORT_TIME_BUCKETS: &[f64] = &[
     0.1, 0.15, 0.2, 0.3, 0.5, 0.7,
     1.0, 2.0, 3.0, 5.0, 10.0,
 ];
+/// Some of [`SHORT_TIME_BUCKETS`], for metrics with many sets of labels.
+pub const COARSE_TIME_BUCKETS: &[f64] = &[0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 /// Histogram buckets from 1 ms to 8.192 s.
 pub const DISK_TIME_BUCKETS: &[f64] = &doubling::<14>(0.001);
 /// Histogram buckets from 0.1 ms to 52.4288 s.

@@ -1,4 +1,4 @@
-//! Histograms, summaries and counters of durations and sizes, for metrics that the Prometheus exporter does not handle
+//! Histograms, summaries and counters of durations, for metrics that the Prometheus exporter does not handle
 //! well. The exporter's histograms keep every sample in memory for some seconds, which is too expensive for one sample
 //! per request. Its summaries always have quantiles, and its counters cannot count fractions of a second.
 
@@ -15,17 +15,15 @@ use std::{
 
 use crate::metrics::{Definition, Metric};
 
-/// A histogram of durations or sizes. Without buckets, it contains only the count and the sum of the values. Recording
+/// A histogram of durations. Without buckets, it contains only the count and the sum of the values. Recording
 /// a value costs two atomic additions.
 #[derive(Debug)]
 pub struct AtomicHistogram {
     buckets: &'static [f64],
     /// Number of values in each bucket. The last element is the number of values above all buckets.
     counts: Vec<AtomicU64>,
-    /// Sum of all durations in nanoseconds, or of all sizes.
+    /// Sum of all durations in nanoseconds.
     sum: AtomicU64,
-    /// `/metrics` shows `sum` divided by this number: 1e9 converts nanoseconds to seconds, 1 is for sizes.
-    sum_divisor: f64,
 }
 
 /// The counts in all buckets of one [`AtomicHistogram`] at one moment.
@@ -36,12 +34,7 @@ impl AtomicHistogram {
     /// Creates a histogram of durations. The upper bounds of the buckets are in seconds.
     pub fn new(buckets: &'static [f64]) -> Self {
         let counts = (0..=buckets.len()).map(|_| AtomicU64::new(0)).collect();
-        Self { buckets, counts, sum: 0.into(), sum_divisor: 1e9 }
-    }
-
-    /// Creates a histogram of sizes.
-    pub(crate) fn of_sizes(buckets: &'static [f64]) -> Self {
-        Self { sum_divisor: 1.0, ..Self::new(buckets) }
+        Self { buckets, counts, sum: 0.into() }
     }
 
     pub fn record(&self, time: Duration) {
@@ -49,9 +42,12 @@ impl AtomicHistogram {
         self.sum.fetch_add(time.as_nanos() as u64, Relaxed);
     }
 
-    pub(crate) fn record_size(&self, size: u64) {
-        self.add_to_bucket(1, size as f64);
-        self.sum.fetch_add(size, Relaxed);
+    /// Adds all values of `other`, which must have at least the bounds of this histogram.
+    pub fn add_all(&self, other: &Self) {
+        for (count, bound) in other.counts.iter().zip(other.buckets.iter().chain(&[f64::INFINITY])) {
+            self.add_to_bucket(count.load(Relaxed), *bound);
+        }
+        self.sum.fetch_add(other.sum.load(Relaxed), Relaxed);
     }
 
     /// Records `count` durations with the total `sum`. All of them go into the bucket of their average. If `/metrics`
@@ -117,23 +113,13 @@ pub struct MetricFamily {
 }
 
 impl MetricFamily {
-    /// Returns the histogram with these labels, and creates it if necessary. Label values are not escaped, so they must
-    /// not contain quotes, backslashes or line breaks.
+    /// Returns the histogram with these labels, and creates it if necessary.
     pub fn with(&self, labels: &[(&str, &str)]) -> Arc<AtomicHistogram> {
-        self.entry(labels, || Arc::new(AtomicHistogram::new(self.buckets)))
-    }
-
-    /// Adds an existing histogram, which another module updates, to this metric with these labels.
-    pub fn add_existing(&self, labels: &[(&str, &str)], histogram: &Arc<AtomicHistogram>) {
-        self.entry(labels, || histogram.clone());
-    }
-
-    fn entry(&self, labels: &[(&str, &str)], new: impl FnOnce() -> Arc<AtomicHistogram>) -> Arc<AtomicHistogram> {
         let mut labels: Vec<String> =
             labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escape(text))).collect();
         labels.sort_unstable();
         let mut histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
-        histograms.entry(labels.join(",")).or_insert_with(new).clone()
+        histograms.entry(labels.join(",")).or_insert_with(|| Arc::new(AtomicHistogram::new(self.buckets))).clone()
     }
 }
 
@@ -156,10 +142,8 @@ impl Metric for MetricFamily {
             return;
         }
         let Self { name, help, .. } = self;
-        // Histograms that were added by `add_existing` may have other buckets than this metric.
-        let has_buckets = histograms.values().any(|histogram| !histogram.buckets.is_empty());
         let kind = match name.ends_with("_total") {
-            _ if has_buckets => "histogram",
+            _ if !self.buckets.is_empty() => "histogram",
             true => "counter",
             false => "summary",
         };
@@ -170,7 +154,7 @@ impl Metric for MetricFamily {
                 let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
                 let _ = writeln!(text, "{name}{suffix}{labels} {value}");
             };
-            let sum = histogram.sum.load(Relaxed) as f64 / histogram.sum_divisor;
+            let sum = histogram.sum.load(Relaxed) as f64 / 1e9;
             if kind == "counter" {
                 line("", "", sum);
                 continue;

@@ -12,14 +12,13 @@ use std::{
 
 use actd_client::admin::{
     limits::{BudgetReport, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
-    load::{ActorLoad, Bottleneck, LoadReport, MemberConnection, MemberLoad},
+    load::{ActorLoad, LoadReport, MemberConnection, MemberLoad},
 };
 use actd_control::{
     accounts::owners,
     monitor::{
         Health,
         counters::{EarlierCounters, Work},
-        load::CLIENTS,
     },
 };
 use actd_kit::{
@@ -313,7 +312,6 @@ impl StatusReport<'_> {
             },
             members: members.collect(),
             problems: self.health.problems.clone(),
-            bottleneck: load.bottleneck().map(|(actor, waiting)| Bottleneck { actor: actor.to_owned(), waiting }),
             actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
             knobs: node.knob_loads(),
             owners,
@@ -322,7 +320,6 @@ impl StatusReport<'_> {
         // Only the dashboard reads the other fields.
         let mut overview = json!(report);
         overview["stages"] = self.average_stage_times();
-        overview["clients_waiting"] = json!(load.waiting.get(CLIENTS));
         overview["threads"] = node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect();
         overview["thread_cpu_seconds"] =
             threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
@@ -372,7 +369,6 @@ impl StatusReport<'_> {
             oldest_seconds: snapshot.oldest_age_seconds,
             doing: snapshot.current_message_kind.map(str::to_owned),
             doing_seconds: snapshot.current_turn_time.as_secs_f64(),
-            waiting: self.health.load.waiting.get(actor.name).copied(),
             busy: (work.busy_time.saturating_sub(before.busy_time).as_secs_f64() / seconds).min(1.0),
             per_second: work.messages.saturating_sub(before.messages) as f64 / seconds,
             wait_p99_seconds: p99(any_kind.map(|kind| &*kind.wait_times), &work.wait_times, &before.wait_times),

@@ -48,9 +48,7 @@ fn history_json(node: &Node, is_day: bool) -> Value {
             "read_p99_seconds": values(&|point| json!(point.read_p99_seconds)),
             "store_bytes": values(&|point| json!(point.store_bytes)),
             "memory_bytes": values(&|point| json!(point.memory_bytes)),
-            "waiting": values(&|point| rounded(point.waiting)),
         },
-        "bottleneck": values(&|point| json!(point.bottleneck)),
         "leader": values(&|point| if point.leader == 0 { Value::Null } else { json!(leader_name(point.leader)) }),
         "leader_changes": values(&|point| json!(point.leader_changes)),
     })

@@ -10,10 +10,7 @@ use std::{
 use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source};
 use actd_control::{
     accounts::limits::{Limits, Row, local::Login},
-    monitor::{
-        incidents::Event,
-        problems::{format_bytes, format_time},
-    },
+    monitor::{incidents::Event, problems::format_time},
 };
 use actd_kit::actor::{
     timers::unix_time,
@@ -77,7 +74,7 @@ pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
         let sum = || prefix_summary(&view.kv.index, name.as_bytes());
         match (kind, key.as_str()) {
             (Kind::Prefix, "keys") => Some(sum().live_keys.to_string()),
-            (Kind::Prefix, "bytes") => Some(format_bytes(sum().stored_bytes())),
+            (Kind::Prefix, "bytes") => Some(actd_client::admin::limits::format_bytes(sum().stored_bytes())),
             _ => None,
         }
     };

@@ -1,6 +1,7 @@
 //! `/metrics`: renders metrics that the member updates all the time, and metrics that are computed for each scrape.
 
 use std::{
+    cmp::Reverse,
     io::Write as _,
     sync::{LazyLock, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -11,7 +12,7 @@ use actd_config::{ACTD_BUILD, ACTD_COMMIT};
 use actd_control::{
     accounts::{
         owners::{self, Totals},
-        prefixes::Count,
+        prefixes::{Count, Report},
     },
     monitor::counters,
 };
@@ -22,6 +23,7 @@ use actd_kit::{
         threads,
         tuning::{AUTO, ActorState, UNLIMITED},
     },
+    metrics::{Counter, Labeled},
     web::{self, Response},
 };
 use actd_store::{
@@ -43,6 +45,8 @@ use crate::{
 
 /// Number of owners in each metric.
 const OWNERS_MAX: usize = 20;
+/// Number of prefixes without a budget in each metric.
+const PREFIXES_MAX: usize = 12;
 
 /// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
 pub(crate) async fn respond(handler: Handler, gzip: bool) -> Response {
@@ -56,7 +60,7 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     update_member_metrics(&readings, handler);
     update_store_metrics(&readings, handler);
     update_actor_metrics(&readings, &handler.node);
-    update_load_metrics(&readings, handler);
+    update_watcher_metrics(&readings, &handler.node);
     update_owner_metrics(&readings, &handler.node);
     update_prefix_metrics(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
@@ -109,8 +113,10 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.server_id.with(&[("server_id", &id)]).set(1);
     readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
     readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
-    for Problem { id, severity, .. } in &node.health().problems {
-        readings.problems.with(&[("problem", id), ("severity", severity.name())]).set(1);
+    for Problem { id, severity, cause, .. } in &node.health().problems {
+        let cause = cause.map(|cause| format!("{cause:?}").to_lowercase());
+        let labels = [("problem", id.as_str()), ("severity", severity.name())].into_iter();
+        readings.problems.with(&Vec::from_iter(labels.chain(cause.as_deref().map(|cause| ("cause", cause))))).set(1);
     }
     if let Some(version) = view.members.cluster_version() {
         let text = version.to_string();
@@ -175,55 +181,69 @@ pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStat
     metrics.hinted_notifications.increment(new_stats.hinted_notifications - old_stats.hinted_notifications);
 }
 
+/// Returns the label of an actor, in which a peer has the name of its member instead of the id.
+fn actor_label(node: &Node, actor: &str) -> String {
+    let (view, id) = (node.replica.view().load(), actor.strip_prefix("peer-"));
+    let member = view.members.iter().find(|member| member.is_started() && id == Some(&hex(member.id)));
+    member.map_or_else(|| actor.to_owned(), |member| format!("peer-{}", member.name))
+}
+
+/// A histogram is many series, so all RPC threads share theirs, and so do all watch hubs.
+fn without_number(name: &str) -> &str {
+    ["rpc", "watch_hub"].into_iter().find(|kind| name.starts_with(kind)).unwrap_or(name)
+}
+
 /// Updates the metrics of all actors, gates and threads.
 fn update_actor_metrics(readings: &Readings, node: &Node) {
-    let (now, registry) = (Instant::now(), &node.registry);
+    let (now, registry, is_extensive) = (Instant::now(), &node.registry, node.replica.metrics().is_extensive);
     for actor in registry.actors() {
-        let (actor, labels) = (actor.snapshot(now), [("actor", actor.name)]);
-        readings.actor_messages.with(&labels).set(actor.depth as f64);
-        readings.actor_bytes.with(&labels).set(actor.bytes as f64);
-        // Omit the capacity of inboxes that are limited only by the number of client requests.
-        if placement::actor_info(actor.name).inbox_limit != InboxLimit::Clients {
-            readings.actor_capacity.with(&labels).set(actor.capacity as f64);
-        }
-        readings.actor_messages_max.with(&labels).set(actor.depth_max as f64);
-        readings.actor_oldest_message_age.with(&labels).set(actor.oldest_age_seconds);
+        let (actor, info, name) =
+            (actor.snapshot(now), placement::actor_info(actor.name), actor_label(node, actor.name));
+        let labels = [("actor", &*label(&name))];
         readings.actor_paused.with(&labels).set(u8::from(actor.state == ActorState::Paused));
-        readings.actor_turns.with(&labels).absolute(actor.turns.0);
-        readings.actor_busy.with(&labels).add(0, counters::busy_time(&actor, registry));
+        readings.actor_busy.with(&[("actor", &name)]).add(0, counters::busy_time(&actor, registry));
         readings.actor_handled.with(&labels).absolute(actor.messages);
-        readings.actor_batches.add_existing(&labels, &actor.batch_sizes);
         readings.actor_restarts.with(&labels).absolute(actor.restarts);
         // The snapshotter syncs the store on a thread of its own.
         let is_snapshotter = actor.name == "snapshotter";
         let sync_time = if is_snapshotter { node.snapshotter.checkpoint_time(now) } else { Duration::ZERO };
         readings.actor_turn_time.with(&labels).set(actor.current_turn_time.max(sync_time).as_secs_f64());
-        if let Some((sender, wait_time)) = actor.total_sender_wait {
-            readings.actor_blocked.with(&[("actor", sender), ("by", actor.name)]).add(0, wait_time);
+        if (info.is_housekeeping || is_snapshotter) && !is_extensive {
+            continue;
         }
-        for kind in &actor.kinds {
-            let labels = [("actor", actor.name), ("message", kind.name)];
-            let histograms = [(&readings.actor_wait, &kind.wait_times), (&readings.actor_service, &kind.service_times)];
-            // Each histogram is more than 30 series, and many kinds of messages never occur.
-            for (family, times) in histograms.into_iter().filter(|(_, times)| times.counts().total() > 0) {
-                family.add_existing(&labels, times);
-            }
+        readings.actor_messages.with(&labels).set(actor.depth as f64);
+        readings.actor_bytes.with(&labels).set(actor.bytes as f64);
+        // Omit the capacity of inboxes that are limited only by the number of client requests.
+        if info.inbox_limit != InboxLimit::Clients {
+            readings.actor_capacity.with(&labels).set(actor.capacity as f64);
+        }
+        readings.actor_messages_max.with(&labels).set(actor.depth_max as f64);
+        readings.actor_oldest_message_age.with(&labels).set(actor.oldest_age_seconds);
+        readings.actor_turns.with(&labels).absolute(actor.batches);
+        if let Some((sender, wait_time)) = actor.total_sender_wait {
+            readings.actor_blocked.with(&[("actor", sender), ("by", &name)]).add(0, wait_time);
+        }
+        // Many kinds of messages never occur.
+        for kind in actor.kinds.iter().filter(|kind| !is_extensive || kind.service_times.counts().total() > 0) {
+            let labels = &[("actor", without_number(&name)), ("message", kind.name)][..1 + usize::from(is_extensive)];
+            readings.actor_wait.with(labels).add_all(&kind.wait_times);
+            readings.actor_service.with(labels).add_all(&kind.service_times);
         }
         for (reason, count) in &actor.refusals {
-            readings.actor_refusals.with(&[("actor", actor.name), ("reason", reason)]).absolute(*count);
+            readings.actor_refusals.with(&[labels[0], ("reason", reason)]).absolute(*count);
         }
     }
     for gate in registry.gates() {
         let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
         let labels = [("gate", gate.name())];
         readings.gate_slots_used.with(&labels).set(slots_used as f64);
-        readings.gate_slots.with(&labels).set(slots as f64);
         readings.gate_bytes_used.with(&labels).set(bytes_used as f64);
-        readings.gate_bytes.with(&labels).set(bytes as f64);
         readings.gate_waits.with(&labels).absolute(gate.total_waits());
         readings.gate_waiting.with(&labels).set(gate.waiting() as f64);
-        if gate.window().0 != usize::MAX {
-            readings.gate_window.with(&labels).set(gate.window().0 as f64);
+        let limits =
+            [(&readings.gate_slots, slots), (&readings.gate_bytes, bytes), (&readings.gate_window, gate.window().0)];
+        for (gauge, limit) in limits.into_iter().filter(|(_, limit)| *limit != usize::MAX) {
+            gauge.with(&labels).set(limit as f64);
         }
     }
     for KnobUse { reading, used, .. } in node.knob_uses() {
@@ -236,56 +256,41 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         readings.limit_wait.with(&labels).add(0, reading.waited);
     }
     for thread in registry.threads() {
-        let labels = [("thread", &*thread.name)];
-        readings.thread_busy.with(&labels).add(0, thread.busy_time());
-        readings.thread_stalls.add_existing(&labels, &thread.delays);
+        readings.thread_busy.with(&[("thread", &thread.name)]).add(0, thread.busy_time());
+        readings.thread_stalls.with(&[("thread", without_number(&thread.name))]).add_all(&thread.delays);
     }
     for (name, time) in threads::cpu_times() {
         readings.thread_cpu.with(&[("thread", &name)]).add(0, time);
     }
 }
 
-/// Updates the metrics that show where requests wait.
-fn update_load_metrics(readings: &Readings, handler: &Handler) {
-    let node = &handler.node;
-    let health = node.health();
-    for (&actor, &waiting) in &health.load.waiting {
-        readings.waiting_for_actor.with(&[("actor", actor)]).set(waiting);
+fn update_watcher_metrics(readings: &Readings, node: &Node) {
+    // Of the watchers with the same labels, the slowest one must come last.
+    for (watcher, prefix) in node.watches.slowest(!node.replica.view().load().auth.is_enabled()).iter().rev() {
+        let labels = [("owner", &*label(&watcher.owner)), ("prefix", &*label(prefix))];
+        readings.watch_lag.with(&labels).set(watcher.revisions as f64);
+        readings.watch_lag_seconds.with(&labels).set(watcher.since.elapsed());
     }
-    if let Some((actor, _)) = health.load.bottleneck() {
-        readings.bottleneck.with(&[("actor", actor)]).set(1);
-    }
-    for (index, hub) in node.watches.hubs.iter().enumerate() {
-        readings.watch_lag.with(&[("actor", &format!("watch_hub-{index}"))]).set(hub.lag() as f64);
-    }
-    readings.watch_lag_seconds.set(health.load.watch_lag(Instant::now()).as_secs_f64());
 }
 
 /// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
 fn update_owner_metrics(readings: &Readings, node: &Node) {
     let reports = node.replica.accounts().owners.reports(Instant::now());
     let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
-    for owner in highest(|totals| totals.requests) {
-        readings.owner_requests.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.requests as u64);
-    }
-    for owner in highest(|totals| totals.refused) {
-        readings.owner_refusals.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.refused as u64);
-    }
+    let count = |counter: &Labeled<Counter>, value: fn(&Totals) -> f64, rank: Option<fn(&Totals) -> f64>| {
+        for owner in highest(rank.unwrap_or(value)) {
+            counter.with(&[("owner", &label(&owner.name))]).absolute(value(&owner.totals) as u64);
+        }
+    };
+    count(&readings.owner_requests, |totals| totals.requests, None);
+    count(&readings.owner_rows, |totals| totals.rows_read, None);
+    count(&readings.owner_sent_bytes, |totals| totals.sent_bytes, None);
+    count(&readings.owner_written_bytes, |totals| totals.written_bytes, None);
+    // The busiest owners get the free places, because `rate` misses the first increase of a counter that does not exist before.
+    count(&readings.owner_refusals, |totals| totals.refused, Some(|totals| totals.refused + totals.requests / 1e15));
     for owner in highest(|totals| totals.apply_seconds) {
         let time = Duration::from_secs_f64(owner.totals.apply_seconds);
-        readings.owner_apply_time.with(&[("owner", &label(&owner.name))]).add(0, time);
-    }
-    for owner in highest(|totals| totals.rows_read) {
-        readings.owner_rows.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.rows_read as u64);
-    }
-    for owner in highest(|totals| totals.sent_bytes) {
-        readings.owner_sent_bytes.with(&[("owner", &label(&owner.name))]).absolute(owner.totals.sent_bytes as u64);
-    }
-    for owner in highest(|totals| totals.written_bytes) {
-        readings
-            .owner_written_bytes
-            .with(&[("owner", &label(&owner.name))])
-            .absolute(owner.totals.written_bytes as u64);
+        readings.owner_apply_time.with(&[("owner", &owner.name)]).add(0, time);
     }
     for owner in highest(|totals| totals.watchers) {
         readings.owner_watchers.with(&[("owner", &label(&owner.name))]).set(owner.totals.watchers);
@@ -299,26 +304,34 @@ fn label(text: &str) -> String {
 }
 
 fn update_prefix_metrics(readings: &Readings, node: &Node) {
-    for report in node.prefix_reports(false) {
-        let name = label(&report.load.prefix);
-        let prefix = ("prefix", name.as_str());
-        for (kind, count) in
-            [("read", Count::Reads), ("list", Count::Lists), ("write", Count::Writes), ("delete", Count::Deletes)]
-        {
-            readings.prefix_requests.with(&[prefix, ("kind", kind)]).absolute(report.total(count));
+    let (reports, budgets) = (node.prefix_reports(false), node.replica.accounts().budgets.current());
+    let count = if node.replica.metrics().is_extensive { usize::MAX } else { PREFIXES_MAX };
+    // Calls `set` for the prefixes with the highest values, and for those with a budget.
+    let for_highest = |value: &dyn Fn(&Report) -> u64, set: &dyn Fn((&'static str, &str), u64)| {
+        let mut ranked = Vec::from_iter(reports.iter().map(|report| (Reverse(value(report)), &report.load.prefix)));
+        ranked.sort_unstable();
+        for (rank, (Reverse(value), prefix)) in ranked.into_iter().enumerate() {
+            if rank < count || budgets.prefixes.contains_key(prefix) {
+                set(("prefix", &label(prefix)), value);
+            }
         }
-        for (counter, count) in [
-            (&readings.prefix_refusals, Count::Refusals),
-            (&readings.prefix_written_bytes, Count::WrittenBytes),
-            (&readings.prefix_sent_bytes, Count::SentBytes),
-            (&readings.prefix_events, Count::Events),
-        ] {
-            counter.with(&[prefix]).absolute(report.total(count));
-        }
-        readings.prefix_watchers.with(&[prefix]).set(report.load.watchers as f64);
-        readings.prefix_keys.with(&[prefix]).set(report.load.keys as f64);
-        readings.prefix_size.with(&[prefix]).set(report.load.bytes as f64);
+    };
+    let kinds = [("read", Count::Reads), ("list", Count::Lists), ("write", Count::Writes), ("delete", Count::Deletes)];
+    for (kind, count) in kinds {
+        let counter = &readings.prefix_requests;
+        for_highest(&|report| report.total(count), &|prefix, n| counter.with(&[prefix, ("kind", kind)]).absolute(n));
     }
+    for (counter, count) in [
+        (&readings.prefix_refusals, Count::Refusals),
+        (&readings.prefix_written_bytes, Count::WrittenBytes),
+        (&readings.prefix_sent_bytes, Count::SentBytes),
+        (&readings.prefix_events, Count::Events),
+    ] {
+        for_highest(&|report| report.total(count), &|prefix, n| counter.with(&[prefix]).absolute(n));
+    }
+    for_highest(&|report| report.load.watchers, &|prefix, n| readings.prefix_watchers.with(&[prefix]).set(n as f64));
+    for_highest(&|report| report.load.keys, &|prefix, n| readings.prefix_keys.with(&[prefix]).set(n as f64));
+    for_highest(&|report| report.load.bytes, &|prefix, n| readings.prefix_size.with(&[prefix]).set(n as f64));
 }
 
 fn update_memory_metrics(readings: &Readings, node: &Node) {

@@ -1,11 +1,12 @@
-//! Adds an explanation to errors that clients get because the member is overloaded or its store is full: which actor is
-//! slow, and which limits are reached. A refusal by a budget has the same error texts, but is no overload.
+//! Adds an explanation to errors that clients get because the member is overloaded or its store is full: the member's
+//! worst problem, and which limits are reached. A refusal by a budget has the same error texts, but is no overload.
 //!
 //! The message of the gRPC status is still the same as in etcd. The explanation is logged, and added to the status's
 //! details as an `ErrorInfo` of Google's error model.
 
 use std::{collections::HashMap, sync::atomic::Ordering::Relaxed};
 
+use actd_client::admin::problems::Severity;
 use actd_kit::{actor::Owner, logs::PerCauseLogLimiter, web::refusals};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -144,15 +145,12 @@ fn space_details(node: &Node) -> HashMap<String, String> {
     ])
 }
 
-/// Returns the details for the error of an overloaded member: the actor for which most work waits, and all gates at
-/// which requests wait.
+/// Returns the details for the error of an overloaded member: its worst problem, and all gates at which
+/// requests wait.
 fn overload_details(node: &Node) -> HashMap<String, String> {
-    let mut details = HashMap::new();
     let health = node.health();
-    if let Some((actor, waiting)) = health.load.bottleneck() {
-        details.insert("actor".to_owned(), actor.to_owned());
-        details.insert("waiting".to_owned(), format!("{waiting:.0}"));
-    }
+    let worst = health.problems.first().filter(|problem| problem.severity != Severity::Note);
+    let mut details = HashMap::from_iter(worst.map(|problem| ("reason".to_owned(), problem.text.clone())));
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
         let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());
         let usage = [(slots_used, slots, "slots"), (bytes_used, bytes, "bytes")].into_iter();
@@ -167,18 +165,11 @@ fn overload_details(node: &Node) -> HashMap<String, String> {
 /// Adds `refusal_details` to the status and logs them.
 fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>) -> Status {
     if let Some(suppressed) = REFUSAL_LOG_LIMITER.admit(status.message()) {
-        let detail = |name: &str| refusal_details.get(name).map(String::as_str);
+        let reason = refusal_details.get("reason");
         let mut gates: Vec<_> = refusal_details.iter().filter(|(name, _)| name.starts_with("gate_")).collect();
         gates.sort();
         let (error, gates) = (status.message(), (!gates.is_empty()).then(|| format!("{gates:?}")));
-        tracing::warn!(
-            error,
-            actor = detail("actor"),
-            reason = detail("reason"),
-            gates,
-            suppressed,
-            "a request has failed; `actdctl doctor` may know why"
-        );
+        tracing::warn!(error, reason, gates, suppressed, "a request has failed; `actdctl doctor` may know why");
     }
     add_details(status, "OVERLOADED", refusal_details)
 }

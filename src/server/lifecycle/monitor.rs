@@ -34,7 +34,7 @@ use actd_kit::{
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
-use actd_store::{mvcc::growth, request::durations::RequestKind, watch::HubClient};
+use actd_store::{mvcc::growth, request::stages::Class, watch::HubClient};
 
 use super::security::self_signed_dir;
 use crate::node::{Caller, Handles, Node};
@@ -219,16 +219,11 @@ impl Environment<Monitor> for Effects {
 }
 
 fn sample_load(node: &Node) -> Sample {
-    let (limits, hubs) = (node.replica.limits(), &node.watches.hubs);
-    limits.proposal_window.adapt();
-    let unread = limits.answer_pieces.slot_usage().0 + limits.whole_answers.slot_usage().0;
-    let blocked_watchers: usize = hubs.iter().map(|hub| hub.blocked_watchers()).sum();
+    node.replica.limits().proposal_window.adapt();
     let actors = node.registry.actors();
     Sample {
         is_gate_full: node.registry.gates().iter().any(|gate| gate.waiting() > 0),
         actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64, actor.controls.state())).collect(),
-        unread: (blocked_watchers + unread) as u64,
-        watch_lag: hubs.iter().map(|hub| hub.lag()).max().unwrap_or(0),
         calls: node.traffic.calls(),
     }
 }
@@ -265,14 +260,20 @@ fn measure_period(node: &Node, last: &Period) -> Period {
 
 fn slowness_counters(node: &Node, now: Instant) -> Counters {
     let (metrics, actors) = (node.replica.metrics(), node.registry.actors());
-    let requests = |times: &AtomicHistogram, kinds| Requests {
+    let requests = |times: &AtomicHistogram, class| Requests {
         count: times.counts().total() as f64,
         time: times.sum().as_secs_f64(),
-        stages: metrics.stages.totals(kinds).map(|(_, time)| time.as_secs_f64()),
+        stages: metrics.stages.totals(&[class]).map(|(_, time)| time.as_secs_f64()),
     };
+    let passwords = &node.replica.limits().passwords;
     Counters {
-        writes: requests(&metrics.write_times, &[RequestKind::Put, RequestKind::Txn, RequestKind::DeleteRange]),
-        reads: requests(&metrics.read_times, &[RequestKind::Range]),
+        writes: requests(&metrics.write_times, Class::Write),
+        reads: requests(&metrics.read_times, Class::Read),
+        logins: Requests {
+            count: passwords.total_waits() as f64,
+            time: passwords.knobs().map(|knob| knob.waited.as_secs_f64()).sum(),
+            ..Requests::default()
+        },
         apply_time: actors
             .iter()
             .find(|actor| actor.name == "apply")
@@ -298,8 +299,9 @@ fn observe(node: &Node) -> Observation {
         let latency = replica.member_connections().latency(member.id);
         MemberObservation {
             id: member.id,
+            has_started: member.is_started(),
             name: match member.name.is_empty() {
-                true => format!("the new member at {}, which has not started yet,", member.peer_urls.join(" and ")),
+                true => format!("the new member at {}", member.peer_urls.join(" and ")),
                 false => member.name.clone(),
             },
             is_learner: member.is_learner,
@@ -343,6 +345,8 @@ fn observe(node: &Node) -> Observation {
         counters: slowness_counters(node, now),
         greedy_writer: owners::greedy_writer(&owners),
         greedy_reader: owners::greedy_reader(&owners),
+        main_login: owners::main_login(&owners),
+        slow_watchers: node.watches.describe_slowest(shows_keys),
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
         full_prefixes: node.full_prefixes(shows_keys),
         reached_limits: owners::reached_limits(&owners)

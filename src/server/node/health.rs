@@ -106,6 +106,7 @@ impl Node {
         let now = Instant::now();
         let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
         found.extend(self.full_prefixes(true));
+        found.extend(self.watches.describe_slowest(true));
         found.extend(self.replica.accounts.prefixes.reached_limits(now, true));
         if self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
             && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)

@@ -1,7 +1,7 @@
 //! The use of the knobs in the last seconds, for the admin API, the metrics and the search for problems.
 
 use actd_client::admin::limits::KnobLoad;
-use actd_control::monitor::problems::format_bytes;
+use actd_client::admin::limits::format_bytes;
 use actd_kit::actor::{knobs::Reading, tuning::Setting};
 
 use super::Node;

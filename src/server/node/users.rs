@@ -1,6 +1,7 @@
 //! Users, roles, passwords and logins.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use actd_client::pb::{
     authpb::{Permission, permission::Type},
@@ -145,6 +146,7 @@ impl Users {
         let source = caller.source();
         let _waiting =
             self.replica.logins.add_waiting_password(source.owner, name).ok_or(request::Error::TooManyRequests)?;
+        caller.owner.iter().for_each(|owner| _ = owner.usage.checked_passwords.fetch_add(1, Relaxed));
         let work = move || {
             threads::lower_priority();
             work()

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
+use actd_client::admin::load::OTHER_KEYS;
 use actd_store::watch::{
     self,
     hints::{Hint, PrefixId},
 };
 
 use super::{Caller, Replica};
+
+/// It is normal that a new or busy watcher is behind for a shorter time.
+const BEHIND_SECONDS_MIN: u64 = 5;
 
 pub struct Watches {
     pub(super) replica: Arc<Replica>,
@@ -19,7 +23,26 @@ impl Watches {
     /// Opens a watch stream in the RPC runtime of the caller. Returns `None` if the member has stopped.
     pub async fn open(&self, caller: &Caller) -> Option<(watch::Requests, watch::Responses)> {
         let may_read = self.replica.watch_permission(caller).await;
-        self.hubs[caller.runtime_number().saturating_sub(1)].open(may_read).await
+        self.hubs[caller.runtime_number().saturating_sub(1)].open(caller.owner.clone(), may_read).await
+    }
+
+    /// Returns the watchers that have been behind for the longest time, each with its prefix.
+    pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch::SlowWatcher, String)> {
+        let mut found: Vec<_> = self.hubs.iter().flat_map(|hub| hub.lag().to_vec()).collect();
+        found.sort_by_key(|watcher| watcher.since);
+        let prefixes = found.iter().map(|watcher| self.replica.accounts.prefixes.name_of(&watcher.key, shows_keys));
+        found.iter().cloned().zip(prefixes).take(watch::SLOWEST_MAX).collect()
+    }
+
+    /// Describes those of the slowest watchers that have been behind for some seconds.
+    pub(crate) fn describe_slowest(&self, shows_keys: bool) -> Vec<String> {
+        let describe = |(watcher, prefix): (watch::SlowWatcher, String)| {
+            let below = if prefix == OTHER_KEYS { String::new() } else { format!(" below {prefix}") };
+            let reason = if watcher.is_blocked { ", because it reads too slowly" } else { "" };
+            let seconds = Some(watcher.since.elapsed().as_secs()).filter(|seconds| *seconds >= BEHIND_SECONDS_MIN)?;
+            Some(format!("a watcher of {}{below} has been behind for {seconds} s{reason}", watcher.owner))
+        };
+        self.slowest(shows_keys).into_iter().filter_map(describe).collect()
     }
 
     /// Called for each linearizable get of one key, with the revision of its response. See [`watch::hints`].

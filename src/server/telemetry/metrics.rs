@@ -6,8 +6,8 @@
 use std::{ops::Deref, sync::Arc, time::Duration};
 
 use actd_kit::metrics::{
-    APPLY_TIME_BUCKETS, AtomicHistogram, Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled, MetricFamily,
-    SHORT_TIME_BUCKETS, doubling,
+    APPLY_TIME_BUCKETS, AtomicHistogram, COARSE_TIME_BUCKETS, Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled,
+    MetricFamily, SHORT_TIME_BUCKETS, doubling,
 };
 use actd_store::request::{
     durations::{RequestDurations, RequestKind},
@@ -38,7 +38,7 @@ actd_kit::metrics_table! {
         key_request_times: MetricFamily, "actd_request_seconds",
             "Time from the arrival of a read or write of keys to its answer. Has finer buckets than etcd_server_request_duration_seconds.", SHORT_TIME_BUCKETS;
         stage_times: MetricFamily, "actd_request_stage_seconds",
-            "Time that requests spent in each stage: gate (waiting for admission), raft, wal (this member's disk), replicate (other members), apply, respond. All linearizable reads have the method Range.", SHORT_TIME_BUCKETS;
+            "Time that writes and linearizable reads spent in each stage: gate (waiting for admission), raft, wal (this member's disk), replicate (other members), apply, respond.", COARSE_TIME_BUCKETS;
         reads_slow: Counter, "etcd_server_slow_read_indexes_total",
             "Number of linearizable reads that waited more than 500 ms for the leader's confirmation.";
         reads_failed: Counter, "etcd_server_read_indexes_failed_total",
@@ -66,7 +66,7 @@ actd_kit::metrics_table! {
         leases_expired: Counter, "etcd_debugging_server_lease_expired_total",
             "Number of expired leases that this member revoked as the leader.";
         lease_expiry_delays: MetricFamily, "actd_lease_expiry_delay_seconds",
-            "Time from the deadline of an expired lease until its removal, on the leader.", SHORT_TIME_BUCKETS;
+            "Time from the deadline of an expired lease until its removal, on the leader.", COARSE_TIME_BUCKETS;
         leases_renewed: Counter, "etcd_debugging_lease_renewed_total",
             "Number of leases renewed by this member as the leader.";
 
@@ -145,7 +145,7 @@ actd_kit::metrics_table! {
             "Size of the data in the store without what compaction is about to remove.";
 
         problems: Labeled<Gauge>, "actd_problem",
-            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it.";
+            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests and disk_slow also have the label cause.";
         release: Labeled<Gauge>, "actd_release", "1 for the release of actd that this member runs, with its commit and kind of build.";
 
         actor_messages: Labeled<Gauge>, "actd_actor_inbox_messages", "Number of messages waiting in the actor's inbox.";
@@ -162,7 +162,6 @@ actd_kit::metrics_table! {
             "Number of batches of messages that the actor has handled.";
         actor_busy: MetricFamily, "actd_actor_busy_seconds_total", "Time the actor has spent handling messages.";
         actor_handled: Labeled<Counter>, "actd_actor_messages_total", "Number of messages that the actor has handled.";
-        actor_batches: MetricFamily, "actd_actor_batch_messages", "Number of messages that the actor has handled at once.";
         actor_restarts: Labeled<Counter>, "actd_actor_restarts_total",
             "Number of times the actor was started again after a panic.";
         actor_blocked: MetricFamily, "actd_actor_blocked_seconds_total",
@@ -170,17 +169,17 @@ actd_kit::metrics_table! {
         actor_turn_time: Labeled<Gauge>, "actd_actor_doing_seconds",
             "Time since the actor began its current batch; 0 while it is idle.";
         actor_wait: MetricFamily, "actd_actor_wait_seconds",
-            "Time that messages waited in the actor's inbox, by type of message.";
+            "Time that messages waited in the actor's inbox. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
         actor_service: MetricFamily, "actd_actor_service_seconds",
-            "Time that the actor spent on messages, by type of message.";
+            "Time that the actor spent on messages. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
         actor_refusals: Labeled<Counter>, "actd_actor_refusals_total",
             "Number of messages refused by the actor's inbox or dropped by the actor, by reason.";
         gate_slots_used: Labeled<Gauge>, "actd_gate_slots_used",
             "Number of requests in progress that count towards the gate's limit.";
-        gate_slots: Labeled<Gauge>, "actd_gate_slots", "Maximum number of requests in progress that the gate (a limit for one kind of work) admits.";
+        gate_slots: Labeled<Gauge>, "actd_gate_slots", "Maximum number of requests in progress that the gate (a limit for one kind of work) admits. Absent for no limit.";
         gate_bytes_used: Labeled<Gauge>, "actd_gate_bytes_used",
             "Size of the requests in progress that count towards the gate's limit.";
-        gate_bytes: Labeled<Gauge>, "actd_gate_bytes", "Maximum size of the requests in progress that the gate admits.";
+        gate_bytes: Labeled<Gauge>, "actd_gate_bytes", "Maximum size of the requests in progress that the gate admits. Absent for no limit.";
         gate_waits: Labeled<Counter>, "actd_gate_waits_total", "Number of requests that waited because the gate's limit was reached.";
         gate_waiting: Labeled<Gauge>, "actd_gate_waiting", "Number of requests that wait now because the gate's limit is reached.";
 
@@ -202,7 +201,7 @@ actd_kit::metrics_table! {
         owner_watchers: Labeled<Gauge>, "actd_owner_watchers", "Number of the owner's watchers now.";
 
         prefix_requests: Labeled<Counter>, "actd_prefix_requests_total",
-            "Number of reads, lists, writes and deletes through this member, by the prefix of their first key. Up to 128 prefixes are found automatically. While authentication is enabled, the metrics of prefixes have only those with show=true.";
+            "Number of reads, lists, writes and deletes through this member, by the prefix of their first key. Each metric of prefixes has the 12 highest values and all prefixes with a budget; with --metrics=extensive, up to 128 more. While authentication is enabled, the metrics of prefixes have only those with show=true.";
         prefix_refusals: Labeled<Counter>, "actd_prefix_refused_total", "Number of requests below the prefix that the budget of a prefix has refused.";
         prefix_written_bytes: Labeled<Counter>, "actd_prefix_written_bytes_total", "Size of the keys and values written below the prefix through this member.";
         prefix_sent_bytes: Labeled<Counter>, "actd_prefix_sent_bytes_total", "Size of the rows and events below the prefix that this member has sent.";
@@ -211,20 +210,16 @@ actd_kit::metrics_table! {
         prefix_keys: Labeled<Gauge>, "actd_prefix_keys", "Number of keys below the prefix. The same on all members.";
         prefix_size: Labeled<Gauge>, "actd_prefix_size_bytes", "Size of the keys below the prefix, with revisions that are not compacted yet. The same on all members.";
 
-        waiting_for_actor: Labeled<Gauge>, "actd_actor_waiting",
-            "Number of requests or log entries that wait for the actor, on average over the last seconds. For the actor clients, this is data that clients have not read yet.";
-        bottleneck: Labeled<Gauge>, "actd_bottleneck",
-            "1 for the actor that most requests wait for. Absent if hardly any requests wait.";
         watch_lag: Labeled<Gauge>, "actd_watch_lag_revisions",
-            "How many revisions the slowest watcher is behind.";
-        watch_lag_seconds: Gauge, "actd_watch_lag_seconds", "How long at least one watcher has been behind the current revision without interruption.";
+            "How many revisions a watcher is behind. Only the ten slowest watchers are shown, and one for each owner and prefix.";
+        watch_lag_seconds: Labeled<Gauge>, "actd_watch_lag_seconds", "Time since this watcher fell behind.";
 
         thread_busy: MetricFamily, "actd_thread_busy_seconds_total",
             "Time for which the thread was busy. This includes waiting for the disk or for a free core.";
         thread_cpu: MetricFamily, "actd_thread_cpu_seconds_total",
             "CPU time of all running threads with this name, also of workers and of the storage engine. Falls when one of them ends. Only on Linux.";
         thread_stalls: MetricFamily, "actd_thread_stall_seconds",
-            "How long a new task waits for the thread, which is how long one piece of work delays all others. Checked one to ten times a second.";
+            "How long a new task waits for the thread, which is how long one piece of work delays all others. Checked one to ten times a second.", COARSE_TIME_BUCKETS;
 
         memory: Labeled<Gauge>, "actd_memory_bytes",
             "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Events for watchers are in actd_watch_queued_bytes.";
@@ -258,6 +253,7 @@ pub struct Metrics(Arc<MetricsInner>);
 #[derive(Debug)]
 pub struct MetricsInner {
     handles: Handles,
+    pub is_extensive: bool,
     pub store: actd_store::metrics::Metrics,
     pub replica: actd_replica::metrics::Metrics,
     pub control: actd_control::metrics::Metrics,
@@ -279,6 +275,10 @@ impl Metrics {
         let (handles, store) = (Handles::default(), actd_store::metrics::Metrics::default());
         // As in etcd, this metric must be present in the first scrape.
         handles.scrapes.with(&[("code", "200")]).increment(0);
+        // `rate` misses the first increase of a counter that does not exist before.
+        for method in ["Range", "Put", "DeleteRange", "Txn"] {
+            handles.budget_refusals.with(&[("grpc_service", "etcdserverpb.KV"), ("grpc_method", method)]).increment(0);
+        }
         store.compaction_progress.set(1.0);
         Self(Arc::new(MetricsInner {
             rpcs: Rpcs::new(&handles, extensive),
@@ -289,6 +289,7 @@ impl Metrics {
             read_times: handles.key_request_times.with(&[("kind", "read")]),
             write_times: handles.key_request_times.with(&[("kind", "write")]),
             handles,
+            is_extensive: extensive,
             store,
             replica: Default::default(),
             control: Default::default(),

@@ -5,7 +5,7 @@ use std::{
     cell::RefCell,
     fmt,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -13,7 +13,7 @@ use std::{
 
 use actd_kit::metrics::{AtomicHistogram, MetricFamily};
 
-use crate::request::durations::{KINDS, RequestKind};
+use crate::request::durations::RequestKind;
 
 /// The stages of a request, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,55 +99,55 @@ pub async fn run_with_stages<F: Future>(call: F) -> (F::Output, Option<Arc<Stage
         .await
 }
 
-/// Metrics of the stages by type of request. A type appears in `/metrics` after its first request.
-#[derive(Debug)]
-pub struct StageMetrics {
-    family: MetricFamily,
-    times: [[OnceLock<Arc<AtomicHistogram>>; STAGE_NAMES.len()]; KINDS],
+/// The requests whose stages are added up.
+#[derive(Clone, Copy, Debug)]
+pub enum Class {
+    /// Linearizable reads. Only their wait for a read round has stages.
+    Read,
+    /// Puts, deletions and transactions.
+    Write,
+    /// All other proposals.
+    Other,
 }
+
+/// The times in each stage, by [`Class`].
+#[derive(Debug)]
+pub struct StageMetrics([[Arc<AtomicHistogram>; STAGE_NAMES.len()]; 3]);
 
 impl StageMetrics {
     pub fn new(family: &MetricFamily) -> Self {
-        Self { family: family.clone(), times: [const { [const { OnceLock::new() }; STAGE_NAMES.len()] }; KINDS] }
+        let times = |kind| STAGE_NAMES.map(|stage| family.with(&[("kind", kind), ("stage", stage)]));
+        Self([times("read"), times("write"), std::array::from_fn(|_| Arc::new(AtomicHistogram::new(&[])))])
     }
 
     /// Starts to measure a request. Dropping the returned timer ends the measurement and updates the metrics, even if
     /// the caller has canceled the request.
     pub fn start(&self, kind: RequestKind, now: Instant) -> RequestTimer<'_> {
-        RequestTimer { stage_metrics: self, kind, stages: Arc::new(Stages::new(now)) }
+        let class = match kind {
+            RequestKind::Range => Class::Read,
+            RequestKind::Put | RequestKind::Txn | RequestKind::DeleteRange => Class::Write,
+            _ => Class::Other,
+        };
+        RequestTimer { times: &self.0[class as usize], stages: Arc::new(Stages::new(now)) }
     }
 
-    fn record(&self, kind: RequestKind, stages: &Stages) {
-        for ((name, time), times) in STAGE_NAMES.iter().zip(stages.times()).zip(&self.times[kind as usize]) {
-            let new = || self.family.with(&[("method", &format!("{kind:?}")), ("stage", name)]);
-            times.get_or_init(new).record(time);
-        }
-    }
-
-    /// Returns for each stage the number of requests of these types, and the total time that they have spent in this stage.
-    pub fn totals(&self, kinds: &[RequestKind]) -> [(u64, Duration); STAGE_NAMES.len()] {
+    /// Returns for each stage the number of these requests, and the total time that they have spent in this stage.
+    pub fn totals(&self, classes: &[Class]) -> [(u64, Duration); STAGE_NAMES.len()] {
         std::array::from_fn(|stage| {
-            let times = kinds.iter().filter_map(|kind| self.times[*kind as usize][stage].get());
+            let times = classes.iter().map(|class| &self.0[*class as usize][stage]);
             times.fold((0, Duration::ZERO), |(count, sum), t| (count + t.counts().total(), sum + t.sum()))
         })
     }
 
-    /// Like [`Self::totals`], for the writes of clients.
+    /// Like [`Self::totals`], for all proposals.
     pub fn write_totals(&self) -> [(u64, Duration); STAGE_NAMES.len()] {
-        self.totals(&[
-            RequestKind::Put,
-            RequestKind::Txn,
-            RequestKind::DeleteRange,
-            RequestKind::LeaseGrant,
-            RequestKind::V2,
-        ])
+        self.totals(&[Class::Write, Class::Other])
     }
 }
 
 /// The measurement of a request in progress.
 pub struct RequestTimer<'a> {
-    stage_metrics: &'a StageMetrics,
-    kind: RequestKind,
+    times: &'a [Arc<AtomicHistogram>],
     pub stages: Arc<Stages>,
 }
 
@@ -161,7 +161,7 @@ impl Drop for RequestTimer<'_> {
         let time = stages.start.elapsed().saturating_sub(last_end);
         stages.stage_nanos[unfinished].fetch_add(time.as_nanos() as u64, Relaxed);
         stages.has_ended.store(true, Relaxed);
-        self.stage_metrics.record(self.kind, stages);
+        self.times.iter().zip(stages.times()).for_each(|(times, time)| times.record(time));
         let _ = CALL_STAGES.try_with(|call_stages| call_stages.replace(Some(stages.clone())));
     }
 }
@@ -202,6 +202,6 @@ mod tests {
         assert!(run_with_stages(async {}).await.1.is_none());
         let (count, sum) = metrics.write_totals()[Stage::Wal as usize];
         assert!(count == 1 && sum.as_secs() == 6);
-        assert!(table.render().contains(r#"actd_request_stage_seconds_count{method="Put",stage="wal"} 1"#));
+        assert!(table.render().contains(r#"actd_request_stage_seconds_count{kind="write",stage="wal"} 1"#));
     }
 }

@@ -1,8 +1,10 @@
 //! The core of a watch hub. It receives requests and published changes, and returns responses for the watch streams.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Instant,
 };
 
 use actd_client::pb::{
@@ -35,6 +37,7 @@ const CATCH_UP_REVISIONS_MAX: usize = 1000;
 /// collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
 
+pub const SLOWEST_MAX: usize = 10;
 /// Size limit of a [`WatcherSample`].
 const SAMPLED_WATCHERS_MAX: usize = 1_024;
 
@@ -110,6 +113,18 @@ pub struct WatcherSample {
     pub weight: f64,
     /// The result of [`Hub::watcher_changes`] when the sample was taken.
     pub(super) changes: u64,
+}
+
+/// A watcher that is behind.
+#[derive(Clone, Debug)]
+pub struct SlowWatcher {
+    pub owner: String,
+    /// The first key of its range.
+    pub key: Arc<[u8]>,
+    pub since: Instant,
+    pub revisions: u64,
+    /// Whether it waits until its client reads.
+    pub is_blocked: bool,
 }
 
 #[derive(Debug)]
@@ -191,13 +206,22 @@ impl Hub {
         }
     }
 
-    /// Returns the number of revisions that the slowest watcher still has to receive, and the number of watchers that
-    /// are behind because their client does not read. Visits all streams, so do not call this often.
-    pub fn lag(&self) -> (u64, usize) {
-        let behind = self.streams.values().flat_map(|stream| &stream.watchers_behind);
-        let lag = behind.map(|slot| (self.revision + 1 - self.watchers[*slot].next_revision).max(0) as u64).max();
-        let blocked = self.streams.iter().filter(|(id, _)| !self.catch_up_streams.contains(id));
-        (lag.unwrap_or(0), blocked.map(|(_, stream)| stream.watchers_behind.len()).sum())
+    /// Returns the first [`SLOWEST_MAX`] watchers that fell behind. Visits all streams, so do not call this often.
+    pub(super) fn lag(&mut self, now: Instant, owner_of: impl Fn(StreamId) -> String) -> Vec<SlowWatcher> {
+        let mut behind = Vec::new();
+        for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.watchers_behind.is_empty()) {
+            let is_blocked = !self.catch_up_streams.contains(id);
+            for (slot, since) in &mut stream.watchers_behind {
+                let revisions = (self.revision + 1 - self.watchers[*slot].next_revision).max(0) as u64;
+                behind.push((*since.get_or_insert(now), Reverse(revisions), *slot, is_blocked));
+            }
+        }
+        behind.sort_unstable();
+        let slowest = behind.into_iter().take(SLOWEST_MAX).map(|(since, Reverse(revisions), slot, is_blocked)| {
+            let Watcher { stream, range, .. } = &self.watchers[slot];
+            SlowWatcher { owner: owner_of(*stream), key: range.key.clone(), since, revisions, is_blocked }
+        });
+        slowest.collect()
     }
 
     /// All changes up to this revision have been sent to the watchers that are not behind.
@@ -708,7 +732,7 @@ impl Hub {
         match state {
             State::Waiting => _ = self.waiting.insert((min_progress_revision, slot)),
             State::Behind => {
-                stream.watchers_behind.insert(slot);
+                stream.watchers_behind.insert(slot, None);
                 self.behind_count += 1;
             }
             State::Live | State::Inactive => {}

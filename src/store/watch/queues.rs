@@ -14,18 +14,18 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse};
-use actd_kit::actor::{Inbox, Message, Sender, Stats, inbox::Refused};
+use actd_kit::actor::{Inbox, Message, Owner, Sender, Stats, inbox::Refused};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_channel::mpsc;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    PublishedView, WatcherSample,
+    PublishedView, SlowWatcher, WatcherSample,
     hints::{Hint, HintQueue, PrefixId},
 };
 use crate::{
@@ -111,6 +111,7 @@ pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse
 /// Messages from RPC handlers to the hub.
 pub(super) enum HubRequest {
     Open {
+        owner: Option<Owner>,
         may_read: MayRead,
         responses: ResponseSender,
         stream_id_tx: oneshot::Sender<super::StreamId>,
@@ -151,7 +152,7 @@ pub struct HubClient {
     /// Each time the connection of a stream has taken responses of this total size, the stream reports them to the hub.
     pub(super) report_threshold_bytes: usize,
     hints: Arc<HintQueue>,
-    lag: Arc<Lag>,
+    report: Arc<Report>,
 }
 
 impl HubClient {
@@ -167,20 +168,15 @@ impl HubClient {
         self.hints.prefixes(limit)
     }
 
-    /// Number of revisions that the slowest watcher still has to receive. Computed at most twice per second.
-    pub fn lag(&self) -> u64 {
-        self.lag.revisions.load(Ordering::Relaxed)
-    }
-
-    /// Number of watchers that are behind because their client does not read. Computed together with [`Self::lag`].
-    pub fn blocked_watchers(&self) -> usize {
-        self.lag.blocked_watchers.load(Ordering::Relaxed)
+    /// Computed at most twice per second.
+    pub fn lag(&self) -> Arc<Vec<SlowWatcher>> {
+        self.report.lag.load_full()
     }
 
     /// Returns the hub's last sample of its watchers. If they have changed since, also asks the hub for a new one.
     pub fn watcher_sample(&self) -> Arc<WatcherSample> {
-        let sample = self.lag.watcher_sample.load_full();
-        if sample.changes != self.lag.watcher_changes.load(Ordering::Relaxed) {
+        let sample = self.report.watcher_sample.load_full();
+        if sample.changes != self.report.watcher_changes.load(Ordering::Relaxed) {
             self.sender.control(HubRequest::SampleWatchers);
         }
         sample
@@ -195,9 +191,8 @@ impl HubClient {
 
 /// How far watchers are behind, and what they watch, for metrics.
 #[derive(Debug, Default)]
-pub(super) struct Lag {
-    pub revisions: AtomicU64,
-    pub blocked_watchers: AtomicUsize,
+pub(super) struct Report {
+    pub lag: ArcSwap<Vec<SlowWatcher>>,
     pub watcher_changes: AtomicU64,
     pub watcher_sample: ArcSwap<WatcherSample>,
 }
@@ -205,7 +200,7 @@ pub(super) struct Lag {
 /// Receives the messages for a hub.
 pub struct HubInbox {
     pub stats: Arc<Stats>,
-    pub(super) lag: Arc<Lag>,
+    pub(super) report: Arc<Report>,
     pub(super) hints: Arc<HintQueue>,
     pub(super) active: Arc<AtomicBool>,
     /// Only changes of these keys wake the hub. `None` if all changes do.
@@ -246,7 +241,7 @@ pub fn create_hub_queues(
     let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
     let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
-    let (lag, hints) = (Arc::<Lag>::default(), Arc::<HintQueue>::default());
+    let (report, hints) = (Arc::<Report>::default(), Arc::<HintQueue>::default());
     (
         PublishedViewSender {
             active: active.clone(),
@@ -261,8 +256,8 @@ pub fn create_hub_queues(
             sender,
             report_threshold_bytes: stream_queue_bytes_max / 4,
             hints: hints.clone(),
-            lag: lag.clone(),
+            report: report.clone(),
         },
-        HubInbox { stats: lanes.stats.clone(), lag, hints, active, watched_keys, dropped_messages, lanes },
+        HubInbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes },
     )
 }

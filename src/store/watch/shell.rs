@@ -13,7 +13,10 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    actor::Owner,
+    sim::{self, Bug},
+};
 use futures_channel::mpsc;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
@@ -78,6 +81,7 @@ struct Shell {
 
 /// The response queue and the permission check of a stream. The hub stores all other data of the stream.
 struct Stream {
+    owner: Option<Owner>,
     responses: ResponseSender,
     may_read: MayRead,
 }
@@ -182,16 +186,14 @@ impl Shell {
     }
 
     fn update_lag(&mut self) {
-        let (lag, now) = (&self.inbox.lag, self.now_ms());
-        lag.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
-        if self.hub.stats().behind == 0 {
-            lag.revisions.store(0, Ordering::Relaxed);
-            lag.blocked_watchers.store(0, Ordering::Relaxed);
-        } else if now >= self.lag_updated_ms + LAG_INTERVAL_MS {
+        let (report, now, is_behind) = (&self.inbox.report, self.now_ms(), self.hub.stats().behind > 0);
+        report.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
+        if is_behind && now >= self.lag_updated_ms + LAG_INTERVAL_MS {
             self.lag_updated_ms = now;
-            let (revisions, blocked_watchers) = self.hub.lag();
-            lag.revisions.store(revisions, Ordering::Relaxed);
-            lag.blocked_watchers.store(blocked_watchers, Ordering::Relaxed);
+            let owner_of = |id| self.streams[&id].owner.as_ref().map(|owner| owner.name.clone()).unwrap_or_default();
+            report.lag.store(Arc::new(self.hub.lag(Instant::now(), owner_of)));
+        } else if !is_behind && !report.lag.load().is_empty() {
+            report.lag.store(Arc::default());
         }
     }
 
@@ -317,11 +319,11 @@ impl Shell {
 
     fn on_request(&mut self, request: HubRequest) {
         match request {
-            HubRequest::Open { may_read, responses, stream_id_tx } => {
+            HubRequest::Open { owner, may_read, responses, stream_id_tx } => {
                 self.inbox.set_active(true);
                 self.refresh_for_request();
                 let stream = self.hub.open_stream(self.now_ms());
-                self.streams.insert(stream, Stream { responses, may_read });
+                self.streams.insert(stream, Stream { owner, responses, may_read });
                 if stream_id_tx.send(stream).is_err() {
                     self.close_stream(stream);
                 }
@@ -367,7 +369,7 @@ impl Shell {
                 }
                 self.forward();
             }
-            HubRequest::SampleWatchers => self.inbox.lag.watcher_sample.store(Arc::new(self.hub.sample_watchers())),
+            HubRequest::SampleWatchers => self.inbox.report.watcher_sample.store(Arc::new(self.hub.sample_watchers())),
         }
     }
 
@@ -484,11 +486,11 @@ pub struct Responses {
 impl HubClient {
     /// Opens a stream. The hub cancels a watcher of this stream when `may_read` returns false for the watcher's range.
     /// Returns `None` if the hub has stopped.
-    pub async fn open(&self, may_read: MayRead) -> Option<(Requests, Responses)> {
+    pub async fn open(&self, owner: Option<Owner>, may_read: MayRead) -> Option<(Requests, Responses)> {
         let (responses, queue) = mpsc::unbounded();
         let (stream_id_tx, stream_id) = oneshot::channel();
         // If the hub has stopped, the request is dropped, which closes the channel for the answer.
-        self.sender.control(HubRequest::Open { may_read, responses: responses.clone(), stream_id_tx });
+        self.sender.control(HubRequest::Open { owner, may_read, responses: responses.clone(), stream_id_tx });
         let stream = stream_id.await.ok()?;
         let (disconnect_tx, disconnect) = oneshot::channel();
         let requests = Requests { stream, hub: self.clone(), responses, disconnect };
@@ -597,7 +599,7 @@ mod tests {
         let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
         let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, |_| {});
         let test = async {
-            let _stream = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
+            let _stream = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
             let view = cell.load().kv.clone();
             for _ in 0..QUEUED_VIEWS_MAX {
                 sender.publish(PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 });
@@ -623,7 +625,7 @@ mod tests {
         let test = async {
             let mut streams = Vec::new();
             for _ in 0..STREAMS {
-                let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
+                let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
                 let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
                 assert!(requests.send(create_watch_request(create), None).await.is_some());
                 streams.push((requests, responses));
@@ -670,7 +672,7 @@ mod tests {
             let tasks = tokio::task::LocalSet::new();
             tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, |_| {}));
             let test = async {
-                let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
+                let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
                 let mut hub = Self { model: Model::new(), cell, sender, client, queue, requests, responses };
                 hub.watch("a").await;
                 hub.put("other").await;
@@ -818,7 +820,7 @@ mod tests {
         let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
         let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, |_| {});
         let test = async {
-            let (requests, responses) = client.open(Box::new(|_, _| true)).await.expect("the hub is running");
+            let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
             drop(responses);
             let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
             let sent = requests.send(create_watch_request(create), None);
@@ -855,7 +857,7 @@ mod tests {
             let (responses, _queue) = mpsc::unbounded();
             let (stream_id_tx, stream_id) = oneshot::channel();
             let may_read = Box::new(|_: &View, _: crate::mvcc::KeyRange<'_>| true);
-            assert!(client.sender.control(HubRequest::Open { may_read, responses, stream_id_tx }));
+            assert!(client.sender.control(HubRequest::Open { owner: None, may_read, responses, stream_id_tx }));
             let stream = stream_id.await.unwrap();
             assert!(client.sender.control(HubRequest::Close { stream }));
             expect_release_of_old_view("after the last stream").await;

@@ -352,7 +352,11 @@ fn slow_client_receives_all_events_or_a_cancellation() {
         assert_eq!(test.hub.stats().behind, 1);
         assert!(test.hub.stats().queued_bytes <= 5000);
         assert!(!test.hub.catch_up(10, &mut test.model, &mut test.out), "the queue of the stream is full");
-        assert!(matches!(test.hub.lag(), (45..50, 1)), "at most five events fit into the queue: {:?}", test.hub.lag());
+        let lag = test.hub.lag(std::time::Instant::now(), |_| String::new());
+        assert!(
+            matches!((lag[0].revisions, lag[0].is_blocked), (45..50, true)),
+            "five events fit into the queue: {lag:?}"
+        );
         if compact {
             test.model.compact(40);
             test.model.delete_obsolete_rows();

@@ -60,6 +60,8 @@ static WITHOUT_NAMES: &[&ProblemKind] = &[
     &kinds::WRITES_PAUSED,
     &kinds::CERTIFICATE_EXPIRED,
     &kinds::DISK_SLOW,
+    &kinds::STORE_SLOW,
+    &kinds::MASS_EXPIRY,
     &kinds::VOTER_MISSING,
     &kinds::MEMBER_BEHIND,
     &kinds::DISK_FILLS,
@@ -78,6 +80,7 @@ static SUMMARIES: &[&ProblemKind] = &[
     &kinds::LEADER_CHANGED,
     &kinds::LEADER_WAS_SLOW,
     &kinds::MEMBER_REPLACED,
+    &kinds::MEMBER_JOINS,
 ];
 
 pub(crate) struct Recorder {
@@ -189,7 +192,7 @@ impl Recorder {
     }
 
     /// `problems` are those that exist now, with the time for which they have existed.
-    pub(crate) fn on_problems(&mut self, problems: &[(&Problem, Duration)], now: &Observation) {
+    pub(crate) fn on_problems(&mut self, problems: &[(Problem, Duration)], now: &Observation) {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_in = |list: &[&ProblemKind], problem: &Problem| list.iter().any(|kind| kind.id == problem.id);
         let mut current = self.problems_of_others(problems, now);
@@ -216,7 +219,7 @@ impl Recorder {
 
     /// Returns a record for each member that is away, and for each problem that another member reports, because that
     /// member's own records may get lost.
-    fn problems_of_others(&mut self, problems: &[(&Problem, Duration)], now: &Observation) -> Vec<Record> {
+    fn problems_of_others(&mut self, problems: &[(Problem, Duration)], now: &Observation) -> Vec<Record> {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_away_reported = problems.iter().any(|(problem, _)| problem.id == kinds::MEMBER_AWAY.id);
         let (known_since, mut found) = (std::mem::take(&mut self.away_since), Vec::new());

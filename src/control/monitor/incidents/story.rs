@@ -20,6 +20,7 @@ use actd_replica::raft::ChangeCause;
 use serde::{Deserialize, Serialize};
 
 use super::{Log, Record, log::printable};
+use crate::monitor::history::HOUR_INTERVAL;
 
 /// Members usually notice the same incident within this time of each other.
 const SLACK_MS: u64 = 3_000;
@@ -209,24 +210,29 @@ fn explain_by_processes(merged: &mut Vec<Merged>) {
                 }
             });
             record.id = cause.map_or(record.id, str::to_owned);
-            // A member notes only every ten seconds that it is alive. The others know better when it has crashed.
-            let is_its_crash = |outage: &&mut Merged| outage.record.id == "crashed" && covers(outage, &record);
-            if let Some(outage) = outages.iter_mut().find(is_its_crash).filter(|_| record.id == "crash") {
-                outage.record.start_ms = record.start_ms.min(end_of(&outage.record));
+            if record.id == "crash" {
+                let crashed = outages.iter_mut().find(|outage| covers(outage, &record));
+                crashed.into_iter().for_each(|outage| correct_crash_time(&mut outage.record, record.start_ms));
             }
         }
         let is_away = record.kind == Kind::Problem && record.id == MEMBER_AWAY.id && record.count == 1;
         match outages.iter_mut().find(|outage| is_away && covers(outage, &record)) {
             Some(outage) => {
-                if outage.record.id == "crashed" {
-                    outage.record.start_ms = record.start_ms.min(end_of(&outage.record));
-                }
+                correct_crash_time(&mut outage.record, record.start_ms);
                 outage.seen_by.extend(seen_by);
             }
             None => merged.push(Merged { record, seen_by }),
         }
     }
     merged.append(&mut outages);
+}
+
+/// A member notes only every ten seconds that it is alive, so the others know better when it has crashed. But if they notice it
+/// much later, they were down or had no quorum.
+fn correct_crash_time(outage: &mut Record, noticed_ms: u64) {
+    if outage.id == "crashed" && noticed_ms <= outage.start_ms.saturating_add(HOUR_INTERVAL as u64 * 1000 + SLACK_MS) {
+        outage.start_ms = noticed_ms.min(end_of(outage));
+    }
 }
 
 fn describe(Merged { record, mut seen_by }: Merged, members: &[Witness]) -> Incident {

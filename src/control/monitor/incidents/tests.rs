@@ -89,7 +89,8 @@ impl Cluster {
         problems.extend(missing.map(|kind| Problem::new(kind, String::new(), "")));
         let recorder = &mut self.recorders[own_id as usize - 1];
         recorder.on_time(uptime, now_ms);
-        recorder.on_problems(&problems.iter().map(|problem| (problem, Duration::ZERO)).collect::<Vec<_>>(), &now);
+        recorder
+            .on_problems(&problems.iter().map(|problem| (problem.clone(), Duration::ZERO)).collect::<Vec<_>>(), &now);
         if let Some(revision) = recorder.on_view(&self.view, true, now_ms)
             && let Some(prefix) = deleted_prefix(&self.view.kv, revision)
         {
@@ -181,6 +182,21 @@ fn a_short_outage_of_the_leader_begins_with_its_crash() {
     cluster.pass(1);
     cluster.restart(2);
     assert_eq!(cluster.told(), ["18-18 crash m1", "18-19 crashed m2"]);
+}
+
+#[test]
+fn a_crash_that_the_others_notice_late_keeps_its_own_time() {
+    let mut cluster = Cluster::new([0; 3]);
+    cluster.pass(12);
+    cluster.gone = vec![2, 3];
+    cluster.pass(97);
+    cluster.restart(3);
+    cluster.sees_leader(1, (2, 3, 6), ChangeCause::Crash);
+    cluster.pass(5);
+    cluster.restart(2);
+    let crash =
+        cluster.story(5, true).incidents.into_iter().find(|incident| incident.text.starts_with("m2 ended")).unwrap();
+    assert!((20_000..=23_000).contains(&(crash.start_ms - START_MS)), "{:?}", cluster.told());
 }
 
 #[test]

@@ -8,16 +8,17 @@ use std::{
 };
 
 use actd_client::admin::{
+    limits::format_bytes,
     problems as kinds,
-    problems::{PROBLEM_KINDS, Problem, ProblemKind, Severity},
+    problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
 use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    IndexHistory, LeaderChanges, format_bytes, format_time, silence,
+    IndexHistory, LeaderChanges, format_time, silence,
     slow_leader::SlowLeader,
-    slowness::{Cause, Counters, Finding, Greedy, Slowness},
+    slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
 };
 use crate::monitor::Found;
 
@@ -34,6 +35,8 @@ const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
 const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The disk does not respond if one sync of the store takes longer than this.
 pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
+/// The disk of the store is slow if one sync takes this long.
+const STORE_SYNC_TIME_SLOW: Duration = Duration::from_secs(2);
 /// A member is behind if it lacks log entries that are older than this.
 const LAG_MAX: Duration = Duration::from_secs(3);
 /// No quorum waits for a learner, so it gets this long to catch up after it has connected.
@@ -96,6 +99,9 @@ pub struct Observation {
     pub counters: Counters,
     pub greedy_writer: Option<Greedy>,
     pub greedy_reader: Option<Greedy>,
+    /// The owner that sends most passwords.
+    pub main_login: Option<String>,
+    pub slow_watchers: Vec<String>,
     /// Texts that name the owners behind many lists or watchers, and behind full prefixes.
     pub heavy_reads: Vec<String>,
     pub full_prefixes: Vec<String>,
@@ -130,6 +136,7 @@ pub struct MemberObservation {
     pub id: u64,
     /// Never empty: a member that has not started yet is described by its address.
     pub name: String,
+    pub has_started: bool,
     pub is_learner: bool,
     pub is_standby: bool,
     /// Always true for this member.
@@ -191,6 +198,8 @@ impl DiskObservation {
 /// A problem that was observed, perhaps for too short a time to be reported.
 struct Observed {
     details: String,
+    /// The highest value of [`Detector::strengths`] so far, with the details at that time.
+    worst: (u64, String),
     /// Uptime at the first and at the last observation.
     first: Duration,
     last: Duration,
@@ -204,8 +213,10 @@ pub struct Detector {
     leader_changes: LeaderChanges,
     pub(crate) slow_leader: SlowLeader,
     slowness: Slowness,
-    /// What to do about slow requests, if their cause is known.
-    slowness_advice: Option<String>,
+    /// The last finding about slow requests.
+    finding: Option<Finding>,
+    /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
+    strengths: BTreeMap<&'static str, u64>,
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
@@ -263,11 +274,16 @@ impl Detector {
             let age = silence::age_of(kind, now);
             let new = Observed {
                 details: String::new(),
+                worst: Default::default(),
                 first: now.uptime.saturating_sub(age),
                 last: now.uptime,
                 first_unix_time: now.unix_time.saturating_sub(age),
             };
             let observed = self.observed.entry(position).or_insert(new);
+            let strength = self.strengths.get(kind.id).copied().unwrap_or(0);
+            if strength >= observed.worst.0 {
+                observed.worst = (strength, details.clone());
+            }
             (observed.details, observed.last) = (details, now.uptime);
         }
         self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
@@ -276,10 +292,14 @@ impl Detector {
             reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
         let problem = |(kind, observed): (&ProblemKind, &Observed)| {
             let problem = Problem::new(kind, format_time(observed.first_unix_time), &observed.details);
-            let advice = self.slowness_advice.clone().filter(|_| kind.id == kinds::SLOW_REQUESTS.id);
-            Problem { advice: advice.unwrap_or(problem.advice), ..problem }
+            match self.finding.clone().filter(|_| kind.id == kinds::SLOW_REQUESTS.id) {
+                Some(Finding { cause, advice, .. }) => Problem { cause: Some(cause), advice, ..problem },
+                None => Problem { cause: (kind.id == kinds::DISK_SLOW.id).then_some(Cause::Log), ..problem },
+            }
         };
-        reported.map(problem).collect()
+        let mut problems: Vec<_> = reported.map(problem).collect();
+        problems.sort_by_key(Problem::rank);
+        problems
     }
 
     /// Whether requests or syncs were slow in the last second.
@@ -292,25 +312,29 @@ impl Detector {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
         let finding = self.slowness.update(now, is_outage);
         found.retain(|(kind, _)| kind.id != kinds::DISK_SLOW.id || !self.slowness.may_be_throttled());
-        let Some(Finding { cause, symptom }) = finding else { return };
-        let slow_disk = found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id);
-        let (details, advice) = match (cause, slow_disk) {
-            (Cause::OwnDisk, Some((_, details))) => return *details += &format!(", so {symptom}"),
-            (Cause::OwnDisk, None) => (
-                format!("on {}, they wait for a sync of the log; {symptom}", now.name_of(now.own_id)),
-                Some(kinds::DISK_SLOW.advice.into()),
-            ),
-            (Cause::Known(cause, advice), _) => (format!("{cause}; {symptom}"), Some(advice)),
-            (Cause::Unknown, _) => (symptom, None),
+        let expired = self.slowness.expired_leases();
+        if expired > MANY_LEASES && finding.as_ref().is_none_or(|finding| finding.cause != Cause::Expiry) {
+            self.strengths.insert(kinds::MASS_EXPIRY.id, expired as u64);
+            found.push((&kinds::MASS_EXPIRY, format!("{expired:.0} in a second")));
+        }
+        let Some(Finding { cause, text, symptom, average_ms, .. }) = &finding else { return };
+        let details = match found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id) {
+            Some((_, details)) if *cause == Cause::Log => return *details += &format!(", so {symptom}"),
+            _ if *cause == Cause::Unknown => format!("on {}, {symptom}", now.name_of(now.own_id)),
+            _ => format!("{text}; {symptom}"),
         };
-        self.slowness_advice = advice;
         found.push((&kinds::SLOW_REQUESTS, details));
+        // A clear cause says more than a longer time.
+        self.strengths.insert(kinds::SLOW_REQUESTS.id, u64::from(*cause < Cause::Cores) << 32 | average_ms);
+        self.finding = finding;
     }
 
-    /// Returns for how long a problem has existed. `None` if the last observation, at `uptime`, has not found it.
-    pub(crate) fn age_of(&self, problem: &Problem, uptime: Duration) -> Option<Duration> {
-        let observed = self.observed.get(&PROBLEM_KINDS.iter().position(|kind| kind.id == problem.id)?)?;
-        (observed.last == uptime).then(|| uptime - observed.first)
+    /// Returns a problem at its worst, and for how long it has existed. `None` if the last observation, at `uptime`, has not
+    /// found it.
+    pub(crate) fn for_story(&self, problem: &Problem, uptime: Duration) -> Option<(Problem, Duration)> {
+        let position = PROBLEM_KINDS.iter().position(|kind| kind.id == problem.id)?;
+        let observed = self.observed.get(&position).filter(|observed| observed.last == uptime)?;
+        Some((Problem::new(PROBLEM_KINDS[position], String::new(), &observed.worst.1), uptime - observed.first))
     }
 
     /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
@@ -332,7 +356,7 @@ impl Detector {
     }
 
     /// Finds members that lack log entries of some seconds ago, and an applier that is as far behind.
-    fn find_lag(&self, now: &Observation, found: &mut Findings) {
+    fn find_lag(&mut self, now: &Observation, found: &mut Findings) {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
         for member in now.members.iter().filter(|member| member.is_connected && member.id != now.own_id) {
@@ -343,14 +367,17 @@ impl Detector {
                 && !is_new
             {
                 let age = if matched == 0 { age.min(connected_for) } else { age };
-                late.push(lag_text(&member.name, now.last_index.saturating_sub(matched), age));
+                late.push((&*member.name, now.last_index.saturating_sub(matched), age.as_secs()));
             }
         }
-        if let Some(age) = lag(&self.commits, now.applied) {
-            late.push(lag_text(now.name_of(now.own_id), now.commit.saturating_sub(now.applied), age));
+        let is_joining = !now.has_joined && now.uptime < LEARNER_CATCH_UP_TIME;
+        if let Some(age) = lag(&self.commits, now.applied).filter(|_| !is_joining) {
+            late.push((now.name_of(now.own_id), now.commit.saturating_sub(now.applied), age.as_secs()));
         }
-        if !late.is_empty() {
-            found.push((&kinds::MEMBER_BEHIND, late.join(", ")));
+        if let Some(longest) = late.iter().map(|(.., seconds)| *seconds).max() {
+            self.strengths.insert(kinds::MEMBER_BEHIND.id, longest);
+            let text = |(name, entries, seconds)| format!("{name} by {seconds} s ({entries} log entries)");
+            found.push((&kinds::MEMBER_BEHIND, Vec::from_iter(late.into_iter().map(text)).join(", ")));
         }
     }
 
@@ -361,7 +388,7 @@ impl Detector {
             self.last_syncs = (average, now.uptime);
             self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
         }
-        let (sync_time, synced_at) = self.last_syncs;
+        let ((sync_time, synced_at), name) = (self.last_syncs, now.name_of(now.own_id));
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
@@ -369,10 +396,13 @@ impl Detector {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
         } else if self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - synced_at <= SYNC_AGE_MAX {
-            found.push((
-                &kinds::DISK_SLOW,
-                format!("on {}, a sync of the log takes {} ms", now.name_of(now.own_id), sync_time.as_millis()),
-            ));
+            self.strengths.insert(kinds::DISK_SLOW.id, sync_time.as_millis() as u64);
+            let details = format!("on {name}, a sync of the log takes {} ms", sync_time.as_millis());
+            found.push((&kinds::DISK_SLOW, details));
+        } else if now.store_sync_time >= STORE_SYNC_TIME_SLOW {
+            let seconds = now.store_sync_time.as_secs();
+            self.strengths.insert(kinds::STORE_SLOW.id, seconds);
+            found.push((&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s")));
         }
         // Nothing is known about the disks if they do not respond.
         let Some(fullest) = now.disks.iter().min_by_key(|disk| disk.free_bytes.saturating_sub(disk.reserve_bytes))
@@ -380,7 +410,8 @@ impl Detector {
             return;
         };
         let (free, reserve) = (fullest.free_bytes, fullest.reserve_bytes);
-        let details = format!("{} free at {}, reserve {}", format_bytes(free), fullest.path, format_bytes(reserve));
+        let details =
+            format!("{} has {} free, and the reserve is {}", fullest.path, format_bytes(free), format_bytes(reserve));
         if now.is_disk_full {
             found.push((&kinds::DISK_FULL, details));
         } else if free < 2 * reserve {
@@ -464,10 +495,6 @@ impl Detector {
 /// The problems of one observation, with their details.
 type Findings = Vec<(&'static ProblemKind, String)>;
 
-fn lag_text(name: &str, entries: u64, age: Duration) -> String {
-    format!("{name} by {} s ({entries} log entries)", age.as_secs())
-}
-
 impl Observation {
     /// Returns the number of connected voters that fulfil a condition, and the size of a quorum.
     fn count_voters(&self, condition: impl Fn(&MemberObservation) -> bool) -> (usize, usize) {
@@ -501,30 +528,31 @@ impl Observation {
 
 /// Finds members that are not connected or report problems.
 fn find_member_problems(now: &Observation, found: &mut Findings) {
-    let names = |members: Vec<&MemberObservation>| {
-        members.iter().map(|member| now.name_of(member.id)).collect::<Vec<_>>().join(", ")
-    };
+    let names =
+        |members: Vec<&MemberObservation>| members.iter().map(|member| &*member.name).collect::<Vec<_>>().join(" and ");
     let voters = now.members.iter().filter(|member| !member.is_learner);
     let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| !member.is_away());
     let quorum = (connected.len() + missing.len()) / 2 + 1;
     let is_voter = connected.iter().any(|member| member.id == now.own_id);
     if connected.len() < quorum && is_voter {
         let needed = quorum - connected.len();
-        found.push((
-            &kinds::NO_QUORUM,
-            format!("{} cannot be reached, and {needed} of them must come back", names(missing)),
-        ));
+        let who = if missing.len() == 1 { String::new() } else { format!("{needed} of them ") };
+        found.push((&kinds::NO_QUORUM, format!("{} cannot be reached, and {who}must come back", names(missing))));
     } else {
         if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
             found.push((&kinds::NO_LEADER, String::new()));
         }
-        let away: Vec<_> = now.members.iter().filter(|member| member.is_away()).collect();
+        let away = now.members.iter().filter(|member| member.is_away());
+        let (joining, away): (Vec<_>, Vec<_>) = away.partition(|member| member.is_learner && !member.has_started);
+        if !joining.is_empty() {
+            found.push((&kinds::MEMBER_JOINS, names(joining)));
+        }
         if !away.is_empty() {
             let details = match connected.len() - quorum.min(connected.len()) {
-                0 => "if one more fails, all writes fail".to_owned(),
+                0 => "if another voter fails, all writes fail".to_owned(),
                 spare => format!("{spare} more may fail"),
             };
-            found.push((&kinds::MEMBER_AWAY, format!("{} missing, {details}", names(away))));
+            found.push((&kinds::MEMBER_AWAY, format!("{} cannot be reached; {details}", names(away))));
         }
     }
     if let Some(index) = now.lost_by_cluster {
@@ -557,7 +585,8 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     }
     let releases: Vec<_> = now.members.iter().filter_map(|member| Some((member, member.release.as_ref()?))).collect();
     if releases.iter().any(|(_, release)| *release != releases[0].1) {
-        let texts: Vec<_> = releases.iter().map(|(m, release)| format!("{} {release}", now.name_of(m.id))).collect();
+        let texts: Vec<_> =
+            releases.iter().map(|(m, release)| format!("{} runs {release}", now.name_of(m.id))).collect();
         found.push((&kinds::DIFFERENT_RELEASES, texts.join(", ")));
     }
 }
@@ -601,13 +630,14 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
         (&kinds::PREFIX_FULL, &now.full_prefixes),
         (&kinds::BUDGET_REACHED, &now.reached_limits),
         (&kinds::LIMIT_TOO_LOW, &now.exhausted_knobs),
+        (&kinds::WATCHERS_BEHIND, &now.slow_watchers),
         (&kinds::HEAVY_READS, &now.heavy_reads),
     ] {
         if !texts.is_empty() {
             found.push((kind, texts.join("; ")));
         }
     }
-    let with_day = |(file, end): &(String, Duration)| format!("{file} on {}", &format_time(*end)[..10]);
+    let with_day = |(file, end): &(String, Duration)| format!("{file} is valid until {}", &format_time(*end)[..10]);
     let (expired, valid): (Vec<_>, Vec<_>) = now.certificates.iter().partition(|(_, end)| *end <= now.unix_time);
     let expires_soon = |(_, end): &&(String, Duration)| *end - now.unix_time < CERTIFICATE_DAYS_MIN as u32 * DAY;
     let soon: Vec<_> = valid.into_iter().filter(expires_soon).collect();

@@ -1,6 +1,6 @@
 //! Finds out why requests are slow, from where they have spent their time and from what the resource behind that stage did.
 //!
-//! Requests are slow if reads or writes took more than [`SLOW`] on average in most of the last seconds. A cause is named only if
+//! Requests are slow if reads, writes or logins took more than [`SLOW`] on average in most of the last seconds. A cause is named only if
 //! its stage has at least half of the time, and its resource explains this:
 //!
 //! | requests wait | evidence | cause |
@@ -11,6 +11,7 @@
 //! | for the log | the log writer waits for its rate, or its syncs are long | that rate, or the disk |
 //! | for other members | a needed member has long syncs, or long round trips | its disk, or that member |
 //! | for the applier | its store is full, or it is busy with one owner or with expired leases | the disk, or that load |
+//! | for the check of their password | they are logins | too many logins, and their main owner |
 //! | anywhere else | a thread waits for a core | the machine |
 //!
 //! Other waits at the gate follow from a later stage, and waits for a budget are intended. Without evidence, the finding only shows
@@ -18,6 +19,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use actd_client::admin::problems::{Cause, DISK_SLOW, SLOW_REQUESTS};
 use actd_kit::actor::{knobs::Reading, threads::CpuWaits};
 use actd_store::request::stages::{STAGE_NAMES, Stage};
 
@@ -32,12 +34,16 @@ const PERIODS: usize = 5;
 const BUSY: f64 = 0.7;
 /// A resource that is missing for this part of the time slows requests down.
 const MISSING: f64 = 0.3;
+/// It is unusual that so many leases expire in one second.
+pub(super) const MANY_LEASES: f64 = 1_000.0;
 
 /// Counters since the start of the process. Times are in seconds.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     pub writes: Requests,
     pub reads: Requests,
+    /// Only the logins that have waited for the check of their password, and only the time of this wait.
+    pub logins: Requests,
     /// The time for which the applier has worked, and for which it has waited because the store had no room.
     pub apply_time: f64,
     pub store_wait: f64,
@@ -75,17 +81,27 @@ pub struct Greedy {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Finding {
     pub cause: Cause,
+    /// What is wrong. Empty if the cause is unknown.
+    pub text: String,
+    pub advice: String,
     /// How slow which requests are.
     pub symptom: String,
+    pub average_ms: u64,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Cause {
-    Unknown,
-    /// The syncs of this member's log, which are a problem of their own.
-    OwnDisk,
-    /// What is wrong, and what to do.
-    Known(String, String),
+impl Finding {
+    fn new(cause: Cause, text: String, advice: impl Into<String>) -> Self {
+        Self { cause, text, advice: advice.into(), symptom: String::new(), average_ms: 0 }
+    }
+
+    fn with_symptom(self, what: &str, slow: &Requests) -> Self {
+        let mut symptom = format!("{what} take {} on average", millis(slow.time));
+        if self.cause == Cause::Unknown {
+            let stages = STAGE_NAMES.iter().zip(slow.stages).filter(|(_, time)| *time >= slow.time / 10.0);
+            symptom.extend(stages.map(|(name, time)| format!(", {} in the stage {name}", millis(time))));
+        }
+        Self { symptom, average_ms: (slow.time * 1e3) as u64, ..self }
+    }
 }
 
 #[derive(Default)]
@@ -120,6 +136,12 @@ impl Slowness {
         self.cpu_waits().throttled > MISSING || self.cpu_samples().count() == 1 && self.samples.len() > 1
     }
 
+    /// Returns how many leases have expired between the last two observations.
+    pub(super) fn expired_leases(&self) -> f64 {
+        let mut totals = self.samples.iter().rev().map(|(.., counters)| counters.expired_leases);
+        totals.next().zip(totals.next()).map_or(0.0, |(new, old)| new - old)
+    }
+
     /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
     pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
         let kept = if is_outage { 0 } else { PERIODS };
@@ -132,7 +154,7 @@ impl Slowness {
             periods.iter().position(|slow| *slow).filter(|_| is_slow)
         };
         let (writes, reads) = (first_slow(|c| &c.writes), first_slow(|c| &c.reads));
-        let (began, old_syncs, old) = &self.samples[writes.or(reads)?];
+        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(first_slow(|c| &c.logins))?];
         let period = Period {
             now,
             old,
@@ -140,7 +162,10 @@ impl Slowness {
             sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
             cpu: self.cpu_waits(),
         };
-        period.diagnose(writes.is_some(), reads.is_some())
+        match (writes, reads) {
+            (None, None) => Some(period.diagnose_logins()),
+            _ => period.diagnose(writes.is_some(), reads.is_some()),
+        }
     }
 }
 
@@ -182,17 +207,21 @@ impl Period<'_> {
         if self.rate(|counters| counters.budget_wait) > slow.time * slow.count / self.seconds / 4.0 {
             return None;
         }
-        let cause = lister.map(blame).or_else(|| self.throttling()).or_else(|| self.by_stage(&slow));
-        let cause = cause.or_else(|| self.lack_of_cores()).unwrap_or(Cause::Unknown);
-        let mut symptom = format!("{what} take {} on average", millis(slow.time));
-        if cause == Cause::Unknown {
-            let stages = STAGE_NAMES.iter().zip(slow.stages).filter(|(_, time)| *time >= slow.time / 10.0);
-            symptom.extend(stages.map(|(name, time)| format!(", {} in the stage {name}", millis(time))));
-        }
-        Some(Finding { cause, symptom })
+        let found = lister.map(|owner| blame(Cause::Reader, owner)).or_else(|| self.throttling());
+        let found = found.or_else(|| self.by_stage(&slow)).or_else(|| self.lack_of_cores());
+        let unknown = || Finding::new(Cause::Unknown, String::new(), SLOW_REQUESTS.advice);
+        Some(found.unwrap_or_else(unknown).with_symptom(what, &slow))
     }
 
-    fn by_stage(&self, slow: &Requests) -> Option<Cause> {
+    fn diagnose_logins(&self) -> Finding {
+        let owner = self.now.main_login.as_ref().map(|owner| format!(", mostly from {owner}")).unwrap_or_default();
+        let text = format!("{} gets more passwords than it can check{owner}", self.name());
+        let advice = "Find out why clients log in so often, or with wrong passwords.";
+        let found = Finding::new(Cause::Logins, text, advice);
+        found.with_symptom("logins", &self.now.counters.logins.average_since(&self.old.logins))
+    }
+
+    fn by_stage(&self, slow: &Requests) -> Option<Finding> {
         let busy = self.rate(|counters| counters.apply_time);
         let total_wait = slow.time * slow.count / self.seconds;
         let mut gate = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
@@ -212,29 +241,28 @@ impl Period<'_> {
     }
 
     /// A write waits for the sync in progress, and then for its own.
-    fn own_log(&self, time: f64) -> Option<Cause> {
-        (self.sync_time > time / 3.0).then_some(Cause::OwnDisk)
+    fn own_log(&self, time: f64) -> Option<Finding> {
+        let text = format!("on {}, a sync of the log takes {}", self.name(), millis(self.sync_time));
+        (self.sync_time > time / 3.0).then(|| Finding::new(Cause::Log, text, DISK_SLOW.advice))
     }
 
-    fn applier(&self, busy: f64) -> Option<Cause> {
+    fn applier(&self, busy: f64) -> Option<Finding> {
         let expired = self.rate(|counters| counters.expired_leases);
         if self.rate(|counters| counters.store_wait) > MISSING {
-            let advice = "Use a faster disk for the data directory, or write less.";
-            Some(Cause::Known(
-                format!("the disk of {} does not store new data fast enough", self.name()),
-                advice.into(),
-            ))
+            let text = format!("the disk of {} does not store new data fast enough", self.name());
+            Some(Finding::new(Cause::Store, text, "Use a faster disk for the data directory, or write less."))
         } else if busy < BUSY {
             None
         } else if let Some(writer) = &self.now.greedy_writer {
-            Some(blame(writer))
+            Some(blame(Cause::Writer, writer))
         } else {
             let advice = try_limit(&format!("actor lease_expirer revocations_per_second={:.0}", expired / 4.0));
-            (expired > 1_000.0).then(|| Cause::Known(format!("{expired:.0} leases expire in each second"), advice))
+            let text = format!("{expired:.0} leases expire in each second");
+            (expired > MANY_LEASES).then(|| Finding::new(Cause::Expiry, text, advice))
         }
     }
 
-    fn other_members(&self, time: f64) -> Option<Cause> {
+    fn other_members(&self, time: f64) -> Option<Finding> {
         let delays = |member: &MemberObservation| {
             [member.speed.log_ms.unwrap_or(0) as f64 / 1e3, member.round_trip.unwrap_or_default().as_secs_f64()]
         };
@@ -246,37 +274,44 @@ impl Period<'_> {
         let last_of_quorum = (voters.count() / 2).checked_sub(1).and_then(|position| others.get(position));
         let needed = others.iter().find(|member| member.id == *leader).or(last_of_quorum)?;
         let ([sync, round_trip], name) = (delays(needed), &needed.name);
-        // A round trip is also long if the other member gets no CPU time.
-        let (what, part) =
-            if sync > round_trip { ("a sync of the log", "disk") } else { ("a round trip", "network and the CPU") };
-        let cause = format!("{what} takes {} at {name}", millis(sync.max(round_trip)));
-        let advice = format!("Check the {part} of {name}.");
+        if sync > round_trip {
+            // Only that member knows whether its disk is slow, or whether it gets no CPU time.
+            let is_disk_slow = sync > time / 4.0 && needed.problems.iter().any(|id| id == DISK_SLOW.id);
+            let text = format!("{} waits for {name}, where a sync of the log takes {}", self.name(), millis(sync));
+            return is_disk_slow.then(|| Finding::new(Cause::Member, text, format!("Check the disk of {name}.")));
+        }
+        let text = format!("a round trip between {} and {name} takes {}", self.name(), millis(round_trip));
+        let advice = "Check the network between these members, and whether both get enough CPU time.";
         // Without a free core, this member cannot measure others.
-        (sync.max(round_trip) > time / 4.0 && self.cpu.for_core < MISSING).then_some(Cause::Known(cause, advice))
+        (round_trip > time / 4.0 && self.cpu.for_core < MISSING).then(|| Finding::new(Cause::Network, text, advice))
     }
 
-    fn throttling(&self) -> Option<Cause> {
+    fn throttling(&self) -> Option<Finding> {
         let advice = "Raise or remove the CPU limit of its container or service.";
-        (self.cpu.throttled > MISSING)
-            .then(|| Cause::Known(format!("{} is throttled by a CPU limit", self.name()), advice.into()))
+        let text = format!("{} is throttled by a CPU limit", self.name());
+        (self.cpu.throttled > MISSING).then(|| Finding::new(Cause::Throttling, text, advice))
     }
 
-    fn lack_of_cores(&self) -> Option<Cause> {
-        let cause = format!("{} waits for a free core for {:.0} % of the time", self.name(), 100.0 * self.cpu.for_core);
+    fn lack_of_cores(&self) -> Option<Finding> {
+        let text = format!("{} waits for a free core for {:.0} % of the time", self.name(), 100.0 * self.cpu.for_core);
         let advice = "Find out what keeps the cores of its machine busy, or give it more cores.";
-        (self.cpu.for_core > MISSING).then(|| Cause::Known(cause, advice.into()))
+        (self.cpu.for_core > MISSING).then(|| Finding::new(Cause::Cores, text, advice))
     }
 }
 
-fn blame(owner: &Greedy) -> Cause {
+fn blame(cause: Cause, owner: &Greedy) -> Finding {
     let only_client = || "Make this client send less. `actdctl top` shows its load by prefix.".to_owned();
-    Cause::Known(owner.text.clone(), owner.budget.as_deref().map_or_else(only_client, try_limit))
+    Finding::new(cause, owner.text.clone(), owner.budget.as_deref().map_or_else(only_client, try_limit))
 }
 
-fn too_low(Reading { setting, value, .. }: &Reading) -> Cause {
+fn too_low(Reading { setting, value, .. }: &Reading) -> Finding {
     let higher = setting.format(value.saturating_mul(4)).replace(' ', "");
     let advice = try_limit(&format!("{} {} {}={higher}", setting.kind, setting.name, setting.key));
-    Cause::Known(format!("they wait for the limit {setting}, which is {}", setting.format(*value)), advice)
+    Finding::new(
+        Cause::Limit,
+        format!("they wait for the limit {setting}, which is {}", setting.format(*value)),
+        advice,
+    )
 }
 
 fn try_limit(arguments: &str) -> String {

@@ -17,6 +17,7 @@ pub(super) fn healthy() -> Observation {
     let member = |(id, name): (u64, &str)| MemberObservation {
         id,
         name: name.to_owned(),
+        has_started: true,
         is_connected: true,
         matched: Some(100),
         release: Some("0.1.0".to_owned()),
@@ -25,6 +26,7 @@ pub(super) fn healthy() -> Observation {
     Observation {
         unix_time: Duration::from_secs(1_800_000_000),
         own_id: 1,
+        has_joined: true,
         leader: 1,
         members: NAMES.map(member).to_vec(),
         last_index: 100,
@@ -79,14 +81,18 @@ fn members_that_are_not_connected() {
         now.members.iter_mut().filter(|m| names.contains(&m.name.as_str())).for_each(|m| m.is_connected = false);
     };
     let text = check(&["member_away"], |now| disconnect(now, &["b"]));
-    assert_eq!(text, "Not all members are connected: b missing, if one more fails, all writes fail");
+    assert_eq!(text, "Not all members are connected: b cannot be reached; if another voter fails, all writes fail");
     let text = check(&["no_quorum"], |now| disconnect(now, &["b", "c"]));
-    assert_eq!(text, "No quorum: too few members are connected: b, c cannot be reached, and 1 of them must come back");
+    assert_eq!(text, "No quorum: b and c cannot be reached, and 1 of them must come back");
     let text = check(&["member_away"], |now| {
         now.members[2].is_learner = true;
         disconnect(now, &["c"]);
     });
-    assert!(text.contains("c missing"), "{text}");
+    assert!(text.contains("c cannot be reached"), "{text}");
+    check(&["member_joins"], |now| {
+        (now.members[2].is_learner, now.members[2].has_started) = (true, false);
+        disconnect(now, &["c"]);
+    });
 }
 
 /// Returns the first second with a problem, and its id. `signs` returns the signs of life of a member in a second.
@@ -138,7 +144,7 @@ fn the_disk() {
         vec![DiskObservation { path: "/data".to_owned(), free_bytes: free_mib << 20, reserve_bytes: 256 << 20 }]
     };
     let text = check(&["disk_full"], |now| (now.disks, now.is_disk_full) = (disk(200), true));
-    assert_eq!(text, "The disk is almost full: 200 MiB free at /data, reserve 256 MiB");
+    assert_eq!(text, "The disk is almost full: /data has 200 MiB free, and the reserve is 256 MiB");
     check(&["disk_fills"], |now| now.disks = disk(400));
 
     let mut was_full = false;
@@ -213,6 +219,31 @@ fn members_that_are_behind() {
     assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
     now.commit += 50;
     assert!(run.observe(5, &now)[0].text.contains("a by 4 s (50 log entries)"), "its own applier does not work");
+}
+
+#[test]
+fn a_learner_has_a_minute_to_catch_up() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    now.members[2].is_learner = true;
+    let first = (1..).find(|second| {
+        (now.last_index, now.members[2].connected_for) = (now.last_index + 10, Some(Duration::from_secs(*second)));
+        now.members[1].matched = Some(now.last_index);
+        !run.observe(1, &now).is_empty()
+    });
+    assert_eq!(first, Some(60));
+}
+
+#[test]
+fn the_story_gets_the_slowest_syncs_and_not_the_last_ones() {
+    let (mut detector, mut now) = (Detector::default(), healthy());
+    let mut problems = Vec::new();
+    for millis in [300, 400, 400, 62] {
+        now.uptime += Duration::from_secs(1);
+        now.log_syncs = (now.log_syncs.0 + 1, now.log_syncs.1 + Duration::from_millis(millis));
+        problems = detector.update(&now);
+    }
+    assert!(problems[0].text.ends_with(" 62 ms"));
+    assert!(detector.for_story(&problems[0], now.uptime).unwrap().0.text.ends_with(" 400 ms"));
 }
 
 #[test]
@@ -302,7 +333,7 @@ fn other_problems() {
     check(&["certificate_expires"], |now| file(now, 20));
     check(&["certificate_expired"], |now| file(now, 0));
     let text = check(&["different_releases"], |now| now.members[2].release = Some("0.2.0".to_owned()));
-    assert!(text.ends_with("a 0.1.0, b 0.1.0, c 0.2.0"), "{text}");
+    assert!(text.ends_with("a runs 0.1.0, b runs 0.1.0, c runs 0.2.0"), "{text}");
     let text = check(&["member_trouble"], |now| now.members[2].problems = vec!["disk_slow".to_owned()]);
     assert_eq!(text, "Another member has a problem: c: The disk is slow");
     check(&["member_disk_full"], |now| now.members[2].is_disk_full = true);

@@ -5,8 +5,7 @@ import { addChart } from "./chart.mjs";
 import { $, el, findAll, redraw, setContent, setTable, withCode } from "./dom.mjs";
 import { dayAndClock, duration, plural } from "./format.mjs";
 import { currentAddress, link, openAddress } from "./navigation.mjs";
-import { DAY, HOUR, PERIODS, overlaps, spanOf, spanOfIncident, timesOf, waits, zoom } from "./series.mjs";
-import { actorTitle } from "./state.mjs";
+import { DAY, HOUR, PERIODS, overlaps, spanOf, spanOfIncident, timesOf, zoom } from "./series.mjs";
 
 /** @import { History, Span } from "./series.mjs" */
 
@@ -14,7 +13,6 @@ const SERIES = [
   { name: "requests_per_second", title: "Requests per second", unit: "count" },
   { name: "write_p99_seconds", title: "Write time, p99", unit: "seconds" },
   { name: "read_p99_seconds", title: "Read time, p99", unit: "seconds" },
-  { name: "waiting", title: "Waiting requests", unit: "count" },
   { name: "store_bytes", title: "Data", unit: "bytes" },
   { name: "memory_bytes", title: "Memory", unit: "bytes" },
 ];
@@ -75,11 +73,9 @@ function draw() {
   drawIncidents(incidents);
   if (!data) return;
   const bands = incidents.map(incident => ({ ...spanOfIncident(incident, now()), severity: incident.severity }));
-  const times = timesOf(data), longest = waits(data, span);
+  const times = timesOf(data);
   charts.forEach((fill, index) => fill(times, data.series[SERIES[index].name], span, bands));
-  setContent($("selection"), `${dayAndClock(span.from, now())} to ${dayAndClock(span.to, now())}. `,
-    longest.length > 0 && ["Requests waited for ", longest.map(([actor, time], index) =>
-      [index > 0 && ", ", el("b", {}, actorTitle(actor)), ` (${duration(time)})`]), "."]);
+  setContent($("selection"), `${dayAndClock(span.from, now())} to ${dayAndClock(span.to, now())}`);
 }
 
 function drawIncidents(incidents) {

@@ -16,17 +16,16 @@ function group(actors, kind, title) {
   const most = field => found.reduce((most, actor) => Math.max(most, actor[field] ?? 0), 0);
   return {
     kind, title, count: found.length, busy: most("busy"), wait: most("wait_p99_seconds") || null,
-    waiting: found.reduce((sum, actor) => sum + (actor.waiting ?? 0), 0),
+    messages: found.reduce((sum, actor) => sum + actor.messages, 0),
     paused: found.some(actor => actor.is_paused),
   };
 }
 /** Shows the path of writes. All arrows count writes, although actors handle them in batches. */
-function showFlow({ actors, bottleneck, member, clients_waiting }) {
+function showFlow({ actors, member }) {
   const box = part => part.count > 0 && el("div", {
-    class: `node${bottleneck?.actor === (part.name ?? part.kind) || (!part.name && bottleneck?.actor.startsWith(`${part.kind}-`))
-      ? " worst" : ""}`, "data-actor": part.kind,
+    class: "node", "data-actor": part.kind,
   }, el("b", { title: part.title }, part.title),
-  el("span", { class: "soft number" }, part.paused && "paused, ", `${number(part.waiting)} waiting`),
+  el("span", { class: "soft number" }, part.paused && "paused, ", part.messages != null && `${number(part.messages)} in the inbox`),
   part.note && el("span", { class: "soft number" }, part.note), part.busy != null && bar(part.busy));
   const edge = (rate, wait) => el("div", { class: "edge number" }, el("span", {}, `${number(rate)} writes/s`), el("i"),
     el("span", {}, wait != null && `wait p99 ${seconds(wait)}`));
@@ -34,12 +33,12 @@ function showFlow({ actors, bottleneck, member, clients_waiting }) {
   const [rpc, raft, wal, apply, hubs] = [part("rpc"), part("raft"), part("wal"), part("apply"), part("watch_hub", "watch hubs")];
   const peers = actors.filter(actor => actor.name.startsWith("peer-"));
   const peerParts = peers.length > 4 ? [part("peer", "peers")]
-    : peers.map(peer => ({ ...group([peer], "peer", `to ${memberName(peer.name.slice(5))}`), name: peer.name }));
+    : peers.map(peer => group([peer], "peer", `to ${memberName(peer.name.slice(5))}`));
   const { writes_per_second: own, entries_per_second: all, requests_per_second: requests } = member;
   rpc.note = own != null && `${number(Math.max(0, requests - own))} other requests/s`;
   raft.note = all - own >= 1 && `${number(all - own)} writes/s from other members`;
   const column = (...parts) => el("div", { class: "column" }, parts.map(box));
-  const clients = { kind: "clients", title: "clients", count: 1, waiting: clients_waiting ?? 0 };
+  const clients = { kind: "clients", title: "clients", count: 1 };
   $("flow").replaceChildren(
     column(clients), edge(own), column(rpc), edge(own, raft.wait), column(raft), edge(all, wal.wait),
     column(wal, ...peerParts), edge(all, apply.wait), column(apply), edge(all, hubs.wait), column(hubs));
@@ -58,11 +57,11 @@ function showStages(stages) {
 
 function showActors(own) {
   const actors = own.actors.filter(actor => !actor.is_housekeeping || actor.is_paused);
-  setTable($("actor-table"), [["Actor"], ["Inbox", NUMBER], ["Waiting", NUMBER], ["Messages/s", NUMBER],
+  setTable($("actor-table"), [["Actor"], ["Inbox", NUMBER], ["Messages/s", NUMBER],
     ["Wait p99", NUMBER], ["Work p99", NUMBER], ["Busy"]],
   actors.map(actor => [
     [el("b", { title: actor.name }, actorTitle(actor.name)), el("small", { class: "soft" }, actor.about)],
-    number(actor.messages), number(actor.waiting), number(actor.per_second), seconds(actor.wait_p99_seconds),
+    number(actor.messages), number(actor.per_second), seconds(actor.wait_p99_seconds),
     seconds(actor.service_p99_seconds), actor.is_paused ? el("span", { class: "pill warning" }, "paused") : bar(actor.busy),
   ]), index => ({ "data-name": actors[index].name }));
 }

@@ -6,7 +6,7 @@
  * @property {number} start
  * @property {number} interval_seconds
  * @property {Record<string, (number | null)[]>} series
- * @property {(string | null)[]} bottleneck
+ * @property {(string | null)[]} leader
  */
 /** @typedef {{ from: number, to: number }} Span */
 
@@ -19,7 +19,7 @@ const SPAN_MIN = 60;
  * The middle of the period of each point.
  * @param {History} data
  */
-export const timesOf = data => data.bottleneck.map((_, index) => data.start + (index + .5) * data.interval_seconds);
+export const timesOf = data => data.leader.map((_, index) => data.start + (index + .5) * data.interval_seconds);
 
 /**
  * Returns the time that an address asks for: `from` and `to`, or the `last` seconds. The default is an hour, or less if the
@@ -50,17 +50,3 @@ export function zoom({ from, to }, factor, shift, now) {
 export const spanOfIncident = ({ start_ms, end_ms }, now) => ({ from: start_ms / 1000, to: end_ms == null ? now : end_ms / 1000 });
 /** @type {(a: Span, b: Span) => boolean} */
 export const overlaps = (a, b) => a.from <= b.to && b.from <= a.to;
-
-/**
- * Returns how long requests waited for each actor, the longest time first.
- * @param {History} data
- * @param {Span} span
- */
-export function waits(data, { from, to }) {
-  const found = new Map();
-  for (const [index, time] of timesOf(data).entries()) {
-    const actor = data.bottleneck[index];
-    if (actor && from <= time && time <= to) found.set(actor, (found.get(actor) ?? 0) + data.interval_seconds);
-  }
-  return [...found].sort((a, b) => b[1] - a[1]);
-}

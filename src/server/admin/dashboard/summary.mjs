@@ -39,7 +39,7 @@ export function headline(own, members) {
     const slowest = withHighest(members, `${kind}_p99_seconds`), time = slowest?.[`${kind}_p99_seconds`];
     if (time > SLOW) return warning(`Some ${kind}s through ${nameOf(slowest)} are slow: their p99 is ${seconds(time)}.`);
   }
-  const isIdle = !own.bottleneck && !own.member.requests_per_second && !sum(members, "requests_per_second");
+  const isIdle = !own.member.requests_per_second && !sum(members, "requests_per_second");
   return { severity: "", text: isIdle ? "No problems. There are no requests at the moment." : "No problems. Requests are fast." };
 }
 

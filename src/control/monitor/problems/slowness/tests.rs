@@ -28,10 +28,8 @@ fn cause(stage: Stage, mut evidence: impl FnMut(&mut Observation)) -> String {
         add(&mut now.counters.writes, &[(stage, 0.4)], 0.0);
         evidence(now);
     });
-    match found.expect("writes are slow").cause {
-        Cause::Known(cause, advice) => format!("{cause}. {advice}"),
-        cause => format!("{cause:?}"),
-    }
+    let Finding { cause, text, advice, .. } = found.expect("writes are slow");
+    if [Cause::Log, Cause::Unknown].contains(&cause) { format!("{cause:?}") } else { format!("{text}. {advice}") }
 }
 
 fn slow_syncs(now: &mut Observation) {
@@ -57,14 +55,14 @@ fn a_short_disturbance_and_a_budget_are_no_finding() {
 fn without_evidence_only_the_stages_are_shown() {
     let found = after(4, |now| add(&mut now.counters.writes, &[(Stage::Raft, 0.01), (Stage::Apply, 0.39)], 0.0));
     let symptom = "writes take 400 ms on average, 390 ms in the stage apply".to_owned();
-    assert_eq!(found, Some(Finding { cause: Cause::Unknown, symptom }));
+    assert_eq!(found.map(|found| (found.cause, found.symptom)), Some((Cause::Unknown, symptom)));
 }
 
 #[test]
 fn evidence_counts_only_for_its_stage() {
     assert_eq!(
         [Stage::Wal, Stage::Apply, Stage::Replicate].map(|stage| cause(stage, slow_syncs)),
-        ["OwnDisk", "OwnDisk", "Unknown"]
+        ["Log", "Log", "Unknown"]
     );
     let writer = |busy: f64| {
         move |now: &mut Observation| {
@@ -90,14 +88,15 @@ fn only_a_member_that_is_needed_is_named() {
     let slow = |ids: &'static [usize], leader| {
         cause(Stage::Replicate, |now| {
             now.leader = leader;
+            now.members.iter_mut().for_each(|member| member.problems = vec![DISK_SLOW.id.to_owned()]);
             ids.iter().for_each(|id| now.members[id - 1].speed.log_ms = Some(200 + *id as u64));
         })
     };
     assert_eq!([slow(&[2], 1), slow(&[2], 3)], ["Unknown", "Unknown"]);
-    assert_eq!(slow(&[2, 3], 1), "a sync of the log takes 202 ms at b. Check the disk of b.");
+    assert_eq!(slow(&[2, 3], 1), "a waits for b, where a sync of the log takes 202 ms. Check the disk of b.");
     let far =
         cause(Stage::Replicate, |now| (now.leader, now.members[2].round_trip) = (3, Some(Duration::from_millis(190))));
-    assert!(far.starts_with("a round trip takes 190 ms at c"), "{far}");
+    assert!(far.starts_with("a round trip between a and c takes 190 ms"), "{far}");
 }
 
 #[test]
@@ -122,7 +121,7 @@ fn a_reader_is_named_only_if_lists_wait_for_each_other() {
         });
         found.expect("reads are slow").cause
     };
-    assert!(matches!(reads(1.8), Cause::Known(name, _) if name == "alice"));
+    assert_eq!(reads(1.8), Cause::Reader);
     assert_eq!(reads(0.1), Cause::Unknown);
 }
 
@@ -138,5 +137,5 @@ fn a_cpu_limit_explains_everything_and_busy_cores_only_the_rest() {
         })
     };
     assert!(with_cpu(0.8, true).contains("throttled") && with_cpu(0.0, false).contains("a free core for 60 %"));
-    assert_eq!(with_cpu(0.0, true), "OwnDisk");
+    assert_eq!(with_cpu(0.0, true), "Log");
 }
