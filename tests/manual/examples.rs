@@ -31,7 +31,7 @@ const VARYING: [&str; 11] =
     ["doctor", "member", "recover", "backup", "restore", "undo", "du", "compaction", "alarm", "cluster", "bench"];
 /// Of these, a page shows only the lines that matter.
 const SHORTENED: [&str; 3] = ["actdctl doctor", "actdctl backup list", "actdctl bench"];
-const REPEAT_TIME: Duration = Duration::from_secs(60);
+const REPEAT_TIME: Duration = Duration::from_secs(40);
 
 struct Step<'a> {
     command: &'a str,

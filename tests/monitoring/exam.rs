@@ -254,7 +254,10 @@ impl Draw {
     fn join(&mut self, check: impl Fn(&Self) -> Result<String, Failure>) -> Result<(), Failure> {
         let mut new = Server::prepare_in(&common::memory_dir(), common::actd(), &[]);
         let add = format!("member add n3 --learner --peer-urls=http://127.0.0.1:{} -w json", new.peer_port);
-        let added: serde_json::Value = serde_json::from_slice(&run(&self.members[self.position], &add).stdout).unwrap();
+        // A cluster accepts a member when the others have been connected for five seconds.
+        let answer =
+            || serde_json::from_slice::<serde_json::Value>(&run(&self.members[self.position], &add).stdout).ok();
+        let added = common::eventually("a new learner", answer);
         let start_at = Instant::now() + Duration::from_secs(self.rng.random_range(1..7));
         while Instant::now() < start_at {
             check(self)?;

@@ -264,7 +264,8 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = String> {
 pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
     let owner = main_cause(reports, |report| report.per_second.apply_seconds, HEAVY_APPLY_SHARE)?;
     let Totals { apply_seconds, requests, .. } = owner.per_second;
-    let text = format!("the writes of {} take {:.0} % of a core", owner.name, 100.0 * apply_seconds);
+    let total: f64 = reports.iter().map(|report| report.per_second.apply_seconds).sum();
+    let text = format!("the writes of {} are {:.0} % of the applier's work", owner.name, 100.0 * apply_seconds / total);
     Some(Greedy { text, budget: budget(reports, owner, "requests_per_second", requests) })
 }
 
@@ -404,7 +405,7 @@ mod tests {
         let Greedy { text, budget } = greedy_writer(&reports_under_load).unwrap();
         assert_eq!(
             (&*text, &*budget.unwrap()),
-            ("the writes of b take 50 % of a core", "owner b requests_per_second=1")
+            ("the writes of b are 100 % of the applier's work", "owner b requests_per_second=1")
         );
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(heavy_reads(&reports_under_load, true), expected);

@@ -16,7 +16,7 @@ use actd_store::{
 use super::{
     Control, Effect, Handle, Health, Message, Period, Timer,
     incidents::{self, Log},
-    load::{SAMPLE_INTERVAL, SAMPLES_PER_SECOND, Sample},
+    load::{SAMPLE_INTERVAL, Sample},
     main_writer::{MainWriter, Store},
     problems::{Detector, DiskObservation, Observation, log_changes, silence::Silences},
 };
@@ -57,7 +57,8 @@ pub struct Monitor {
     incidents: incidents::Recorder,
     incidents_file: FileState,
     main_writer: MainWriter,
-    samples_since_search: usize,
+    /// While the member is busy, the time of the next search for problems.
+    search_at: Option<Instant>,
     certificates: Vec<(String, Duration)>,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
     others_have_space: bool,
@@ -191,7 +192,7 @@ impl Monitor {
             incidents,
             incidents_file: FileState::Idle,
             main_writer: MainWriter::default(),
-            samples_since_search: 0,
+            search_at: None,
             certificates: Vec::new(),
             others_have_space: true,
         };
@@ -211,14 +212,16 @@ impl Monitor {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
         let is_busy =
             sample.is_some_and(|sample| self.update(|health| health.load.add(&sample, &raft, &view, turn.now)));
-        if self.samples_since_search == 0 {
+        // Go by the time, because a member that gets little CPU time takes fewer samples.
+        if self.search_at.is_none_or(|time| turn.now >= time) {
+            self.search_at = Some(turn.now + QUIET_INTERVAL - SAMPLE_INTERVAL / 2);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
             turn.run(Effect::UpdatePrefixes, SHORT_TIMEOUT, Message::NoResult);
             if self.main_writer.begin_search(store_of(&view), self.wiring.quota_bytes, turn.now) {
                 turn.run(Effect::FindWriters, LONG_TIMEOUT, Message::WritersFound(Vec::new()));
             }
         }
-        self.samples_since_search = if is_busy { (self.samples_since_search + 1) % SAMPLES_PER_SECOND } else { 0 };
+        self.search_at = self.search_at.filter(|_| is_busy);
         turn.at_next_tick(if is_busy { SAMPLE_INTERVAL } else { QUIET_INTERVAL }, Message::Timer(Timer::Load));
     }
 

@@ -13,7 +13,6 @@ use super::counters::EarlierCounters;
 
 /// Interval between two samples while the member is busy.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-pub(crate) const SAMPLES_PER_SECOND: usize = 10;
 /// A member is busy if work waits, or if it has this many calls or log entries per second. It then counts as busy for
 /// [`BUSY_TIME`].
 const BUSY_RATE_MIN: f64 = 100.0;

@@ -2,6 +2,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::BTreeMap,
     io::Write as _,
     sync::{LazyLock, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -20,6 +21,7 @@ use actd_kit::{
     actor::{
         Worker,
         placement::{self, InboxLimit},
+        stats::Snapshot,
         threads,
         tuning::{AUTO, ActorState, UNLIMITED},
     },
@@ -181,58 +183,66 @@ pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStat
     metrics.hinted_notifications.increment(new_stats.hinted_notifications - old_stats.hinted_notifications);
 }
 
-/// Returns the label of an actor, in which a peer has the name of its member instead of the id.
-fn actor_label(node: &Node, actor: &str) -> String {
-    let (view, id) = (node.replica.view().load(), actor.strip_prefix("peer-"));
-    let member = view.members.iter().find(|member| member.is_started() && id == Some(&hex(member.id)));
-    member.map_or_else(|| actor.to_owned(), |member| format!("peer-{}", member.name))
+/// Returns the label of an actor or a thread. A peer has the name of its member instead of the id. There is an RPC thread with a
+/// watch hub for each core, so by default they share their labels.
+fn actor_label(node: &Node, name: &str) -> String {
+    let (view, id) = (node.replica.view().load(), name.strip_prefix("peer-"));
+    if let Some(member) = view.members.iter().find(|member| member.is_started() && id == Some(&hex(member.id))) {
+        return format!("peer-{}", member.name);
+    }
+    let kind = ["rpc", "watch_hub"].into_iter().find(|kind| name.starts_with(kind));
+    kind.filter(|_| !node.replica.metrics().is_extensive).unwrap_or(name).to_owned()
 }
 
-/// A histogram is many series, so all RPC threads share theirs, and so do all watch hubs.
-fn without_number(name: &str) -> &str {
-    ["rpc", "watch_hub"].into_iter().find(|kind| name.starts_with(kind)).unwrap_or(name)
+/// Updates the metrics of the actors that have the label `name`.
+fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Snapshot]) {
+    let (info, is_extensive) = (placement::actor_info(actors[0].name), node.replica.metrics().is_extensive);
+    let sum = |value: fn(&Snapshot) -> u64| actors.iter().map(value).sum::<u64>();
+    let max = |value: fn(&Snapshot) -> f64| actors.iter().map(value).fold(0.0, f64::max);
+    let busy: Duration = actors.iter().map(|actor| counters::busy_time(actor, &node.registry)).sum();
+    let labels = [("actor", &*label(name))];
+    readings.actor_paused.with(&labels).set(max(|actor| f64::from(actor.state == ActorState::Paused)));
+    readings.actor_busy.with(&[("actor", name)]).add(0, busy / actors.len() as u32);
+    readings.actor_handled.with(&labels).absolute(sum(|actor| actor.messages));
+    readings.actor_restarts.with(&labels).absolute(sum(|actor| actor.restarts));
+    // The snapshotter syncs the store on a thread of its own.
+    let is_snapshotter = name == "snapshotter";
+    let sync_time = if is_snapshotter { node.snapshotter.checkpoint_time(Instant::now()).as_secs_f64() } else { 0.0 };
+    readings.actor_turn_time.with(&labels).set(max(|actor| actor.current_turn_time.as_secs_f64()).max(sync_time));
+    if (info.is_housekeeping || is_snapshotter) && !is_extensive {
+        return;
+    }
+    readings.actor_messages.with(&labels).set(max(|actor| actor.depth as f64));
+    readings.actor_bytes.with(&labels).set(max(|actor| actor.bytes as f64));
+    // Omit the capacity of inboxes that are limited only by the number of client requests.
+    if info.inbox_limit != InboxLimit::Clients {
+        readings.actor_capacity.with(&labels).set(max(|actor| actor.capacity as f64));
+    }
+    readings.actor_messages_max.with(&labels).set(max(|actor| actor.depth_max as f64));
+    readings.actor_oldest_message_age.with(&labels).set(max(|actor| actor.oldest_age_seconds));
+    readings.actor_turns.with(&labels).absolute(sum(|actor| actor.batches));
+    for (sender, wait_time) in actors.iter().filter_map(|actor| actor.total_sender_wait) {
+        readings.actor_blocked.with(&[("actor", sender), ("by", name)]).add(0, wait_time);
+    }
+    // Many kinds of messages never occur.
+    let kinds = actors.iter().flat_map(|actor| &actor.kinds);
+    for kind in kinds.filter(|kind| !is_extensive || kind.service_times.counts().total() > 0) {
+        let labels = &[("actor", name), ("message", kind.name)][..1 + usize::from(is_extensive)];
+        readings.actor_wait.with(labels).add_all(&kind.wait_times);
+        readings.actor_service.with(labels).add_all(&kind.service_times);
+    }
+    for (reason, count) in actors.iter().flat_map(|actor| &actor.refusals) {
+        readings.actor_refusals.with(&[labels[0], ("reason", reason)]).increment(*count);
+    }
 }
 
 /// Updates the metrics of all actors, gates and threads.
 fn update_actor_metrics(readings: &Readings, node: &Node) {
-    let (now, registry, is_extensive) = (Instant::now(), &node.registry, node.replica.metrics().is_extensive);
+    let (now, registry, mut by_label) = (Instant::now(), &node.registry, BTreeMap::<_, Vec<_>>::new());
     for actor in registry.actors() {
-        let (actor, info, name) =
-            (actor.snapshot(now), placement::actor_info(actor.name), actor_label(node, actor.name));
-        let labels = [("actor", &*label(&name))];
-        readings.actor_paused.with(&labels).set(u8::from(actor.state == ActorState::Paused));
-        readings.actor_busy.with(&[("actor", &name)]).add(0, counters::busy_time(&actor, registry));
-        readings.actor_handled.with(&labels).absolute(actor.messages);
-        readings.actor_restarts.with(&labels).absolute(actor.restarts);
-        // The snapshotter syncs the store on a thread of its own.
-        let is_snapshotter = actor.name == "snapshotter";
-        let sync_time = if is_snapshotter { node.snapshotter.checkpoint_time(now) } else { Duration::ZERO };
-        readings.actor_turn_time.with(&labels).set(actor.current_turn_time.max(sync_time).as_secs_f64());
-        if (info.is_housekeeping || is_snapshotter) && !is_extensive {
-            continue;
-        }
-        readings.actor_messages.with(&labels).set(actor.depth as f64);
-        readings.actor_bytes.with(&labels).set(actor.bytes as f64);
-        // Omit the capacity of inboxes that are limited only by the number of client requests.
-        if info.inbox_limit != InboxLimit::Clients {
-            readings.actor_capacity.with(&labels).set(actor.capacity as f64);
-        }
-        readings.actor_messages_max.with(&labels).set(actor.depth_max as f64);
-        readings.actor_oldest_message_age.with(&labels).set(actor.oldest_age_seconds);
-        readings.actor_turns.with(&labels).absolute(actor.batches);
-        if let Some((sender, wait_time)) = actor.total_sender_wait {
-            readings.actor_blocked.with(&[("actor", sender), ("by", &name)]).add(0, wait_time);
-        }
-        // Many kinds of messages never occur.
-        for kind in actor.kinds.iter().filter(|kind| !is_extensive || kind.service_times.counts().total() > 0) {
-            let labels = &[("actor", without_number(&name)), ("message", kind.name)][..1 + usize::from(is_extensive)];
-            readings.actor_wait.with(labels).add_all(&kind.wait_times);
-            readings.actor_service.with(labels).add_all(&kind.service_times);
-        }
-        for (reason, count) in &actor.refusals {
-            readings.actor_refusals.with(&[labels[0], ("reason", reason)]).absolute(*count);
-        }
+        by_label.entry(actor_label(node, actor.name)).or_default().push(actor.snapshot(now));
     }
+    by_label.iter().for_each(|(name, actors)| update_actors(readings, node, name, actors));
     for gate in registry.gates() {
         let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
         let labels = [("gate", gate.name())];
@@ -257,7 +267,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
     }
     for thread in registry.threads() {
         readings.thread_busy.with(&[("thread", &thread.name)]).add(0, thread.busy_time());
-        readings.thread_stalls.with(&[("thread", without_number(&thread.name))]).add_all(&thread.delays);
+        readings.thread_stalls.with(&[("thread", &actor_label(node, &thread.name))]).add_all(&thread.delays);
     }
     for (name, time) in threads::cpu_times() {
         readings.thread_cpu.with(&[("thread", &name)]).add(0, time);

@@ -5,7 +5,7 @@
 //!
 //! | requests wait | evidence | cause |
 //! |---|---|---|
-//! | at the gates for long lists | one owner reads most of the data | that owner |
+//! | while they are read | lists wait at their gates, and one owner reads most of the data | that owner |
 //! | anywhere | the cgroup is throttled | the CPU limit |
 //! | at the gate | they wait for its limit, and the applier has time | that limit |
 //! | for the log | the log writer waits for its rate, or its syncs are long | that rate, or the disk |
@@ -201,7 +201,7 @@ impl Period<'_> {
         let (writes, reads) = (writes.average_since(&self.old.writes), reads.average_since(&self.old.reads));
         let gates = [("lists", "slots"), ("answers_whole", "bytes")].map(|(name, key)| self.knob(name, key));
         let list_wait: f64 = gates.into_iter().flatten().map(|(_, waited)| waited).sum();
-        let do_lists_wait = are_reads_slow && list_wait > reads.time * reads.count / self.seconds / 2.0;
+        let do_lists_wait = are_reads_slow && list_wait > 0.5 && reads.stages.iter().sum::<f64>() < reads.time / 2.0;
         let lister = self.now.greedy_reader.as_ref().filter(|_| do_lists_wait);
         let (what, slow) = if are_writes_slow && lister.is_none() { ("writes", writes) } else { ("reads", reads) };
         if self.rate(|counters| counters.budget_wait) > slow.time * slow.count / self.seconds / 4.0 {

@@ -122,7 +122,7 @@ fn a_reader_is_named_only_if_lists_wait_for_each_other() {
         found.expect("reads are slow").cause
     };
     assert_eq!(reads(1.8), Cause::Reader);
-    assert_eq!(reads(0.1), Cause::Unknown);
+    assert_eq!(reads(0.01), Cause::Unknown);
 }
 
 #[test]
