@@ -232,7 +232,7 @@ impl Monitor {
             self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::SlowLeader });
         }
         let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
-        let is_slow = self.detector.is_slow();
+        let is_slow = self.detector.is_slow(&now);
         let before = self.update(|health| {
             (health.speed, health.is_slow) = (speed, is_slow);
             // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.

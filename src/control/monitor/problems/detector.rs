@@ -303,15 +303,19 @@ impl Detector {
     }
 
     /// Whether requests or syncs were slow in the last second.
-    pub(crate) fn is_slow(&self) -> bool {
-        self.slowness.is_slow_now() || self.last_syncs.0 > SYNC_TIME_MAX
+    pub(crate) fn is_slow(&self, now: &Observation) -> bool {
+        self.slowness.is_slow_now()
+            || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
+            || self.last_syncs.0 > SYNC_TIME_MAX
     }
 
     /// Must run last: if another problem in `found` explains slow requests, they are not reported separately.
     fn find_slowness(&mut self, now: &Observation, found: &mut Findings) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
         let finding = self.slowness.update(now, is_outage);
-        found.retain(|(kind, _)| kind.id != kinds::DISK_SLOW.id || !self.slowness.may_be_throttled());
+        if self.slowness.may_be_throttled() {
+            found.retain(|(kind, _)| ![kinds::DISK_SLOW.id, kinds::STORE_SLOW.id].contains(&kind.id));
+        }
         let expired = self.slowness.expired_leases();
         if expired > MANY_LEASES && finding.as_ref().is_none_or(|finding| finding.cause != Cause::Expiry) {
             self.strengths.insert(kinds::MASS_EXPIRY.id, expired as u64);

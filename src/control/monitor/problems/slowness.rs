@@ -113,12 +113,13 @@ pub(crate) struct Slowness {
 impl Slowness {
     /// Whether requests were slow between the last two observations.
     pub(crate) fn is_slow_now(&self) -> bool {
-        self.slow_periods(|c| &c.writes).last() == Some(true) || self.slow_periods(|c| &c.reads).last() == Some(true)
+        self.slow_periods(|c| &c.writes, SLOW).last() == Some(true)
+            || self.slow_periods(|c| &c.reads, SLOW).last() == Some(true)
     }
 
-    fn slow_periods(&self, of: fn(&Counters) -> &Requests) -> impl Iterator<Item = bool> {
+    fn slow_periods(&self, of: fn(&Counters) -> &Requests, limit: f64) -> impl Iterator<Item = bool> {
         let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
-        pairs.map(move |(old, new)| of(&new.2).average_since(of(&old.2)).time > SLOW)
+        pairs.map(move |(old, new)| of(&new.2).average_since(of(&old.2)).time > limit)
     }
 
     fn cpu_samples(&self) -> impl DoubleEndedIterator<Item = (Duration, CpuWaits)> {
@@ -148,13 +149,17 @@ impl Slowness {
         self.samples.drain(..self.samples.len().saturating_sub(kept));
         self.samples.push_back((now.uptime, now.log_syncs, now.counters.clone()));
         // Evidence from before the slowness would hide its cause.
-        let first_slow = |of| {
-            let periods = Vec::from_iter(self.slow_periods(of));
+        let first_slow = |of, limit| {
+            let periods = Vec::from_iter(self.slow_periods(of, limit));
             let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS;
             periods.iter().position(|slow| *slow).filter(|_| is_slow)
         };
-        let (writes, reads) = (first_slow(|c| &c.writes), first_slow(|c| &c.reads));
-        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(first_slow(|c| &c.logins))?];
+        let (writes, reads) = (first_slow(|c| &c.writes, SLOW), first_slow(|c| &c.reads, SLOW));
+        let logins = first_slow(|c| &c.logins, SLOW);
+        // All members apply the writes of a client, but only the one that receives them knows its name.
+        let are_others_slow = now.members.iter().any(|member| member.problems.iter().any(|id| id == SLOW_REQUESTS.id));
+        let delayed_writes = first_slow(|c| &c.writes, SLOW / 5.0).filter(|_| are_others_slow);
+        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(logins).or(delayed_writes)?];
         let period = Period {
             now,
             old,
@@ -163,7 +168,8 @@ impl Slowness {
             cpu: self.cpu_waits(),
         };
         match (writes, reads) {
-            (None, None) => Some(period.diagnose_logins()),
+            (None, None) if logins.is_some() => Some(period.diagnose_logins()),
+            (None, None) => period.diagnose(true, false).filter(|found| found.cause == Cause::Writer),
             _ => period.diagnose(writes.is_some(), reads.is_some()),
         }
     }

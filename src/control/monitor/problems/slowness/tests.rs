@@ -84,6 +84,19 @@ fn evidence_counts_only_for_its_stage() {
 }
 
 #[test]
+fn a_writer_that_slows_down_only_other_members_is_named_by_its_own_member() {
+    let found = |problems: &[&str]| {
+        after(4, |now| {
+            add(&mut now.counters.writes, &[(Stage::Apply, 0.06)], 0.0);
+            (now.counters.apply_time, now.greedy_writer) = (now.counters.apply_time + 0.9, alice());
+            now.members[1].problems = problems.iter().map(|id| id.to_string()).collect();
+        })
+    };
+    assert_eq!(found(&[SLOW_REQUESTS.id]).map(|found| found.cause), Some(Cause::Writer));
+    assert_eq!(found(&[DISK_SLOW.id]), None);
+}
+
+#[test]
 fn only_a_member_that_is_needed_is_named() {
     let slow = |ids: &'static [usize], leader| {
         cause(Stage::Replicate, |now| {
