@@ -8,6 +8,7 @@ mod clients;
 mod cluster;
 mod config;
 mod differential;
+mod formats;
 mod http;
 mod interop;
 mod library;

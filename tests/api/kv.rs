@@ -724,3 +724,18 @@ fn the_first_compaction_may_be_at_revision_zero() {
         assert_eq!(c.compact(1, false).await.expect("a compaction at the current revision"), 1);
     });
 }
+
+/// Some clients send the field although it is empty. etcd 3.7.1 then took it for "all keys from here on".
+#[tokio::test]
+async fn an_explicitly_empty_range_end_means_one_key() {
+    let server = crate::support::start(&[]);
+    let mut client = common::Client::connect(&server).await;
+    for key in ["a", "b"] {
+        client.set(key, "").await;
+    }
+    let mut grpc = tonic::client::Grpc::new(common::raw::channel(&server).await);
+    grpc.ready().await.unwrap();
+    let request = tonic::Request::new(bytes::Bytes::from_static(b"\x0a\x01a\x12\x00"));
+    grpc.unary(request, "/etcdserverpb.KV/DeleteRange".parse().unwrap(), common::raw::RawCodec).await.unwrap();
+    assert!(client.record("a").await.is_none() && client.record("b").await.is_some());
+}

@@ -44,7 +44,8 @@ fn a_majority_without_the_restored_data_is_reported_and_ends_nobody() {
         // Its own identity would keep this member away from the others. Clusters that etcd has created
         // have none.
         let identity = site.members[0].data_dir().join("member/identity.json");
-        std::fs::write(identity, r#"{"first_revision":1}"#).expect("write the identity of an empty member");
+        std::fs::write(identity, r#"{"format":1,"content":{"first_revision":1}}"#)
+            .expect("write the identity of an empty member");
         site.members[1..].iter_mut().for_each(Member::start);
         site.wait_until_serving(1).await;
         site.wait_until_serving(2).await;

@@ -306,7 +306,8 @@ impl Draw {
     /// Returns the first line of the diagnosis.
     fn examine(mut self) -> Result<String, Failure> {
         let expected = self.inject();
-        let (began, began_at) = (Instant::now(), time::OffsetDateTime::now_utc());
+        let (began, began_at) =
+            (Instant::now(), time::OffsetDateTime::UNIX_EPOCH + actd_kit::actor::timers::unix_time());
         if self.fault == Fault::Join {
             self.join(|draw| draw.doctor("", &None))?;
         }

@@ -653,6 +653,7 @@ impl World {
         let node = self.machines[survivor].node().unwrap().clone();
         let (replica, view) = (&node.replica, node.replica.view().load_full());
         let request = Recovery {
+            format: Recovery::FORMAT,
             member_id: replica.settings().member_id,
             last_index: replica.raft_status().read().last_index,
             standbys: view.members.iter().filter(|member| replica.is_standby(member)).map(|member| member.id).collect(),

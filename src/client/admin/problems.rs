@@ -251,7 +251,7 @@ problems! {
     WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
         "Watchers are behind",
         "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",
-        "If a client reads too slowly, check this client and its network. The others are catching up; `actdctl actors` shows whether a limit slows them down.";
+        "If a client reads too slowly, check this client and its network. Otherwise its watcher is catching up, and `actdctl actors` shows whether a limit slows this down.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",
@@ -282,7 +282,7 @@ problems! {
         "Check the disk or the network of the former leader.";
     LEADER_CHANGED, Note, "leader_changed", "",
         "The leader has changed in the last hour",
-        "At the change, writes waited for up to two seconds.",
+        "At the change, writes waited for the new leader.",
         "Nothing, if this was a single event.";
     MEMBER_JOINS, Note, "member_joins", "",
         "A learner was added, but has not started yet",

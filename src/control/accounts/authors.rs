@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of each of the two files. Each has room for about ten million changes.
 const FILE_BYTES_MAX: u64 = 32 << 20;
+/// Begins each file. It contains the version of the format.
+const HEADER: &[u8] = b"actd authors 1\n";
 /// The author of changes that the member itself makes.
 const MEMBER: &str = "(expired lease)";
 
@@ -93,8 +95,9 @@ fn to_records(changes: &[Change]) -> Vec<Record> {
 
 /// Passes the records in a file to `visit`, up to the first incomplete one. Returns the size of the complete ones. In
 /// memory, a record is eight times as large as in the file, so only one is decoded at a time.
-fn read_records(mut content: &[u8], mut visit: impl FnMut(Record)) -> usize {
-    let (mut valid_bytes, total) = (0, content.len());
+fn read_records(file: &[u8], mut visit: impl FnMut(Record)) -> usize {
+    let Some(mut content) = file.strip_prefix(HEADER) else { return 0 };
+    let (mut valid_bytes, total) = (HEADER.len(), file.len());
     while !content.is_empty()
         && let Ok(record) = Record::decode_length_delimited(&mut content)
     {
@@ -142,10 +145,13 @@ impl Files {
     }
 
     fn append(&mut self, records: &[Record]) -> io::Result<()> {
-        let content: Vec<u8> = records.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
+        let mut content: Vec<u8> = records.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
         if self.bytes > 0 && self.bytes + content.len() as u64 > FILE_BYTES_MAX {
             fs::rename(&self.path, old_path(&self.path))?;
             *self = Self::open(&self.path)?;
+        }
+        if self.bytes == 0 {
+            content.splice(..0, HEADER.iter().copied());
         }
         if let Err(e) = self.newest.write_all(&content) {
             // Remove the incomplete record, because it would make all later ones unreadable.

@@ -245,10 +245,10 @@ pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
     (reports.iter().map(|report| report.per_second.cost()).sum(), found.into_iter().map(owner_load).collect())
 }
 
-/// Returns the owner that has at least `min`, and more than all others together.
+/// Returns the owner that has at least `min`, and clearly more than all others together.
 fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> Option<&Report> {
     let total: f64 = reports.iter().map(&value).sum();
-    reports.iter().find(|report| value(report) >= min && value(report) > total / 2.0)
+    reports.iter().find(|report| value(report) >= min && value(report) > 0.6 * total)
 }
 
 pub fn describe_limit(owner: &str, limit: ReachedLimit) -> String {
@@ -266,7 +266,10 @@ pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
     let Totals { apply_seconds, requests, .. } = owner.per_second;
     let total: f64 = reports.iter().map(|report| report.per_second.apply_seconds).sum();
     let text = format!("the writes of {} are {:.0} % of the applier's work", owner.name, 100.0 * apply_seconds / total);
-    Some(Greedy { text, budget: budget(reports, owner, "requests_per_second", requests) })
+    Some(Greedy {
+        text,
+        budget: budget(reports, owner, format!("requests_per_second={:.0}", (requests / 4.0).max(1.0))),
+    })
 }
 
 /// Returns the owner that gets most of the data that this member sends.
@@ -274,7 +277,7 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     let owner = main_cause(reports, |report| report.per_second.sent_bytes, HEAVY_BYTES_PER_SECOND)?;
     let bytes = owner.per_second.sent_bytes;
     let text = format!("{} reads {} a second", owner.name, format_bytes(bytes as u64));
-    Some(Greedy { text, budget: budget(reports, owner, "bytes_per_second", bytes) })
+    Some(Greedy { text, budget: budget(reports, owner, format!("bytes_per_second={:.0}KiB", bytes / 4.0 / 1024.0)) })
 }
 
 /// Returns the owner that sends most of the passwords that must be checked.
@@ -282,13 +285,13 @@ pub fn main_login(reports: &[Report]) -> Option<String> {
     main_cause(reports, |report| report.per_second.checked_passwords, 1.0).map(|owner| owner.name.clone())
 }
 
-/// Returns a budget with a quarter of `rate`, if another owner would gain from it.
-fn budget(reports: &[Report], owner: &Report, key: &str, rate: f64) -> Option<String> {
+/// Returns the budget `limit` for `owner`, if another owner would gain from it.
+fn budget(reports: &[Report], owner: &Report, limit: String) -> Option<String> {
     // Operators paste this into a shell, and clients choose the names in their certificates.
     let is_plain =
         owner.name.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.name.starts_with('-');
     let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    (is_plain && has_others).then(|| format!("owner {} {key}={:.0}", owner.name, (rate / 4.0).max(1.0)))
+    (is_plain && has_others).then(|| format!("owner {} {limit}", owner.name))
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.

@@ -16,7 +16,9 @@ const ACCEPTED_FILE: &str = "recover.accepted.json";
 /// Returns the request in `json` if it was made for this member and this state of its log.
 fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
     let request = serde_json::from_slice::<Recovery>(json).ok();
-    request.filter(|request| (request.member_id, request.last_index) == (member_id, last_index))
+    request.filter(|request| {
+        (request.format, request.member_id, request.last_index) == (Recovery::FORMAT, member_id, last_index)
+    })
 }
 
 /// Returns whether `dir` contains a valid request.
@@ -54,7 +56,8 @@ mod tests {
     #[test]
     fn a_request_is_used_once_and_only_for_its_member_and_log() {
         let dir = tempfile::tempdir().unwrap();
-        let (member_dir, request) = (dir.path(), Recovery { member_id: 1, last_index: 9, ..Recovery::default() });
+        let (member_dir, request) =
+            (dir.path(), Recovery { format: 1, member_id: 1, last_index: 9, ..Recovery::default() });
         for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
             fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
             assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None, "the running member has not accepted it");

@@ -253,8 +253,8 @@ impl Monitor {
 
     fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
         self.incidents.on_time(now.uptime, unix_ms(turn));
-        let for_story = |problem| self.detector.for_story(problem, now.uptime);
-        let problems: Vec<_> = self.health.problems.iter().filter_map(for_story).collect();
+        let with_age = |problem| Some((problem, self.detector.age_and_strength(problem, now.uptime)?));
+        let problems: Vec<_> = self.health.problems.iter().filter_map(with_age).collect();
         self.incidents.on_problems(&problems, now);
         self.record_changes(now.has_joined, turn);
         self.save_incidents(turn);

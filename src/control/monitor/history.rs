@@ -15,7 +15,7 @@ const DAY_INTERVAL: i64 = 120;
 const DAY_LEN: usize = 720;
 
 /// Begins the file. It contains the version of the format.
-pub const HEADER: &[u8; 16] = b"actd history 02\n";
+pub const HEADER: &[u8; 16] = b"actd history 01\n";
 /// Size of the record of one period: 64 bytes.
 pub(crate) const RECORD_LEN: usize = 8 + 6 * 8 + 4 + CHECKSUM_LEN;
 const CHECKSUM_LEN: usize = 4;

@@ -340,6 +340,7 @@ fn confirm(names: &[&str]) -> Result<(), Exit> {
 async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStatus) -> Result<(), Exit> {
     let id = |member: &MemberStatus| u64::from_str_radix(&member.id, 16).unwrap_or(0);
     let recovery = Recovery {
+        format: Recovery::FORMAT,
         member_id: id(successor),
         last_index: successor.last_index,
         standbys: remains.members.iter().filter(|member| member.role == "standby").map(id).collect(),
@@ -358,7 +359,7 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     while path.exists() {
         if Instant::now() > deadline && fs::remove_file(&path).is_ok() {
             return Err(Exit::failed(format!(
-                "nothing was changed, because {} has not taken the request; check that {} is its data directory",
+                "nothing was changed, because {} has not taken the request; check that {} is its data directory, and that it runs the release of this program",
                 successor.name,
                 data_dir.display()
             )));

@@ -209,17 +209,22 @@ impl Findings {
     fn text(&self) -> String {
         let mut sorted: Vec<_> = self.0.iter().collect();
         sorted.sort_by_key(|finding| finding.problem.rank());
-        let mut blocks: Vec<(&Problem, String)> = Vec::new();
-        for Finding { members, problem } in sorted {
+        let mut blocks: Vec<(&Finding, String)> = Vec::new();
+        for finding @ Finding { members, problem } in sorted {
             let Problem { severity, since, text, effect, advice, .. } = problem;
-            if let Some((_, block)) = blocks.iter_mut().find(|(first, _)| comes_with(problem, first)) {
+            // Of several causes, prefer the one on the member that this problem is about.
+            let is_about = |seen_by: &BTreeSet<String>| {
+                !seen_by.is_disjoint(members) || seen_by.iter().any(|name| text.contains(name))
+            };
+            let related = blocks.iter_mut().filter(|(first, _)| comes_with(problem, &first.problem));
+            if let Some((_, block)) = related.min_by_key(|(first, _)| !is_about(&first.members)) {
                 *block += &format!("  also:    {text}\n");
                 continue;
             }
             let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
             let members = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
             let details = format!("  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n");
-            blocks.push((problem, format!("{}: {text}{since}\n{details}", severity.name())));
+            blocks.push((finding, format!("{}: {text}{since}\n{details}", severity.name())));
         }
         blocks.into_iter().map(|(_, block)| block).collect()
     }
@@ -241,6 +246,7 @@ fn comes_with(problem: &Problem, first: &Problem) -> bool {
         id if id == NO_QUORUM.id => {
             is_effect_of_delays || is_one_of(&[&NO_LEADER, &MEMBER_AWAY, &ENDPOINT_AWAY, &LEADER_CHANGED, &BACKUP_LATE])
         }
+        id if id == problem.id && is_one_of(&[&NO_ANSWER, &LEADER_CHANGED, &KEYS_BEHIND_PROBLEMS]) => true,
         id if id == MEMBER_AWAY.id => is_one_of(&[&ENDPOINT_AWAY]),
         _ if first.cause.is_some() => {
             is_effect_of_delays || is_one_of(&[&REQUESTS_REFUSED, &HEAVY_READS, &DOMINANT_OWNER, &DOMINANT_PREFIX])

@@ -118,7 +118,7 @@ fn line(Incident { severity, start_ms, end_ms, text, count, seen_by, .. }: &Inci
         Some(0) => String::new(),
         Some(millis) => format_duration(millis),
     };
-    let times = if *count > 1 { format!("{count} times in this period; ") } else { String::new() };
+    let times = if *count > 1 { format!("one of {count} times in this period; ") } else { String::new() };
     let (start, severity, seen_by) = (format_time(*start_ms), severity.name(), seen_by.join(", "));
     format!("  {start}  {duration:>8}  {severity:<8}  {text} ({times}seen by {seen_by})\n")
 }
@@ -179,11 +179,11 @@ mod tests {
         let expected = "\
 The worst since 2027-01-15T08:00:00Z:
   2027-01-15T08:01:40Z   goes on  critical  The store is full (seen by a, b)
-  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times in this period; seen by a, b)
+  2027-01-15T08:00:10Z      1m5s  critical  No quorum (one of 2 times in this period; seen by a, b)
 
 All incidents:
   2027-01-15T08:00:07Z            note      A limit changed (seen by a, b)
-  2027-01-15T08:00:10Z      1m5s  critical  No quorum (2 times in this period; seen by a, b)
+  2027-01-15T08:00:10Z      1m5s  critical  No quorum (one of 2 times in this period; seen by a, b)
   2027-01-15T08:01:20Z       10s  warning   The disk is slow (seen by a, b)
   2027-01-15T08:01:40Z   goes on  critical  The store is full (seen by a, b)
 The records of b begin at 2027-01-15T08:00:05Z.

@@ -165,7 +165,12 @@ impl<'a> Reader<'a> {
             (Some([VERSION, 1, ..]), None) => return Err(key_error("it is encrypted; set --backup-key-file")),
             // Otherwise anybody who can write to the target could add changes to an encrypted backup.
             (Some([VERSION, 0, ..]), Some(_)) => return Err(key_error("it is not encrypted; omit --backup-key-file")),
-            _ => return Err(reader.damaged("its header is invalid, or belongs to a newer release of actd")),
+            (Some([version, ..]), _) if *version > VERSION => {
+                return Err(
+                    reader.damaged(&format!("it has format {version}; use the newer release of actd that wrote it"))
+                );
+            }
+            _ => return Err(reader.damaged("its header is invalid")),
         }
         reader.frames = Some(Frames::new(&header, &reader.name, target.key.as_deref()));
         Ok(reader)

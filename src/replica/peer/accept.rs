@@ -122,6 +122,12 @@ fn no_content() -> HttpResponse {
 }
 
 impl Transport {
+    fn describe_self(&self, headers: &mut http::HeaderMap) {
+        headers.insert(wire::PROTOCOL_HEADER, wire::PROTOCOL.into());
+        headers.insert(wire::PROCESS_ID, self.shared.process_id.clone());
+        headers.insert(probe::REPORT_HEADER, self.shared.report_header());
+    }
+
     /// Handles a request under `/raft`. Must be called on the transport's arbiter, which is an actix thread.
     pub async fn handle(self: &Arc<Self>, request: Request<body::Incoming>) -> Result<Response<Body>, CloseConnection> {
         let path = request.uri().path();
@@ -130,8 +136,7 @@ impl Transport {
             let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response.headers_mut().insert(probe::SETTINGS_HEADER, self.shared.common_settings.clone());
-            response.headers_mut().insert(probe::REPORT_HEADER, self.shared.report_header());
-            response.headers_mut().insert(wire::PROCESS_ID, self.shared.process_id.clone());
+            self.describe_self(response.headers_mut());
             self.note_wrong_address(request.headers());
             return Ok(response);
         }
@@ -163,8 +168,7 @@ impl Transport {
             headers.insert(wire::SERVER_VERSION, HeaderValue::from_static(ETCD_VERSION));
         }
         if is_stream && response.status() == StatusCode::OK {
-            response.headers_mut().insert(wire::PROCESS_ID, self.shared.process_id.clone());
-            response.headers_mut().insert(probe::REPORT_HEADER, self.shared.report_header());
+            self.describe_self(response.headers_mut());
         }
         Ok(response)
     }
@@ -270,7 +274,7 @@ impl Transport {
             shared.accepted_streams.fetch_sub(1, Relaxed);
             actor.control(Control::StreamClosed(kind));
         });
-        let is_actd = request.headers().contains_key(wire::PROCESS_ID);
+        let is_actd = wire::protocol_in(request.headers()) > 0;
         peer.actor.control(Control::StreamOpened { kind, queue, is_actd });
         tracing::debug!(peer = hex(sender), stream = kind.path(), "a peer dialled a stream");
         Response::new(Body::Stream(body))

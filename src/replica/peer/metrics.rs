@@ -198,8 +198,24 @@ impl MetricsByPeer {
 
     pub(crate) fn of_peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let id = if peers.len() >= PEERS_MAX && !peers.contains_key(&id) { 0 } else { id };
-        let new = || Arc::new(PeerMetrics::new(&self.metrics, &hex(self.member_id), &hex(id)));
-        peers.entry(id).or_insert_with(new).clone()
+        let new = |label| Arc::new(PeerMetrics::new(&self.metrics, &hex(self.member_id), &hex(label)));
+        if peers.len() >= PEERS_MAX && !peers.contains_key(&id) {
+            // Only the counters may be shared, not the state of the connection or the member's report.
+            return new(0);
+        }
+        peers.entry(id).or_insert_with(|| new(id)).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_beyond_the_limit_do_not_share_their_state() {
+        let peers = MetricsByPeer::new(1, Metrics::default());
+        let all = Vec::from_iter((2..PEERS_MAX as u64 + 4).map(|id| peers.of_peer(id)));
+        all[PEERS_MAX].has_message_stream.store(true, Relaxed);
+        assert!(!all[PEERS_MAX + 1].has_message_stream.load(Relaxed));
     }
 }

@@ -130,7 +130,10 @@ pub trait PeerEvents: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {
-    /// The member's release of actd.
+    /// From a header of its own. 0 if the member runs etcd, or has not answered yet.
+    #[serde(skip)]
+    pub protocol: u32,
+    /// The member's release of actd. It is only shown, and decides nothing.
     pub release: Option<String>,
     /// Whether the member takes the place of a lost voter. Has no meaning while it is a voter itself.
     pub is_standby: bool,
@@ -155,8 +158,6 @@ pub struct MemberReport {
     pub learners_max: Option<usize>,
     /// Grows while the member receives a snapshot and builds a store from it.
     pub snapshot_bytes: u64,
-    /// Whether the member accepts a snapshot as `snapshot::records`, and can resume its transfer.
-    pub accepts_records: bool,
     /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
@@ -179,7 +180,17 @@ pub struct Speed {
 impl MemberReport {
     /// Creates the report of this member.
     pub fn new(is_disk_full: bool, problems: Vec<String>) -> Self {
-        Self { release: Some(ACTD_VERSION.to_owned()), is_disk_full, problems, ..Self::default() }
+        Self {
+            protocol: wire::PROTOCOL,
+            release: Some(ACTD_VERSION.to_owned()),
+            is_disk_full,
+            problems,
+            ..Self::default()
+        }
+    }
+
+    pub fn runs_actd(&self) -> bool {
+        self.protocol > 0
     }
 }
 

@@ -212,7 +212,7 @@ impl PostTarget {
         let transfer = self.metrics.snapshots_sent.start();
         let peer = hex(self.id);
         let sent = async {
-            let accepts_records = self.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).accepts_records;
+            let accepts_records = self.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).runs_actd();
             let format = if accepts_records { Format::Records } else { Format::File };
             let mut opening = self.shared.databases.open(request, format);
             let (message, database) = loop {

@@ -51,9 +51,11 @@ pub(crate) const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-a
 
 /// Returns the report in the headers of a response, or an empty one.
 pub(crate) fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
-    let report = headers.get(REPORT_HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+    let protocol = wire::protocol_in(headers);
+    let report = headers.get(REPORT_HEADER).filter(|_| protocol > 0);
+    let report = report.and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
     let identity = headers.contains_key(identity::HEADER).then(|| identity::from_headers(headers));
-    super::MemberReport { identity, ..report.unwrap_or_default() }
+    super::MemberReport { protocol, identity, ..report.unwrap_or_default() }
 }
 
 /// Body of this member's response to a probe.

@@ -29,6 +29,17 @@ use crate::snapshot::DatabaseSnapshots;
 
 // Names of the HTTP headers in requests between members.
 pub(crate) const SENDER_ID: &str = "x-server-from";
+/// Header of each request, and of the responses that carry a report: the newest protocol of actd that the sender understands. It
+/// also understands all older ones. A member without this header counts as etcd. See `config/manual/formats.md`.
+pub(crate) const PROTOCOL_HEADER: &str = "x-actd-protocol";
+/// Reports, snapshots as records, hints for watchers, and entries with marks or limits.
+pub(crate) const PROTOCOL: u32 = 1;
+
+/// Returns 0 for etcd.
+pub(crate) fn protocol_in(headers: &HeaderMap) -> u32 {
+    header_text(headers, PROTOCOL_HEADER).parse().unwrap_or(0)
+}
+
 pub(crate) const SERVER_VERSION: &str = "x-server-version";
 pub(crate) const MIN_CLUSTER_VERSION: &str = "x-min-cluster-version";
 pub(crate) use super::CLUSTER_ID_HEADER;
@@ -148,6 +159,7 @@ impl TransportState {
             .uri(path)
             .header(http::header::HOST, dial::host_header(url))
             .header(SENDER_ID, hex(self.member_id))
+            .header(PROTOCOL_HEADER, PROTOCOL)
             .header(PROCESS_ID, &self.process_id)
             .header(SERVER_VERSION, ETCD_VERSION)
             .header(MIN_CLUSTER_VERSION, OLDEST_SUPPORTED.to_string())

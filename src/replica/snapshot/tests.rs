@@ -518,6 +518,15 @@ fn records_give_the_same_store_as_a_file_and_any_damage_is_found() {
     import::fill_store(temp_file(&download_file(&state)), &from_file, Some(&expected)).unwrap();
     assert_eq!(rows(&store), rows(&from_file));
     assert_eq!(std::io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "saved index");
+
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/formats/0.1.0/records");
+    if !std::path::Path::new(fixture).exists() && std::env::var_os("WRITE_FIXTURE").is_some() {
+        std::fs::write(fixture, &stream).unwrap();
+    }
+    drop(store);
+    std::fs::remove_dir_all(stores.path("42")).unwrap();
+    prepare(&std::fs::read(fixture).unwrap()).expect("the records of release 0.1.0");
+    assert_eq!(rows(&FjallStorage::open(&stores.path("42"), &options).unwrap()), rows(&from_file));
 }
 
 struct IgnoredRows;

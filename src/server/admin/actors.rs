@@ -184,7 +184,7 @@ fn budgets_json(node: &Node) -> Value {
     };
     let is_etcd = |member: &&Member| {
         let is_self = member.id == node.replica.settings().member_id;
-        !is_self && node.replica.member_connections().report(member.id).release.is_none()
+        !is_self && !node.replica.member_connections().report(member.id).runs_actd()
     };
     json!(BudgetReport {
         owners: budgets.owners.iter().map(owner).collect(),

@@ -30,6 +30,7 @@ use actd_kit::{
 };
 use actd_store::{
     cluster::{
+        Members,
         ids::hex,
         version::{ACTD_VERSION, ETCD_VERSION},
     },
@@ -68,7 +69,7 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
     let metrics = handler.node.replica.metrics();
-    let text = sort_metrics(&(metrics.render() + &readings.render()));
+    let text = sort_metrics(&(metrics.render() + &readings.render()), &handler.node.replica.view().load().members);
     metrics.scrapes.with(&[("code", "200")]).increment(1);
     let body = if gzip { compress(text.as_bytes()) } else { text.into_bytes() };
     let mut response = web::ok("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", body);
@@ -79,11 +80,17 @@ fn render(handler: &Handler, gzip: bool) -> Response {
 }
 
 /// Sorts metrics by name, because the exporter writes them in random order. The samples of a counter or gauge are also
-/// sorted by their labels.
-fn sort_metrics(text: &str) -> String {
+/// sorted by their labels. Omits the samples about removed members, which would otherwise pile up with each replacement.
+fn sort_metrics(text: &str, members: &Members) -> String {
+    let is_about_removed = |line: &str| {
+        let id = |label| u64::from_str_radix(line.split_once(label)?.1.split('"').next()?, 16).ok();
+        let mut ids = ["To=\"", "From=\"", "Remote=\""].into_iter().filter_map(id);
+        line.starts_with("etcd_network_") && ids.any(|id| members.is_removed(id))
+    };
     let mut families: Vec<Vec<&str>> = text.split_terminator("\n\n").map(|family| family.lines().collect()).collect();
     families.sort_unstable();
     for lines in &mut families {
+        lines.retain(|line| !is_about_removed(line));
         if lines.iter().any(|line| line.starts_with("# TYPE") && (line.ends_with("counter") || line.ends_with("gauge")))
         {
             lines.sort_unstable();
@@ -275,9 +282,8 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
 }
 
 fn update_watcher_metrics(readings: &Readings, node: &Node) {
-    // Of the watchers with the same labels, the slowest one must come last.
-    for (watcher, prefix) in node.watches.slowest(!node.replica.view().load().auth.is_enabled()).iter().rev() {
-        let labels = [("owner", &*label(&watcher.owner)), ("prefix", &*label(prefix))];
+    for (watcher, prefix) in node.watches.slowest(!node.replica.view().load().auth.is_enabled()) {
+        let labels = [("owner", &*label(&watcher.owner)), ("prefix", &*label(&prefix))];
         readings.watch_lag.with(&labels).set(watcher.revisions as f64);
         readings.watch_lag_seconds.with(&labels).set(watcher.since.elapsed());
     }

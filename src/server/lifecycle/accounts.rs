@@ -10,6 +10,7 @@ use std::{
 
 use actd_client::admin::limits::Kind;
 use actd_config::{self as config, Config};
+use actd_control::membership::json_file;
 use actd_control::{
     accounts::{
         Accounts,
@@ -237,7 +238,8 @@ fn limits_checksum(limits: &Value) -> Value {
 
 fn save_limits(path: &Path, local: &Local, unix_time: Duration) -> Result<(), String> {
     let (limits, time) = (json!(local), unix_time.as_millis() as u64);
-    let file = json!({ "checksum": limits_checksum(&limits), "limits": limits, "saved_at_unix_ms": time });
+    let checksum = limits_checksum(&limits);
+    let file = json!({ "checksum": checksum, "format": json_file::FORMAT, "limits": limits, "saved_at_unix_ms": time });
     replace_file(&RealDisk, path, format!("{file:#}").as_bytes())
         .map_err(|e| format!("cannot save the limits in {}, so a restart may lose a change: {e}", path.display()))
 }

@@ -219,7 +219,7 @@ impl Host for ReplicaHost {
             Some(Peer {
                 rank: rank(&self.0, member.id),
                 connected_since,
-                runs_actd: report.release.is_some(),
+                runs_actd: report.runs_actd(),
                 state: report.backup,
                 newest: report.backup_newest,
             })

@@ -26,6 +26,7 @@ mod descriptors;
 mod discovery;
 mod earlier_backup;
 mod etcd_files;
+mod formats;
 mod initial_snapshot;
 mod join;
 mod lease_expiry;
@@ -375,6 +376,7 @@ async fn open_data(
     store_options: &storage::Options,
     starting: &Starting,
 ) -> anyhow::Result<data::OpenedData> {
+    formats::check(config.data_dir.as_ref())?;
     created_alone::wait_for_decision(config, &starting.waiting).await?;
     standby::set_old_data_aside(config)?;
     if config.joins_by_itself() && join::has_log(config)? {

@@ -105,7 +105,7 @@ async fn ask_voter(node: &Node, voter: &Member, revision: i64, skips_etcd: bool)
     // Only actd supports v2 keys. A member that does not confirm this support is assumed to run etcd.
     let is_skipped = skips_etcd && node.v2.is_supported_by(voter).await != Some(true);
     let hash = if is_skipped { None } else { request_hash(node, voter, revision, true, SLOW_HASH_TIMEOUT).await };
-    VoterAnswer { id: voter.id, hash, runs_etcd: node.replica.member_connections().report(voter.id).release.is_none() }
+    VoterAnswer { id: voter.id, hash, runs_etcd: !node.replica.member_connections().report(voter.id).runs_actd() }
 }
 
 async fn ask_members(node: &Arc<Node>, members: &[Member]) -> anyhow::Result<LeaderHashes> {

@@ -234,7 +234,7 @@ pub(crate) fn transport(
         own_report: Box::new(move || {
             let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
             let report = MemberReport::new(health.is_disk_full, health.reported_problems());
-            let report = MemberReport { learners_max, snapshot_bytes, accepts_records: true, ..report };
+            let report = MemberReport { learners_max, snapshot_bytes, ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let current = view.load();
             let (revisions, limits) =

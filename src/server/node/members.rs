@@ -250,8 +250,7 @@ impl Membership {
         let reports = self.current_reports().await;
         self.check_removal(id, &reports)?;
         let raft = self.replica.raft_status.read();
-        let leader_runs_actd =
-            raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.release.is_some());
+        let leader_runs_actd = raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.runs_actd());
         let will_promote = |id| {
             let is_ready = match id == self.replica.settings.member_id {
                 true => self.replica.settings.is_standby && !self.replica.monitor.health().is_disk_full,

@@ -1,6 +1,6 @@
 //! Opens watch streams, and passes hints to the hubs of all members.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use actd_client::admin::load::OTHER_KEYS;
 use actd_store::watch::{
@@ -26,12 +26,18 @@ impl Watches {
         self.hubs[caller.runtime_number().saturating_sub(1)].open(caller.owner.clone(), may_read).await
     }
 
-    /// Returns the watchers that have been behind for the longest time, each with its prefix.
+    /// Returns the watchers that have been behind for the longest time, each with its prefix. Of those with the same owner and
+    /// prefix, returns only the first.
     pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch::SlowWatcher, String)> {
         let mut found: Vec<_> = self.hubs.iter().flat_map(|hub| hub.lag().to_vec()).collect();
         found.sort_by_key(|watcher| watcher.since);
         let prefixes = found.iter().map(|watcher| self.replica.accounts.prefixes.name_of(&watcher.key, shows_keys));
-        found.iter().cloned().zip(prefixes).take(watch::SLOWEST_MAX).collect()
+        let mut seen = BTreeSet::new();
+        let with_prefixes = found.iter().cloned().zip(prefixes);
+        with_prefixes
+            .filter(|(watcher, prefix)| seen.insert((watcher.owner.clone(), prefix.clone())))
+            .take(watch::SLOWEST_MAX)
+            .collect()
     }
 
     /// Describes those of the slowest watchers that have been behind for some seconds.

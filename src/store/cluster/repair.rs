@@ -332,6 +332,8 @@ impl RemovalInquiry {
 /// The request of `actdctl recover` to the member that continues the cluster without a quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
+    /// Always [`Self::FORMAT`]. A member ignores other requests.
+    pub format: u32,
     pub member_id: u64,
     /// The end of the member's log that the operator has seen. Every new leader appends an entry, so the request is void
     /// as soon as the cluster has a quorum again.
@@ -344,6 +346,7 @@ pub struct Recovery {
 impl Recovery {
     /// Name of the file in the directory `member` with which `actdctl` passes the request to the member.
     pub const FILE: &str = "recover.json";
+    pub const FORMAT: u32 = 1;
 
     /// Returns the changes that leave this member as the only one. Voters and standbys can then return as standbys, until
     /// the cluster has as many voters as before.

@@ -13,7 +13,7 @@
 //! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start removes the
 //! obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old.
 //!
-//! All numbers are varints, and the length of a key is written before the key. Any release may change the format: a
+//! All numbers are varints, and the length of a key is written before the key. A
 //! server that cannot read the saved data builds the index from the rows.
 
 use std::io::{self, Read, Write};

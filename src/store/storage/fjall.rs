@@ -53,7 +53,7 @@ pub(super) type Key = ::fjall::UserKey;
 
 /// The first line of the file `format` contains this text and the version of the layout on disk.
 const FORMAT_MAGIC: &str = "actd store ";
-const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 3;
 const INDEX_FILE: &str = "index";
 const APPLIED_FILE: &str = "applied";
 /// The size of the number at the start of each key in the engine.

@@ -53,7 +53,7 @@ mod tests;
 pub use self::{
     current_store::CurrentStore,
     defragmenter::Defragmenter,
-    fjall::FjallStorage,
+    fjall::{FORMAT_VERSION, FjallStorage},
     layout::StoreDir,
     mem::MemStorage,
     pieces::{Files, PieceStorage, Space},

@@ -35,6 +35,9 @@ pub struct Record {
     pub(super) public_text: Option<String>,
     #[serde(skip)]
     pub(super) is_of_this_process: bool,
+    /// How bad the problem was when `text` described it. The worst text stays.
+    #[serde(skip)]
+    pub(super) strength: u64,
 }
 
 impl Record {
@@ -54,6 +57,7 @@ impl Record {
             text: printable(text),
             public_text: None,
             is_of_this_process: true,
+            strength: 0,
         }
     }
 

@@ -191,21 +191,23 @@ impl Recorder {
         }
     }
 
-    /// `problems` are those that exist now, with the time for which they have existed.
-    pub(crate) fn on_problems(&mut self, problems: &[(Problem, Duration)], now: &Observation) {
+    /// `problems` are those that exist now, with the time for which they have existed, and their [`Record::strength`].
+    pub(crate) fn on_problems(&mut self, problems: &[(&Problem, (Duration, u64))], now: &Observation) {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_in = |list: &[&ProblemKind], problem: &Problem| list.iter().any(|kind| kind.id == problem.id);
         let mut current = self.problems_of_others(problems, now);
-        for (problem, age) in problems.iter().filter(|(problem, _)| !is_in(SUMMARIES, problem)) {
+        for (problem, (age, strength)) in problems.iter().filter(|(problem, _)| !is_in(SUMMARIES, problem)) {
             let (member, owner) = match is_in(OF_CLUSTER, problem) {
                 true => (0, String::new()),
                 false => (self.own_id, format!("{}: ", self.own_name)),
             };
             let title = PROBLEM_KINDS.iter().find(|kind| kind.id == problem.id).map_or("", |kind| kind.title);
             let public_text = (!is_in(WITHOUT_NAMES, problem)).then(|| format!("{owner}{title}"));
-            let (start_ms, text) = (now_ms.saturating_sub(age.as_millis() as u64), format!("{owner}{}", problem.text));
+            let start_ms = now_ms.saturating_sub(age.as_millis() as u64);
+            let is_named = problem.text.split([' ', ',']).any(|word| word == self.own_name);
+            let text = if is_named { problem.text.clone() } else { format!("{owner}{}", problem.text) };
             let record = Record::new(Kind::Problem, &problem.id, problem.severity, start_ms, &text);
-            current.push(Record { member, public_text, rank: 1, ..record });
+            current.push(Record { member, public_text, rank: 1, strength: *strength, ..record });
         }
         let has_ended = |old: &Record| old.end_ms.is_none() && !current.iter().any(|new| is_same_problem(old, new));
         if self.log.records.iter().any(has_ended) {
@@ -219,7 +221,7 @@ impl Recorder {
 
     /// Returns a record for each member that is away, and for each problem that another member reports, because that
     /// member's own records may get lost.
-    fn problems_of_others(&mut self, problems: &[(Problem, Duration)], now: &Observation) -> Vec<Record> {
+    fn problems_of_others(&mut self, problems: &[(&Problem, (Duration, u64))], now: &Observation) -> Vec<Record> {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_away_reported = problems.iter().any(|(problem, _)| problem.id == kinds::MEMBER_AWAY.id);
         let (known_since, mut found) = (std::mem::take(&mut self.away_since), Vec::new());
@@ -264,7 +266,9 @@ impl Recorder {
             old.count = old.count.saturating_add(u32::from(new.start_ms >= end_ms + INTERRUPTION_MS));
             self.has_news = true;
         }
-        old.text = new.text;
+        if new.strength >= old.strength {
+            (old.text, old.strength) = (new.text, new.strength);
+        }
     }
 
     pub(crate) fn on_event(&mut self, event: Event, now_ms: u64) {

@@ -109,6 +109,7 @@ pub fn tell(accounts: Vec<Account>, since_ms: u64, now_ms: u64, shows_names: boo
     }
     let mut merged: Vec<Merged> = groups.into_values().flat_map(merge_group).collect();
     explain_by_processes(&mut merged);
+    merged.extend(find_total_outages(&merged, members.len()));
     merged.retain(|merged| end_of(&merged.record) >= since_ms);
     merged.sort_by_key(|merged| merged.record.start_ms);
     let incidents = merged.into_iter().map(|merged| describe(merged, &members)).collect();
@@ -227,6 +228,24 @@ fn explain_by_processes(merged: &mut Vec<Merged>) {
     merged.append(&mut outages);
 }
 
+/// Nobody can record that all members are down, but afterwards each one knows when it was.
+fn find_total_outages(merged: &[Merged], members: usize) -> Vec<Merged> {
+    let is_down = |record: &&Record| record.kind == Kind::Process && ["stopped", "crashed"].contains(&&*record.id);
+    let outages = || merged.iter().map(|merged| &merged.record).filter(is_down);
+    let mut found = BTreeMap::new();
+    for start_ms in outages().map(|outage| outage.start_ms) {
+        let ends = || outages().filter(|other| other.start_ms <= start_ms).map(end_of).filter(|end| *end > start_ms);
+        if ends().count() >= members.max(2) {
+            let record = Record::new(Kind::Process, "all_down", Severity::Critical, start_ms, "All members were down");
+            found.insert(
+                start_ms,
+                Merged { record: Record { end_ms: ends().min(), ..record }, seen_by: (0..members).collect() },
+            );
+        }
+    }
+    found.into_values().collect()
+}
+
 /// A member notes only every ten seconds that it is alive, so the others know better when it has crashed. But if they notice it
 /// much later, they were down or had no quorum.
 fn correct_crash_time(outage: &mut Record, noticed_ms: u64) {
@@ -241,12 +260,8 @@ fn describe(Merged { record, mut seen_by }: Merged, members: &[Witness]) -> Inci
     if let Some((_, cause_severity, cause)) = CAUSES.iter().find(|cause| kind == Kind::Leader && cause.0 == id) {
         (severity, text) = (*cause_severity, format!("{text}: {cause}"));
     }
-    // Each occurrence may have been about another member or client.
-    if count > 1 && text.contains(": ") {
-        text += " (details of the last time)";
-    }
     if is_cut_short {
-        text += " (it still went on when the last member that saw it stopped)";
+        text += "; its end is unknown, because the members that saw it stopped";
     }
     seen_by.sort_unstable();
     seen_by.dedup();

@@ -89,8 +89,11 @@ impl Cluster {
         problems.extend(missing.map(|kind| Problem::new(kind, String::new(), "")));
         let recorder = &mut self.recorders[own_id as usize - 1];
         recorder.on_time(uptime, now_ms);
-        recorder
-            .on_problems(&problems.iter().map(|problem| (problem.clone(), Duration::ZERO)).collect::<Vec<_>>(), &now);
+        let strength = |problem: &Problem| problem.text.rsplit(' ').next().and_then(|ms| ms.parse().ok()).unwrap_or(0);
+        recorder.on_problems(
+            &problems.iter().map(|problem| (problem, (Duration::ZERO, strength(problem)))).collect::<Vec<_>>(),
+            &now,
+        );
         if let Some(revision) = recorder.on_view(&self.view, true, now_ms)
             && let Some(prefix) = deleted_prefix(&self.view.kv, revision)
         {
@@ -200,15 +203,25 @@ fn a_crash_that_the_others_notice_late_keeps_its_own_time() {
 }
 
 #[test]
-fn a_problem_that_returns_does_not_blame_its_last_member_for_all_times() {
+fn a_problem_is_told_at_its_worst_also_if_it_returns() {
     let mut cluster = Cluster::new([0; 3]);
-    for member in ["m2", "m3"] {
-        cluster.problems = vec![(1, &kinds::MEMBER_BEHIND, member)];
-        cluster.pass(5);
-        cluster.problems.clear();
+    for details in ["300", "2500", "62", "", "700", ""] {
+        cluster.problems = Vec::from_iter((!details.is_empty()).then_some((1, &kinds::DISK_SLOW, details)));
         cluster.pass(5);
     }
-    assert_eq!(cluster.texts(true), [format!("{}: m3 (details of the last time)", kinds::MEMBER_BEHIND.title)]);
+    assert_eq!(cluster.texts(true), ["m1: The disk is slow: 2500"]);
+}
+
+#[test]
+fn an_outage_of_all_members_is_told_as_one() {
+    let mut cluster = Cluster::new([0; 3]);
+    cluster.pass(10);
+    cluster.gone = vec![1, 2, 3];
+    for id in 1..=3 {
+        cluster.pass(10);
+        cluster.restart(id);
+    }
+    assert!(cluster.told().contains(&"20-30 all_down m1,m2,m3".to_owned()), "{:?}", cluster.told());
 }
 
 #[test]
@@ -223,7 +236,7 @@ fn a_clean_stop_is_no_crash_and_an_unseen_end_is_no_end() {
     cluster.restart(1);
     cluster.pass(5);
     assert_eq!(cluster.told(), ["11-15 disk_slow m1", "15-20 stopped m1,m2,m3"]);
-    assert!(cluster.texts(true)[0].contains("still went on"));
+    assert!(cluster.texts(true)[0].contains("its end is unknown"));
 }
 
 #[test]

@@ -198,8 +198,6 @@ impl DiskObservation {
 /// A problem that was observed, perhaps for too short a time to be reported.
 struct Observed {
     details: String,
-    /// The highest value of [`Detector::strengths`] so far, with the details at that time.
-    worst: (u64, String),
     /// Uptime at the first and at the last observation.
     first: Duration,
     last: Duration,
@@ -217,6 +215,8 @@ pub struct Detector {
     finding: Option<Finding>,
     /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
     strengths: BTreeMap<&'static str, u64>,
+    /// The leader, and the uptime at which it was first observed.
+    leader_since: (u64, Duration),
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
@@ -274,16 +274,11 @@ impl Detector {
             let age = silence::age_of(kind, now);
             let new = Observed {
                 details: String::new(),
-                worst: Default::default(),
                 first: now.uptime.saturating_sub(age),
                 last: now.uptime,
                 first_unix_time: now.unix_time.saturating_sub(age),
             };
             let observed = self.observed.entry(position).or_insert(new);
-            let strength = self.strengths.get(kind.id).copied().unwrap_or(0);
-            if strength >= observed.worst.0 {
-                observed.worst = (strength, details.clone());
-            }
             (observed.details, observed.last) = (details, now.uptime);
         }
         self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
@@ -322,8 +317,11 @@ impl Detector {
             found.push((&kinds::MASS_EXPIRY, format!("{expired:.0} in a second")));
         }
         let Some(Finding { cause, text, symptom, average_ms, .. }) = &finding else { return };
+        let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
         let details = match found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id) {
             Some((_, details)) if *cause == Cause::Log => return *details += &format!(", so {symptom}"),
+            // The last slow requests end when the disk is fast again.
+            None if had_slow_disk && *cause >= Cause::Log => return,
             _ if *cause == Cause::Unknown => format!("on {}, {symptom}", now.name_of(now.own_id)),
             _ => format!("{text}; {symptom}"),
         };
@@ -333,12 +331,11 @@ impl Detector {
         self.finding = finding;
     }
 
-    /// Returns a problem at its worst, and for how long it has existed. `None` if the last observation, at `uptime`, has not
-    /// found it.
-    pub(crate) fn for_story(&self, problem: &Problem, uptime: Duration) -> Option<(Problem, Duration)> {
-        let position = PROBLEM_KINDS.iter().position(|kind| kind.id == problem.id)?;
-        let observed = self.observed.get(&position).filter(|observed| observed.last == uptime)?;
-        Some((Problem::new(PROBLEM_KINDS[position], String::new(), &observed.worst.1), uptime - observed.first))
+    /// Returns for how long a problem has existed, and how bad it is. `None` if the last observation, at `uptime`, has not found it.
+    pub(crate) fn age_and_strength(&self, problem: &Problem, uptime: Duration) -> Option<(Duration, u64)> {
+        let observed = self.observed.get(&PROBLEM_KINDS.iter().position(|kind| kind.id == problem.id)?)?;
+        let strength = self.strengths.get(problem.id.as_str()).copied().unwrap_or(0);
+        (observed.last == uptime).then(|| (uptime - observed.first, strength))
     }
 
     /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
@@ -363,6 +360,8 @@ impl Detector {
     fn find_lag(&mut self, now: &Observation, found: &mut Findings) {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
+        self.leader_since =
+            if self.leader_since.0 == now.leader { self.leader_since } else { (now.leader, now.uptime) };
         for member in now.members.iter().filter(|member| member.is_connected && member.id != now.own_id) {
             // A member that has just joined or returned needs a moment for the entries that it has missed.
             let connected_for = member.connected_for.unwrap_or(Duration::MAX);
@@ -370,17 +369,19 @@ impl Detector {
             if let Some((matched, age)) = member.matched.and_then(|m| Some((m, lag(&self.last_indexes, m)?)))
                 && !is_new
             {
-                let age = if matched == 0 { age.min(connected_for) } else { age };
-                late.push((&*member.name, now.last_index.saturating_sub(matched), age.as_secs()));
+                // A new leader knows nothing about a member that has not answered it yet.
+                let known_for = connected_for.min(now.uptime - self.leader_since.1);
+                let age = if matched == 0 { age.min(known_for) } else { age };
+                late.extend((age >= LAG_MAX).then_some((&*member.name, age.as_secs())));
             }
         }
         let is_joining = !now.has_joined && now.uptime < LEARNER_CATCH_UP_TIME;
         if let Some(age) = lag(&self.commits, now.applied).filter(|_| !is_joining) {
-            late.push((now.name_of(now.own_id), now.commit.saturating_sub(now.applied), age.as_secs()));
+            late.push((now.name_of(now.own_id), age.as_secs()));
         }
         if let Some(longest) = late.iter().map(|(.., seconds)| *seconds).max() {
             self.strengths.insert(kinds::MEMBER_BEHIND.id, longest);
-            let text = |(name, entries, seconds)| format!("{name} by {seconds} s ({entries} log entries)");
+            let text = |(name, seconds)| format!("{name} by {seconds} s");
             found.push((&kinds::MEMBER_BEHIND, Vec::from_iter(late.into_iter().map(text)).join(", ")));
         }
     }
@@ -532,8 +533,11 @@ impl Observation {
 
 /// Finds members that are not connected or report problems.
 fn find_member_problems(now: &Observation, found: &mut Findings) {
-    let names =
-        |members: Vec<&MemberObservation>| members.iter().map(|member| &*member.name).collect::<Vec<_>>().join(" and ");
+    let names = |members: Vec<&MemberObservation>| {
+        let mut names = Vec::from_iter(members.iter().map(|member| &*member.name));
+        names.sort_unstable();
+        names.join(" and ")
+    };
     let voters = now.members.iter().filter(|member| !member.is_learner);
     let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| !member.is_away());
     let quorum = (connected.len() + missing.len()) / 2 + 1;

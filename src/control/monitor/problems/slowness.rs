@@ -62,11 +62,19 @@ pub struct Requests {
     pub stages: [f64; STAGE_NAMES.len()],
 }
 
-impl Requests {
-    fn average_since(&self, earlier: &Self) -> Self {
-        let count = (self.count - earlier.count).max(1.0);
-        let stages = std::array::from_fn(|stage| (self.stages[stage] - earlier.stages[stage]) / count);
-        Self { count, time: (self.time - earlier.time) / count, stages }
+impl Counters {
+    /// Returns the average times of some requests since `earlier`, without their waits for budgets.
+    fn average_since(&self, earlier: &Self, of: fn(&Self) -> &Requests) -> Requests {
+        let (new, old) = (of(self), of(earlier));
+        let count = (new.count - old.count).max(1.0);
+        let mut stages: [f64; _] = std::array::from_fn(|stage| (new.stages[stage] - old.stages[stage]) / count);
+        let time = (new.time - old.time) / count;
+        // It is unknown which requests have waited, but they did so before or at the gate. A wait counts when it begins, and its
+        // request when it ends, so there is a margin.
+        let before_raft = (time - stages[Stage::Raft as usize..].iter().sum::<f64>()).max(0.0);
+        let for_budgets = before_raft.min(4.0 * (self.budget_wait - earlier.budget_wait) / count);
+        stages[Stage::Gate as usize] = (stages[Stage::Gate as usize] - for_budgets).max(0.0);
+        Requests { count, time: time - for_budgets, stages }
     }
 }
 
@@ -119,7 +127,7 @@ impl Slowness {
 
     fn slow_periods(&self, of: fn(&Counters) -> &Requests, limit: f64) -> impl Iterator<Item = bool> {
         let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
-        pairs.map(move |(old, new)| of(&new.2).average_since(of(&old.2)).time > limit)
+        pairs.map(move |(old, new)| new.2.average_since(&old.2, of).time > limit)
     }
 
     fn cpu_samples(&self) -> impl DoubleEndedIterator<Item = (Duration, CpuWaits)> {
@@ -151,7 +159,7 @@ impl Slowness {
         // Evidence from before the slowness would hide its cause.
         let first_slow = |of, limit| {
             let periods = Vec::from_iter(self.slow_periods(of, limit));
-            let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS;
+            let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS && periods.ends_with(&[true]);
             periods.iter().position(|slow| *slow).filter(|_| is_slow)
         };
         let (writes, reads) = (first_slow(|c| &c.writes, SLOW), first_slow(|c| &c.reads, SLOW));
@@ -169,8 +177,8 @@ impl Slowness {
         };
         match (writes, reads) {
             (None, None) if logins.is_some() => Some(period.diagnose_logins()),
-            (None, None) => period.diagnose(true, false).filter(|found| found.cause == Cause::Writer),
-            _ => period.diagnose(writes.is_some(), reads.is_some()),
+            (None, None) => Some(period.diagnose(true, false)).filter(|found| found.cause == Cause::Writer),
+            _ => Some(period.diagnose(writes.is_some(), reads.is_some())),
         }
     }
 }
@@ -190,6 +198,10 @@ impl Period<'_> {
         self.now.name_of(self.now.own_id)
     }
 
+    fn average(&self, of: fn(&Counters) -> &Requests) -> Requests {
+        self.now.counters.average_since(self.old, of)
+    }
+
     fn rate(&self, of: impl Fn(&Counters) -> f64) -> f64 {
         (of(&self.now.counters) - of(self.old)) / self.seconds
     }
@@ -202,21 +214,27 @@ impl Period<'_> {
         Some((self.now.counters.knobs.iter().find(is_it)?, self.rate(waited)))
     }
 
-    fn diagnose(&self, are_writes_slow: bool, are_reads_slow: bool) -> Option<Finding> {
-        let Counters { writes, reads, .. } = &self.now.counters;
-        let (writes, reads) = (writes.average_since(&self.old.writes), reads.average_since(&self.old.reads));
+    fn diagnose(&self, are_writes_slow: bool, are_reads_slow: bool) -> Finding {
+        let (writes, reads) = (self.average(|c| &c.writes), self.average(|c| &c.reads));
         let gates = [("lists", "slots"), ("answers_whole", "bytes")].map(|(name, key)| self.knob(name, key));
         let list_wait: f64 = gates.into_iter().flatten().map(|(_, waited)| waited).sum();
         let do_lists_wait = are_reads_slow && list_wait > 0.5 && reads.stages.iter().sum::<f64>() < reads.time / 2.0;
+        let (what, slow) = if are_writes_slow && !do_lists_wait { ("writes", writes) } else { ("reads", reads) };
         let lister = self.now.greedy_reader.as_ref().filter(|_| do_lists_wait);
-        let (what, slow) = if are_writes_slow && lister.is_none() { ("writes", writes) } else { ("reads", reads) };
-        if self.rate(|counters| counters.budget_wait) > slow.time * slow.count / self.seconds / 4.0 {
-            return None;
-        }
         let found = lister.map(|owner| blame(Cause::Reader, owner)).or_else(|| self.throttling());
+        let found = found.or_else(|| do_lists_wait.then(|| self.many_lists()));
         let found = found.or_else(|| self.by_stage(&slow)).or_else(|| self.lack_of_cores());
         let unknown = || Finding::new(Cause::Unknown, String::new(), SLOW_REQUESTS.advice);
-        Some(found.unwrap_or_else(unknown).with_symptom(what, &slow))
+        found.unwrap_or_else(unknown).with_symptom(what, &slow)
+    }
+
+    fn many_lists(&self) -> Finding {
+        let advice = "`actdctl top` shows who reads most. Give these owners a budget with `actdctl limit owner`.";
+        Finding::new(
+            Cause::Reader,
+            format!("on {}, the lists of several clients wait for each other", self.name()),
+            advice,
+        )
     }
 
     fn diagnose_logins(&self) -> Finding {
@@ -224,7 +242,7 @@ impl Period<'_> {
         let text = format!("{} gets more passwords than it can check{owner}", self.name());
         let advice = "Find out why clients log in so often, or with wrong passwords.";
         let found = Finding::new(Cause::Logins, text, advice);
-        found.with_symptom("logins", &self.now.counters.logins.average_since(&self.old.logins))
+        found.with_symptom("logins", &self.average(|c| &c.logins))
     }
 
     fn by_stage(&self, slow: &Requests) -> Option<Finding> {
@@ -232,18 +250,19 @@ impl Period<'_> {
         let total_wait = slow.time * slow.count / self.seconds;
         let mut gate = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
         if let Some((knob, _)) = gate.find(|(_, waited)| *waited > total_wait / 2.0 && busy < BUSY) {
-            return Some(too_low(knob));
+            return Some(too_low(self.name(), knob));
         }
         let after_gate: f64 = slow.stages[Stage::Gate as usize + 1..].iter().sum();
         let is_main = |time: &f64| *time > after_gate / 2.0 && slow.stages.iter().sum::<f64>() > slow.time / 2.0;
-        // A member applies an entry only when it is in its own log, so reads wait for the log in the stage `apply`.
         let [wal, replicate, apply] =
             [Stage::Wal, Stage::Replicate, Stage::Apply].map(|stage| slow.stages[stage as usize]);
-        let own_log = || Some(wal + apply).filter(is_main).and_then(|time| self.own_log(time));
+        // A member applies an entry only when it is in its own log, so reads wait for the log in the stage `apply`. A follower
+        // with a slow log also learns late of commits, so up to half of the time is then in the stage `replicate`.
+        let own_log = || Some(1.5 * (wal + apply)).filter(is_main).and_then(|_| self.own_log(wal + apply));
         let applier = || Some(apply).filter(is_main).and_then(|_| self.applier(busy));
         let rate = || self.knob("wal", "syncs_per_second").filter(|(_, waited)| *waited > 0.5 && after_gate < 0.5);
         let others = || Some(replicate).filter(is_main).and_then(|time| self.other_members(time));
-        own_log().or_else(applier).or_else(others).or_else(|| rate().map(|(knob, _)| too_low(knob)))
+        own_log().or_else(applier).or_else(others).or_else(|| rate().map(|(knob, _)| too_low(self.name(), knob)))
     }
 
     /// A write waits for the sync in progress, and then for its own.
@@ -310,12 +329,12 @@ fn blame(cause: Cause, owner: &Greedy) -> Finding {
     Finding::new(cause, owner.text.clone(), owner.budget.as_deref().map_or_else(only_client, try_limit))
 }
 
-fn too_low(Reading { setting, value, .. }: &Reading) -> Finding {
+fn too_low(member: &str, Reading { setting, value, .. }: &Reading) -> Finding {
     let higher = setting.format(value.saturating_mul(4)).replace(' ', "");
     let advice = try_limit(&format!("{} {} {}={higher}", setting.kind, setting.name, setting.key));
     Finding::new(
         Cause::Limit,
-        format!("they wait for the limit {setting}, which is {}", setting.format(*value)),
+        format!("on {member}, requests wait for the limit {setting}, which is {}", setting.format(*value)),
         advice,
     )
 }

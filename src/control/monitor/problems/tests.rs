@@ -212,13 +212,13 @@ fn members_that_are_behind() {
         problems = run.observe(1, &now);
     }
     assert_eq!(ids(&problems), ["member_behind"]);
-    assert_eq!(problems[0].text, "A member is behind the others: c by 9 s (100 log entries)");
+    assert_eq!(problems[0].text, "A member is behind the others: c by 9 s");
     // After the last write, the age of the missing entries still grows.
     assert!(run.observe(10, &now)[0].text.contains("c by 19 s"));
     now.members.iter_mut().for_each(|member| member.matched = Some(now.last_index));
     assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
     now.commit += 50;
-    assert!(run.observe(5, &now)[0].text.contains("a by 4 s (50 log entries)"), "its own applier does not work");
+    assert!(run.observe(5, &now)[0].text.contains("a by 4 s"), "its own applier does not work");
 }
 
 #[test]
@@ -234,16 +234,14 @@ fn a_learner_has_a_minute_to_catch_up() {
 }
 
 #[test]
-fn the_story_gets_the_slowest_syncs_and_not_the_last_ones() {
-    let (mut detector, mut now) = (Detector::default(), healthy());
-    let mut problems = Vec::new();
-    for millis in [300, 400, 400, 62] {
-        now.uptime += Duration::from_secs(1);
-        now.log_syncs = (now.log_syncs.0 + 1, now.log_syncs.1 + Duration::from_millis(millis));
-        problems = detector.update(&now);
-    }
-    assert!(problems[0].text.ends_with(" 62 ms"));
-    assert!(detector.for_story(&problems[0], now.uptime).unwrap().0.text.ends_with(" 400 ms"));
+fn a_new_leader_does_not_take_its_own_age_for_the_lag_of_others() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    now.leader = 2;
+    run.observe(40, &now);
+    (now.leader, now.is_leadership_transferred, now.members[2].matched) = (1, true, Some(0));
+    let behind = |problems: Vec<Problem>| problems.into_iter().find(|problem| problem.id == "member_behind");
+    assert_eq!(behind(run.observe(2, &now)), None);
+    assert!(behind(run.observe(3, &now)).unwrap().text.ends_with("c by 4 s"));
 }
 
 #[test]

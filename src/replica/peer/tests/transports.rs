@@ -363,7 +363,7 @@ fn records_are_not_posted_to_the_path_at_which_etcd_would_install_them() {
         let peer_urls = vec![format!("http://{}", listener.local_addr().unwrap())];
         a.transport.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..unreachable_member() }]);
         // The member has reported this before it was replaced by etcd.
-        a.transport.peer(2).unwrap().metrics.report.lock().unwrap().accepts_records = true;
+        a.transport.peer(2).unwrap().metrics.report.lock().unwrap().protocol = 1;
         *a.events.database_to_send.lock().unwrap() = (3, 100);
         a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
         let mut line = String::new();

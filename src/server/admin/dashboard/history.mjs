@@ -87,7 +87,7 @@ function drawIncidents(incidents) {
     return [
       link("overview", { from: String(from), to: String(to) }, dayAndClock(span.from, now()), { title: "Zoom to this time" }),
       el("span", { class: `pill ${severity}` }, kind === "problem" ? severity : kind),
-      [withCode(text), count > 1 && ` (${count} times)`], lasted,
+      [withCode(text), count > 1 && ` (one of ${count} times)`], lasted,
     ];
   };
   setTable($("incident-table"), [["Began", "number"], ["Kind"], ["What happened", "text"], ["Lasted", "soft right number"]], listed.map(row));

@@ -49,6 +49,12 @@ fn a_short_disturbance_and_a_budget_are_no_finding() {
         now.counters.budget_wait += 36.0;
     });
     assert_eq!(with_budget, None);
+    let beside_budget = after(9, |now| {
+        add(&mut now.counters.reads, &[], 0.9);
+        add(&mut now.counters.writes, &[(Stage::Wal, 0.2)], 0.0);
+        now.counters.budget_wait += 36.0;
+    });
+    assert!(beside_budget.is_some_and(|found| found.symptom.starts_with("writes take 200 ms")));
 }
 
 #[test]
@@ -81,6 +87,20 @@ fn evidence_counts_only_for_its_stage() {
         now.counters.expired_leases += 40_000.0;
     });
     assert!(expiry.contains("revocations_per_second=10000 "), "{expiry}");
+}
+
+#[test]
+fn the_slow_log_of_a_follower_explains_its_wait_for_commits_and_ends_without_another_finding() {
+    let found = |seconds| {
+        after(seconds, |now| match now.uptime < healthy().uptime + Duration::from_secs(5) {
+            true => {
+                add(&mut now.counters.writes, &[(Stage::Wal, 0.49), (Stage::Replicate, 0.51)], 0.0);
+                slow_syncs(now);
+            }
+            false => now.log_syncs.0 += 100,
+        })
+    };
+    assert_eq!([4, 5].map(|seconds| found(seconds).map(|found| found.cause)), [Some(Cause::Log), None]);
 }
 
 #[test]
