@@ -345,11 +345,11 @@ impl Draw {
 
     /// The command must make the requests of the other clients faster by a third.
     fn try_command(&self, command: &str) -> Result<String, Failure> {
-        let before = self.times.p99_of_next(60);
+        let before = self.times.p99_of_next(101);
         run_successfully(&self.members[self.position], command);
         // The requests that are already admitted go first.
         self.times.p99_of_next(120);
-        let after = self.times.p99_of_next(60);
+        let after = self.times.p99_of_next(101);
         let text = format!("; `{command}`: p99 {before:.3} s, then {after:.3} s");
         if after < before * 2.0 / 3.0 { Ok(text) } else { Err(Failure::Wrong(text)) }
     }
@@ -414,11 +414,14 @@ impl Times {
     fn p99_of_next(&self, count: usize) -> f64 {
         self.0.lock().unwrap().clear();
         let times = || Some(self.0.lock().unwrap().clone()).filter(|times| times.len() >= count);
-        common::eventually("requests", times).into_iter().fold(0.0, f64::max)
+        let mut times = common::eventually("requests", times);
+        times.sort_by(f64::total_cmp);
+        times[(times.len() * 99).div_ceil(100) - 1]
     }
 }
 
-/// Sends 10 puts, 9 gets and a list in each second, whatever the member does.
+/// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts 1,200 keys and returns ten,
+/// because this process would need much longer for a large response than the member.
 fn light_load(runtime: &Runtime, member: &Server, token: Option<String>) -> Times {
     fn with<T>(token: Option<String>, message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -434,7 +437,10 @@ fn light_load(runtime: &Runtime, member: &Server, token: Option<String>) -> Time
             let (mut kv, times, token, began) = (client.kv.clone(), times.clone(), token.clone(), Instant::now());
             tokio::spawn(async move {
                 _ = match n {
-                    0 => kv.range(with(token, get_range("/data/10", "/data/12"))).await.is_ok(),
+                    0 => kv
+                        .range(with(token, RangeRequest { key: "/data/88".into(), limit: 10, ..sorted_list() }))
+                        .await
+                        .is_ok(),
                     _ if n % 2 == 0 => kv.range(with(token, get("/light"))).await.is_ok(),
                     _ => kv.put(with(token, put("/light", ""))).await.is_ok(),
                 };

@@ -29,6 +29,8 @@ const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
 const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
+/// An owner whose responses have this size on average sends mostly lists.
+const LIST_BYTES_MIN: f64 = 32e3;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
 /// it, stores it, and copies it again when files are merged.
 pub(super) const REQUEST_COST: f64 = 25e-6;
@@ -266,18 +268,25 @@ pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
     let Totals { apply_seconds, requests, .. } = owner.per_second;
     let total: f64 = reports.iter().map(|report| report.per_second.apply_seconds).sum();
     let text = format!("the writes of {} are {:.0} % of the applier's work", owner.name, 100.0 * apply_seconds / total);
-    Some(Greedy {
-        text,
-        budget: budget(reports, owner, format!("requests_per_second={:.0}", (requests / 4.0).max(1.0))),
-    })
+    Some(Greedy { text, budget: budget(reports, owner, quarter_of_requests(requests)) })
 }
 
 /// Returns the owner that gets most of the data that this member sends.
 pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     let owner = main_cause(reports, |report| report.per_second.sent_bytes, HEAVY_BYTES_PER_SECOND)?;
-    let bytes = owner.per_second.sent_bytes;
-    let text = format!("{} reads {} a second", owner.name, format_bytes(bytes as u64));
-    Some(Greedy { text, budget: budget(reports, owner, format!("bytes_per_second={:.0}KiB", bytes / 4.0 / 1024.0)) })
+    let Totals { sent_bytes, requests, .. } = owner.per_second;
+    let text = format!("{} reads {} a second", owner.name, format_bytes(sent_bytes as u64));
+    // A budget for bytes admits many lists at once, and then none for some time. One for requests spreads them out, but
+    // would hit the owner's small requests, too.
+    let limit = match sent_bytes > requests * LIST_BYTES_MIN {
+        true => quarter_of_requests(requests),
+        false => format!("bytes_per_second={:.0}KiB", sent_bytes / 4.0 / 1024.0),
+    };
+    Some(Greedy { text, budget: budget(reports, owner, limit) })
+}
+
+fn quarter_of_requests(per_second: f64) -> String {
+    format!("requests_per_second={:.0}", (per_second / 4.0).max(1.0))
 }
 
 /// Returns the owner that sends most of the passwords that must be checked.

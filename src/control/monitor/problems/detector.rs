@@ -299,7 +299,7 @@ impl Detector {
 
     /// Whether requests or syncs were slow in the last second.
     pub(crate) fn is_slow(&self, now: &Observation) -> bool {
-        self.slowness.is_slow_now()
+        self.slowness.needs_cpu_waits()
             || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
             || self.last_syncs.0 > SYNC_TIME_MAX
     }

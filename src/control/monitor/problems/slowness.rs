@@ -119,10 +119,11 @@ pub(crate) struct Slowness {
 }
 
 impl Slowness {
-    /// Whether requests were slow between the last two observations.
-    pub(crate) fn is_slow_now(&self) -> bool {
-        self.slow_periods(|c| &c.writes, SLOW).last() == Some(true)
-            || self.slow_periods(|c| &c.reads, SLOW).last() == Some(true)
+    /// Whether requests were slow or an observation was late in the last seconds. The waits for the CPU must then be measured.
+    pub(crate) fn needs_cpu_waits(&self) -> bool {
+        let times = || self.samples.iter().map(|(time, ..)| time.as_secs_f64());
+        self.slow_periods(|c| &c.writes, SLOW).chain(self.slow_periods(|c| &c.reads, SLOW)).any(|slow| slow)
+            || times().zip(times().skip(1)).any(|(old, new)| new - old > 1.5)
     }
 
     fn slow_periods(&self, of: fn(&Counters) -> &Requests, limit: f64) -> impl Iterator<Item = bool> {
@@ -160,7 +161,8 @@ impl Slowness {
         let first_slow = |of, limit| {
             let periods = Vec::from_iter(self.slow_periods(of, limit));
             let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS && periods.ends_with(&[true]);
-            periods.iter().position(|slow| *slow).filter(|_| is_slow)
+            // A throttled member observes rarely, and finishes no request in many periods.
+            periods.iter().position(|slow| *slow).filter(|_| is_slow || self.cpu_waits().throttled > MISSING)
         };
         let (writes, reads) = (first_slow(|c| &c.writes, SLOW), first_slow(|c| &c.reads, SLOW));
         let logins = first_slow(|c| &c.logins, SLOW);

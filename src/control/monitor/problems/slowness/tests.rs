@@ -159,6 +159,18 @@ fn a_reader_is_named_only_if_lists_wait_for_each_other() {
 }
 
 #[test]
+fn a_member_that_is_throttled_hard_says_so_after_one_slow_period() {
+    let mut is_first = true;
+    let found = after(2, |now| {
+        now.counters.cpu = Some(CpuWaits { throttled: 0.9 * now.uptime.as_secs_f64(), for_core: 0.0 });
+        if std::mem::take(&mut is_first) {
+            add(&mut now.counters.writes, &[(Stage::Wal, 3.0)], 0.0);
+        }
+    });
+    assert_eq!(found.map(|found| found.cause), Some(Cause::Throttling));
+}
+
+#[test]
 fn a_cpu_limit_explains_everything_and_busy_cores_only_the_rest() {
     let with_cpu = |throttled, has_slow_syncs| {
         cause(Stage::Wal, |now| {
