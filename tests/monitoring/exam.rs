@@ -147,7 +147,9 @@ impl Draw {
         members.iter_mut().for_each(Server::wait_until_healthy);
         let leads = |member: &Server| member.metric("etcd_server_is_leader") == Some(1.0);
         let position = members.iter().position(|member| leads(member) == is_leader).expect("one member leads");
-        runtime.block_on(fill(&members[position]));
+        // Short lists take turns so quickly that they delay nobody.
+        let keys = if fault == Fault::GreedyLister { rng.random_range(100_000..200_000) } else { 20_000 };
+        runtime.block_on(fill(&members[position], keys));
         let token = (fault == Fault::LoginStorm).then(|| runtime.block_on(enable_logins(&members[position])));
         let loads = members.iter().map(|member| light_load(&runtime, member, token.clone()));
         let times = Vec::from_iter(loads).swap_remove(position);
@@ -201,7 +203,7 @@ impl Draw {
             }
             Fault::GreedyLister => {
                 let request = async move |mut client: Client| client.range(sorted_list()).await.is_ok();
-                greedy_load(greedy, client, rng.random_range(1.0..3.0), request);
+                greedy_load(greedy, client, rng.random_range(2.0..5.0), request);
                 (" a second;", format!("{GREEDY} reads"))
             }
             Fault::SlowWatcher => {
@@ -384,10 +386,10 @@ fn connect_through(network: &Network, members: &mut [Server]) {
     members.iter_mut().for_each(|member| member.add_flags(&[format!("--initial-cluster={}", cluster.join(","))]));
 }
 
-async fn fill(member: &Server) {
+async fn fill(member: &Server, keys: usize) {
     let mut client = Client::connect(member).await;
-    for first in (0..20_000).step_by(100) {
-        let puts = Vec::from_iter((first..first + 100).map(|n| put(format!("/data/{n}"), vec![b'v'; 100]).op()));
+    for first in (0..keys).step_by(100) {
+        let puts = Vec::from_iter((first..first + 100).map(|n| put(format!("/data/{n:06}"), vec![b'v'; 100]).op()));
         client.txn(unconditional_txn(puts)).await.unwrap();
     }
 }
@@ -438,7 +440,15 @@ fn light_load(runtime: &Runtime, member: &Server, token: Option<String>) -> Time
             tokio::spawn(async move {
                 _ = match n {
                     0 => kv
-                        .range(with(token, RangeRequest { key: "/data/88".into(), limit: 10, ..sorted_list() }))
+                        .range(with(
+                            token,
+                            RangeRequest {
+                                key: "/data/010000".into(),
+                                range_end: "/data/011200".into(),
+                                limit: 10,
+                                ..sorted_list()
+                            },
+                        ))
                         .await
                         .is_ok(),
                     _ if n % 2 == 0 => kv.range(with(token, get("/light"))).await.is_ok(),
