@@ -417,7 +417,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdwatchlag
           summary: "{{ $labels.instance }}: Watchers are behind"
-          description: "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing. If a client reads too slowly, check this client and its network. The others are catching up; `actdctl actors` shows whether a limit slows them down."
+          description: "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing. If a client reads too slowly, check this client and its network. Otherwise its watcher is catching up, and `actdctl actors` shows whether a limit slows this down."
       - alert: etcdHighNumberOfLeaderChanges
         expr: max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
         for: 5m
