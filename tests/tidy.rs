@@ -113,7 +113,6 @@ const LOCKS: &[Exception] = &[
     // The client library and the tool, which have no actors.
     ("client/lib.rs", 6, "clones of a client share its endpoints and its token; a call shares its last attempt with its timeout"),
     ("client/tls/files.rs", 5, "one thread at a time reads the certificates again, and replaces them for all handshakes"),
-    ("ctl/bench/check.rs", 2, "the writers of a check collect their latencies and errors"),
     // For tests and the simulation.
     ("kit/disk/sim.rs", 2, "a simulated disk is shared by its open files and by the test that crashes it"),
     ("store/storage/mem.rs", 1, "clones of the store in memory share their rows"),
@@ -178,7 +177,6 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("client/tls/address.rs", 1, "the lookup of an address's name blocks"),
     ("client/tls/files.rs", 1, "reads certificates again; a read that hangs must not block the exit"),
     ("ctl/backup/mod.rs", 1, "lists a backup; the command must be able to end while the target hangs"),
-    ("ctl/bench/check.rs", 2, "the concurrent writers of a check"),
     ("ctl/bench/mod.rs", 4, "the concurrent clients, watchers and compactions of a benchmark"),
     ("ctl/cluster/endpoints.rs", 1, "checks all endpoints at the same time"),
     ("ctl/inspect/top.rs", 1, "reading from the terminal blocks"),

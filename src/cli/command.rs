@@ -156,6 +156,11 @@ impl Arguments {
     pub fn arg(&self, index: usize) -> String {
         self.args.get(index).map(|arg| String::from_utf8_lossy(arg).into_owned()).unwrap_or_default()
     }
+
+    /// Fails with `error` unless there are exactly `count` arguments.
+    pub fn expect_args(&self, count: usize, error: &str) -> Result<(), Exit> {
+        if self.args.len() == count { Ok(()) } else { Err(Exit::bad_args(error)) }
+    }
 }
 
 impl FromCommandLine for Arguments {

@@ -26,6 +26,11 @@ pub struct Target {
 }
 
 impl Target {
+    /// Returns the same settings for only one endpoint.
+    pub fn at(&self, endpoint: &str) -> Self {
+        Self { endpoints: vec![endpoint.to_owned()], ..self.clone() }
+    }
+
     /// Returns the TLS connector for HTTP/1.1, or `None` if no setting requires TLS.
     pub fn tls(&self) -> Result<Option<Connector>, Exit> {
         let files = [&self.cert, &self.key, &self.cacert];

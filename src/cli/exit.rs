@@ -50,9 +50,9 @@ impl From<backup::Error> for Exit {
 }
 
 /// Writes to standard output. Fails without an error text if the reader has closed the pipe.
-pub fn write(bytes: &[u8]) -> Result<(), Exit> {
+pub fn write(bytes: impl AsRef<[u8]>) -> Result<(), Exit> {
     let mut stdout = io::stdout().lock();
-    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
+    match stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Exit { code: FAILED, ..Exit::default() }),
         result => result.map_err(|e| Exit::failed(format!("cannot write the output: {e}"))),
     }

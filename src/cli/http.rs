@@ -23,20 +23,19 @@ pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Exit> {
     serde_json::from_slice(body).map_err(|e| Exit::failed(format!("invalid answer: {e}")))
 }
 
-/// Like [`request_full_response`], but returns only the body of the response.
-pub async fn request(
+/// Returns the body of the page at `path`; see [`request`].
+pub async fn get(
     timeout: Option<Duration>,
     target: &Target,
     client: Option<&Client>,
-    method_and_path: (Method, &str),
-    body: String,
+    path: &str,
 ) -> Result<Bytes, Exit> {
-    request_full_response(timeout, target, client, method_and_path, body).await.map(http::Response::into_body)
+    request(timeout, target, client, (Method::GET, path), String::new()).await.map(http::Response::into_body)
 }
 
 /// Sends a request to the first endpoint of `target`. If `client` is logged in, the request contains its auth token.
-/// Returns the whole response. Fails if the status is not 200.
-pub async fn request_full_response(
+/// Fails if the status is not 200, or if the whole response has not arrived within `timeout`.
+pub async fn request(
     timeout: Option<Duration>,
     target: &Target,
     client: Option<&Client>,
@@ -52,25 +51,28 @@ pub async fn request_full_response(
     };
     let failed = |e: &dyn std::fmt::Display| Exit::failed(format!("{endpoint}{path}: {e}"));
     let url = Url::parse(&url).map_err(|e| failed(&e))?;
-    let timeout = timeout.unwrap_or(UNLIMITED);
     let options = DialOptions {
         tls,
         local_address: None,
-        connect_timeout: timeout,
-        read_timeout: Some(timeout),
-        write_timeout: Some(timeout),
+        connect_timeout: UNLIMITED,
+        read_timeout: None,
+        write_timeout: None,
         handshake_runtime: None,
     };
-    let mut connection = dial::connect::<Full<Bytes>>(&url, options).await.map_err(|e| failed(&e))?;
     let mut request = Request::builder().method(method).uri(path).header(header::HOST, dial::host_header(&url));
     if let Some(token) = client.and_then(Client::token) {
         request = request.header(header::AUTHORIZATION, token);
     }
     let request = request.body(Full::from(body)).map_err(|e| failed(&e))?;
-    let response = connection.send_request(request).await.map_err(|e| failed(&e))?;
-    let (head, body) = response.into_parts();
-    let (status, body) = (head.status, body.collect().await.map_err(|e| failed(&e))?.to_bytes());
-    if status == StatusCode::OK {
+    let exchange = async {
+        let mut connection = dial::connect::<Full<Bytes>>(&url, options).await.map_err(|e| failed(&e))?;
+        let (head, body) = connection.send_request(request).await.map_err(|e| failed(&e))?.into_parts();
+        Ok::<_, Exit>((head, body.collect().await.map_err(|e| failed(&e))?.to_bytes()))
+    };
+    let timeout = timeout.unwrap_or(UNLIMITED);
+    let too_late = |_| Exit::failed(format!("{endpoint}: no answer within {timeout:?}"));
+    let (head, body) = tokio::time::timeout(timeout, exchange).await.map_err(too_late)??;
+    if head.status == StatusCode::OK {
         return Ok(http::Response::from_parts(head, body));
     }
     // Errors of actd are JSON objects with the field `error`.
@@ -80,7 +82,7 @@ pub async fn request_full_response(
         let cause = || Some(format!("{}: {}", error["message"].as_str()?, error["cause"].as_str().unwrap_or_default()));
         error["error"].as_str().map(str::to_owned).or_else(cause)
     });
-    let is_missing_page = status == StatusCode::NOT_FOUND && text.is_none();
+    let is_missing_page = head.status == StatusCode::NOT_FOUND && text.is_none();
     let text = text.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().to_owned());
     Err(if is_missing_page { failed(&NO_SUCH_PAGE) } else { failed(&text) })
 }

@@ -14,7 +14,7 @@ use std::{
 use actd_cli::{
     Exit,
     connect::Target,
-    http::{NO_SUCH_PAGE, parse_json, request},
+    http::{NO_SUCH_PAGE, get, parse_json, request},
 };
 use actd_client::{
     Client,
@@ -134,8 +134,11 @@ impl Admin {
 
     /// Sends a request to the chosen member, once.
     pub(crate) async fn request(&self, method: Method, path: &str, body: String) -> Result<Bytes, Exit> {
-        let client = self.log_in().await?;
-        send(self.call.timeout(), &self.target, &self.endpoint, Some(client), (method, path), body).await
+        self.send(&self.endpoint, self.log_in().await?, (method, path), body).await
+    }
+
+    async fn send(&self, endpoint: &str, client: &Client, page: (Method, &str), body: String) -> Result<Bytes, Exit> {
+        Ok(request(self.call.timeout(), &self.target.at(endpoint), Some(client), page, body).await?.into_body())
     }
 
     /// Sends a request to the member with this name, once.
@@ -161,7 +164,7 @@ impl Admin {
         let (client, mut endpoints) = tokio::join!(self.log_in(), self.find_members());
         let endpoint =
             endpoints.swap_remove(position).map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;
-        send(self.call.timeout(), &self.target, &endpoint, Some(client?), (method, path), body).await
+        self.send(&endpoint, client?, (method, path), body).await
     }
 
     /// Asks the chosen member. If it has failed in the meantime, asks another one.
@@ -185,8 +188,7 @@ impl Admin {
         let client = client.ok();
         let ask = async |(member, endpoint): (&MemberConnection, Result<String, String>)| {
             let answer = async {
-                let (timeout, page) = (self.call.timeout(), (Method::GET, path));
-                send(timeout, &self.target, &endpoint?, client, page, String::new()).await.map_err(|exit| exit.text)
+                get(self.call.timeout(), &self.target.at(&endpoint?), client, path).await.map_err(|exit| exit.text)
             };
             (name_of(member), answer.await)
         };
@@ -217,7 +219,7 @@ impl Admin {
 
     /// Logs in at the first call, if there is a user. The token is valid on all members.
     async fn log_in(&self) -> Result<&Client, Exit> {
-        let target = Target { endpoints: vec![self.endpoint.clone()], ..self.target.clone() };
+        let target = self.target.at(&self.endpoint);
         let log_in = || async {
             let (began, login) = (Instant::now(), self.call.client_of(target.clone()).await);
             match (login, &target.user) {
@@ -336,25 +338,10 @@ fn with_own_member(mut report: LoadReport) -> LoadReport {
 }
 
 async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, String> {
-    match send(timeout, target, endpoint, None, (Method::GET, "/actors"), String::new()).await {
+    match get(timeout, &target.at(endpoint), None, "/actors").await {
         Ok(body) => parse_json(&body).map_err(|exit| format!("{endpoint}: {}", exit.text)),
         Err(exit) => Err(explain(call, target, endpoint, exit.text.replace("/actors: ", ": ")).await),
     }
-}
-
-async fn send(
-    timeout: Option<Duration>,
-    target: &Target,
-    endpoint: &str,
-    client: Option<&Client>,
-    page: (Method, &str),
-    body: String,
-) -> Result<Bytes, Exit> {
-    let target = Target { endpoints: vec![endpoint.to_owned()], ..target.clone() };
-    let answer = request(None, &target, client, page, body);
-    let Some(timeout) = timeout else { return answer.await };
-    let late = |_| Err(Exit::failed(format!("{endpoint}: no answer within {timeout:?}")));
-    tokio::time::timeout(timeout, answer).await.unwrap_or_else(late)
 }
 
 /// Returns a better text for the error of an HTTP request if TLS is its cause. A server refuses a client's certificate after
@@ -363,10 +350,7 @@ pub(crate) async fn explain(call: &Call, target: &Target, endpoint: &str, error:
     if ["refused", "no answer within", "timeout", "tls: ", NO_SUCH_PAGE].iter().any(|clear| error.contains(clear)) {
         return error;
     }
-    let Ok(client) = call.lazy_client(Target { endpoints: vec![endpoint.to_owned()], user: None, ..target.clone() })
-    else {
-        return error;
-    };
+    let Ok(client) = call.lazy_client(Target { user: None, ..target.at(endpoint) }) else { return error };
     let Err(status) = client.with_timeout(Some(EXPLANATION_TIMEOUT)).status(StatusRequest {}).await else {
         return error;
     };

@@ -6,7 +6,7 @@ use actd_cli::{
 };
 use actd_store::cluster::version::ETCD_VERSION;
 
-use crate::{Tool, connect::GlobalFlags};
+use crate::{ACTDCTL, connect::GlobalFlags, tool_named};
 
 pub(crate) static COMPLETION: Command = Command::new(
     "completion bash|zsh|fish|powershell",
@@ -34,19 +34,19 @@ async fn completion(given: Arguments) -> Result<(), Exit> {
             return Err(Exit::new(FAILED, text));
         }
     };
-    let tool = Tool::from_program_name(&given.tool.into()).unwrap_or(Tool::Actdctl);
+    let tool = tool_named(given.tool).unwrap_or(&ACTDCTL);
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut actd_cli::parser(tool.root()), given.tool, &mut script);
+    clap_complete::generate(shell, &mut actd_cli::parser(tool), given.tool, &mut script);
     write(&script)
 }
 
 async fn options(_: Arguments) -> Result<(), Exit> {
     let flags = actd_cli::describe_flags::<GlobalFlags>();
-    write(format!("The following options can be passed to any command:\n\n{flags}").as_bytes())
+    write(format!("The following options can be passed to any command:\n\n{flags}"))
 }
 
 async fn version(given: Arguments) -> Result<(), Exit> {
     let api_version = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api_version, _)| api_version);
     let tool_version = if given.tool == "actdctl" { env!("CARGO_PKG_VERSION") } else { ETCD_VERSION };
-    write(format!("{} version: {tool_version}\nAPI version: {api_version}\n", given.tool).as_bytes())
+    write(format!("{} version: {tool_version}\nAPI version: {api_version}\n", given.tool))
 }

@@ -174,6 +174,15 @@ impl Call {
         Ok(client)
     }
 
+    /// Returns `count` clients, each with a connection and a login of its own.
+    pub(crate) async fn connections(&self, count: u64, timeout: Option<Duration>) -> Result<Vec<Client>, Exit> {
+        let (target, mut clients) = (self.target().await?, Vec::new());
+        for _ in 0..count {
+            clients.push(self.client_of(target.clone()).await?.with_timeout(timeout));
+        }
+        Ok(clients)
+    }
+
     /// Returns a client that connects and logs in when the first call is made.
     pub(crate) fn lazy_client(&self, target: Target) -> Result<Client, Exit> {
         // Report an invalid `--write-out` before a request is sent.
@@ -204,7 +213,7 @@ impl Call {
     /// Returns one client for each endpoint in `--endpoints`. If `all_members` is set, uses the endpoints in the
     /// cluster's member list instead.
     pub(crate) async fn clients(&self, all_members: bool) -> Result<Vec<(String, Client)>, Exit> {
-        let mut target = self.target().await?;
+        let target = self.target().await?;
         let endpoints = match all_members {
             true => {
                 let client = self.client_of(target.clone()).await?.with_timeout(self.timeout());
@@ -216,13 +225,9 @@ impl Call {
             }
             false => self.listed_endpoints(),
         };
-        let mut clients = Vec::new();
-        for endpoint in endpoints {
-            target.endpoints = vec![endpoint.clone()];
-            let client = self.lazy_client(target.clone())?;
-            clients.push((endpoint, client.with_timeout(self.timeout())));
-        }
-        Ok(clients)
+        let client_at =
+            |endpoint: &str| Ok::<_, Exit>(self.lazy_client(target.at(endpoint))?.with_timeout(self.timeout()));
+        endpoints.into_iter().map(|endpoint| client_at(&endpoint).map(|client| (endpoint, client))).collect()
     }
 
     /// Parses the argument with this index as a hexadecimal lease ID. `describe` turns the reason of an error into the

@@ -36,31 +36,9 @@ use crate::{
     keys::{concurrency, kv, leases, migrate_v2, mirror, txn, watch},
 };
 
-/// The tool that this program behaves like. Determined by the name under which it was started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Tool {
-    Actdctl,
-    Etcdctl,
-    Etcdutl,
-}
-
-impl Tool {
-    fn from_program_name(program: &OsString) -> Option<Self> {
-        match Path::new(program).file_stem()?.to_str()? {
-            "actdctl" => Some(Tool::Actdctl),
-            "etcdctl" => Some(Tool::Etcdctl),
-            "etcdutl" => Some(Tool::Etcdutl),
-            _ => None,
-        }
-    }
-
-    fn root(self) -> &'static Command {
-        match self {
-            Tool::Actdctl => &ACTDCTL,
-            Tool::Etcdctl => &ETCDCTL,
-            Tool::Etcdutl => &ETCDUTL,
-        }
-    }
+/// Returns the commands of the tool with this name.
+fn tool_named(name: &str) -> Option<&'static Command> {
+    [&ACTDCTL, &ETCDCTL, &ETCDUTL].into_iter().find(|tool| tool.name() == name)
 }
 
 static ACTDCTL: Command = Command::new(
@@ -152,17 +130,17 @@ static ETCDUTL: Command = Command::new("etcdutl", "Tools for the files of stoppe
 
 /// Runs the command line `args`, which begins with the name of the program.
 pub fn run(args: &[OsString]) -> ExitCode {
-    run_if_named(args).unwrap_or_else(|| run_as(Tool::Actdctl, args))
+    run_if_named(args).unwrap_or_else(|| run_as(&ACTDCTL, args))
 }
 
 /// Runs the command line `args` if the program has the name of a command line tool.
 pub fn run_if_named(args: &[OsString]) -> Option<ExitCode> {
-    args.first().and_then(Tool::from_program_name).map(|tool| run_as(tool, args))
+    tool_named(Path::new(args.first()?).file_stem()?.to_str()?).map(|tool| run_as(tool, args))
 }
 
-fn run_as(tool: Tool, args: &[OsString]) -> ExitCode {
-    let run = match parse(tool.root(), args.get(1..).unwrap_or_default(), std::env::vars_os()) {
-        Ok(ParsedCommandLine::HelpPage(text)) => return report_result(write(text.as_bytes())),
+fn run_as(tool: &'static Command, args: &[OsString]) -> ExitCode {
+    let run = match parse(tool, args.get(1..).unwrap_or_default(), std::env::vars_os()) {
+        Ok(ParsedCommandLine::HelpPage(text)) => return report_result(write(text)),
         Ok(ParsedCommandLine::Run(run)) => run,
         Err(exit) => return report_result(Err(exit)),
     };

@@ -52,19 +52,9 @@ impl Format {
         call.flags.format.parse()
     }
 
-    fn name(self) -> &'static str {
-        match self {
-            Format::Simple => "simple",
-            Format::Fields => "fields",
-            Format::Json => "json",
-            Format::Protobuf => "protobuf",
-            Format::Table => "table",
-        }
-    }
-
     /// Returns the error for commands that do not support this format.
     pub(crate) fn unsupported(self) -> Exit {
-        Exit::new(UNSUPPORTED_VALUE, format!("{} not supported as output format", self.name()))
+        Exit::new(UNSUPPORTED_VALUE, format!("{self:?} not supported as output format").to_lowercase())
     }
 }
 
@@ -80,29 +70,37 @@ impl Output {
         Ok(Self { format: Format::of(call)?, hex: call.flags.hex })
     }
 
-    /// Prints a response in the requested format. `name` is the message type. `write_simple` writes the response in
-    /// the format `simple`, and `write_fields` in the format `fields`. If `write_fields` is `None`, the command does
-    /// not support that format.
-    pub(crate) fn show<M: Message>(
+    /// Prints a response in the chosen format. `name` is the name of its protobuf type.
+    pub(crate) fn show(
         &self,
         name: &str,
-        message: &M,
+        message: &impl Message,
         write_simple: impl FnOnce(&mut Vec<u8>),
-        write_fields: Option<&dyn Fn(&mut Fields)>,
+        write_fields: impl FnOnce(&mut Fields),
+    ) -> Result<(), Exit> {
+        if self.format != Format::Fields {
+            return self.show_without_fields(name, message, write_simple);
+        }
+        let mut fields = Fields::new(self.hex);
+        write_fields(&mut fields);
+        write(fields.text)
+    }
+
+    /// Like [`Self::show`], for responses that `etcdctl` cannot print as fields.
+    pub(crate) fn show_without_fields(
+        &self,
+        name: &str,
+        message: &impl Message,
+        write_simple: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), Exit> {
         let mut out = Vec::new();
-        match (self.format, write_fields) {
-            (Format::Simple, _) => write_simple(&mut out),
-            (Format::Fields, Some(write_fields)) => {
-                let mut fields = Fields::new(self.hex);
-                write_fields(&mut fields);
-                out = fields.text.into_bytes();
-            }
-            (Format::Json, _) => out = (json(name, message, false) + "\n").into_bytes(),
-            (Format::Protobuf, _) => out = message.encode_to_vec(),
-            (format, _) => return Err(format.unsupported()),
+        match self.format {
+            Format::Simple => write_simple(&mut out),
+            Format::Json => out = (json(name, message, false) + "\n").into_bytes(),
+            Format::Protobuf => out = message.encode_to_vec(),
+            format => return Err(format.unsupported()),
         }
-        write(&out)
+        write(out)
     }
 
     /// Appends a key or a value to `out`, followed by a line break.

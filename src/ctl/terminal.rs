@@ -1,8 +1,12 @@
 //! Prompts for passwords.
 
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::{
+    io::{self, BufRead, IsTerminal, Read, Write},
+    time::Duration,
+};
 
 use actd_cli::Exit;
+use indicatif::{ProgressBar, ProgressStyle};
 use rustix::{
     process::{Signal, getpid, kill_process},
     termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr},
@@ -12,6 +16,17 @@ use rustix::{
 const INTERRUPT: u8 = 3;
 const END_OF_INPUT: u8 = 4;
 const DELETE: [u8; 2] = [8, 127];
+
+/// The style of a progress bar that counts bytes.
+pub(crate) const BYTES_BAR: &str = "{bar:40} {bytes} of {total_bytes}, {eta} left";
+
+/// Returns a progress bar, which is drawn only on a terminal.
+pub(crate) fn progress_bar(length: u64, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
+    let bar = ProgressBar::new(length).with_style(style);
+    bar.enable_steady_tick(Duration::from_millis(200));
+    bar
+}
 
 /// Prompts for a password without showing the input. Returns an empty password if the input ends.
 pub(crate) fn read_password(prompt: &str) -> Result<String, Exit> {

@@ -8,12 +8,14 @@ mod unwinder;
 use std::{
     collections::HashMap,
     io::{self, Write},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use format::{Function, Label, Line, Location, Profile, Program, Sample, ValueType};
 use prost::Message;
 use sampler::{SAMPLES_PER_SECOND, Sampler};
+
+use crate::actor::timers::unix_time;
 
 /// Maximum number of samples in a profile. Each needs 1 KiB, so a profile needs up to about 60 MB of memory.
 const SAMPLES_MAX: u32 = 60_000;
@@ -22,7 +24,7 @@ const SAMPLES_MAX: u32 = 60_000;
 pub struct Recording {
     sampler: Sampler,
     /// The date of the start, which becomes part of the profile.
-    start_date: SystemTime,
+    start_date: Duration,
     /// The same time on the monotonic clock, to measure the duration of the recording.
     start: Instant,
 }
@@ -35,9 +37,7 @@ impl Recording {
         let seconds = u32::try_from(planned_duration.as_secs()).unwrap_or(u32::MAX).saturating_add(1);
         let samples = seconds.saturating_mul(cores).saturating_mul(SAMPLES_PER_SECOND).min(SAMPLES_MAX);
         let sampler = Sampler::start(samples as usize)?;
-        #[allow(clippy::disallowed_methods)] // a profile contains its date
-        let start_date = SystemTime::now();
-        Ok(Self { sampler, start_date, start: Instant::now() })
+        Ok(Self { sampler, start_date: unix_time(), start: Instant::now() })
     }
 
     /// Ends the recording and returns the profile, compressed with gzip. Reads debug information from the program's
@@ -58,7 +58,7 @@ impl Recording {
             profile.add(thread, &stack, count);
         }
         backtrace::clear_symbol_cache();
-        let profile = profile.finish(start_date.duration_since(UNIX_EPOCH).unwrap_or_default(), duration);
+        let profile = profile.finish(start_date, duration);
         let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
         packed.write_all(&profile.encode_to_vec())?;
         packed.finish()
@@ -83,6 +83,7 @@ pub fn function_names(addresses: &[usize]) -> Vec<Option<String>> {
 }
 
 /// Builds a profile. Each map contains the indices or ids of the items that are already in the profile.
+#[derive(Default)]
 struct Builder {
     profile: Profile,
     strings: HashMap<String, i64>,
@@ -96,13 +97,7 @@ struct Builder {
 
 impl Builder {
     fn new() -> Self {
-        let mut new = Self {
-            profile: Profile::default(),
-            strings: HashMap::new(),
-            functions: HashMap::new(),
-            locations: HashMap::new(),
-            threads: HashMap::new(),
-        };
+        let mut new = Self::default();
         // The format requires that the first string is empty.
         new.string_index("");
         let program = std::env::current_exe().unwrap_or_default();

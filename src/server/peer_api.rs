@@ -24,7 +24,7 @@ use actd_store::{
     cluster::{Member, ids, members_to_json},
     request,
 };
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use prost::Message;
 use serde::Serialize;
@@ -55,11 +55,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 const PROMOTE_PATH: &str = "/members/promote/";
 
 impl MemberEndpoints {
-    pub(crate) async fn handle<B>(&self, request: Request<B>) -> Response
-    where
-        B: http_body::Body<Data: Buf>,
-        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    pub(crate) async fn handle(&self, request: Request<impl web::AnyBody>) -> Response {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         let method = match path {
@@ -81,19 +77,11 @@ impl MemberEndpoints {
             // The status tells another member that this one supports keys of the v2 API. Members that run etcd respond
             // that the path does not exist.
             V2_KEYS_PATH => ok("text/plain", "supported"),
-            STATUS_PATH => {
-                let status = serde_json::to_string(&cluster::own_status(&self.node)).expect("the status is valid JSON");
-                ok("application/json", status)
-            }
+            STATUS_PATH => json_response(&cluster::own_status(&self.node)),
             INCIDENTS_PATH => {
-                let answer = incidents::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers));
-                ok("application/json", serde_json::to_string(&answer).expect("texts and numbers always encode"))
+                json_response(&incidents::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers)))
             }
-            REPLACEMENTS_PATH => {
-                let view = self.node.replica.view().load();
-                let replacements = serde_json::to_string(&view.members.replacements().collect::<Vec<_>>());
-                ok("application/json", replacements.expect("texts and numbers always encode"))
-            }
+            REPLACEMENTS_PATH => json_response(&Vec::from_iter(self.node.replica.view().load().members.replacements())),
             "/members" => self.members(),
             "/downgrade/enabled" => self.downgrade_enabled().await,
             "/members/hashkv" => match read_body(body).await {
@@ -167,8 +155,7 @@ impl MemberEndpoints {
                     compact_revision: hash_kv.compact_revision,
                     hash_revision: hash_kv.hash_revision,
                 };
-                let text = serde_json::to_vec(&response).expect("numbers always encode");
-                self.with_cluster_id(ok("application/json", text))
+                self.with_cluster_id(json_response(&response))
             }
             Err(e) => text_error(StatusCode::BAD_REQUEST, &e.to_string()),
         }
@@ -185,9 +172,7 @@ impl MemberEndpoints {
             Ok(members) => ok("application/json", members_json_line(&members)),
             Err(e) => refusal(PROMOTION_ERRORS, &e).unwrap_or_else(|| {
                 tracing::warn!(id, "cannot promote a learner as another member requested: {e}");
-                let mut response = ok("application/json", r#"{"message":"Internal Server Error"}"#);
-                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-                response
+                web::json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"message":"Internal Server Error"}"#)
             }),
         })
     }
@@ -215,9 +200,7 @@ impl MemberEndpoints {
     async fn authors(&self, body: &[u8]) -> Response {
         let Ok(revisions) = serde_json::from_slice(body) else { return invalid_request() };
         match self.node.replica.authors_of(&Caller::MEMBER, revisions).await {
-            Ok(authors) => {
-                ok("application/json", serde_json::to_string(&authors).expect("texts and numbers always encode"))
-            }
+            Ok(authors) => json_response(&authors),
             Err(e) => text_error(StatusCode::INTERNAL_SERVER_ERROR, &e.to_string()),
         }
     }
@@ -300,15 +283,11 @@ struct RevisionHeader {
     revision: i64,
 }
 
-fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-async fn read_body<B>(body: B) -> Result<Bytes, Box<Response>>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn read_body(body: impl web::AnyBody) -> Result<Bytes, Box<Response>> {
     web::read_body(body, BODY_BYTES_MAX, BODY_TIMEOUT).await.map_err(|e| {
         Box::new(match e {
             BodyError::TooLarge => text_error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"),
@@ -321,6 +300,10 @@ fn members_json_line<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<u
     let mut text = members_to_json(members);
     text.push(b'\n');
     text
+}
+
+fn json_response(value: &impl Serialize) -> Response {
+    ok("application/json", serde_json::to_vec(value).expect("texts and numbers always encode"))
 }
 
 fn protobuf_response(message: &impl Message) -> Response {

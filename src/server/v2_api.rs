@@ -28,11 +28,7 @@ pub(crate) fn handles_path(path: &str) -> bool {
     path.starts_with("/v2/")
 }
 
-pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, body: B) -> http::Response<Body>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> http::Response<Body> {
     let path = percent_encoding::percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let clean = clean_path(&path);
     if clean != path {
@@ -40,7 +36,7 @@ where
     }
     let rest = |prefix| path.strip_prefix(prefix).filter(|rest: &&str| rest.is_empty() || rest.starts_with('/'));
     let mut response = if let Some(key) = rest("/v2/keys") {
-        keys::respond(handler, request, key, body).await
+        keys::respond(handler, request, key, body).await.unwrap_or_else(|e| keys::error(&e).map(Body::new))
     } else if let Some(id) = rest("/v2/members") {
         members::respond(handler, request, id.trim_start_matches('/'), body).await.map(Body::new)
     } else {
@@ -103,11 +99,7 @@ pub(crate) fn basic_login(header: &str) -> Option<(String, String)> {
     login.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
-async fn read_body<B>(handler: &Handler, body: B) -> Result<Bytes, Error>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn read_body(handler: &Handler, body: impl web::AnyBody) -> Result<Bytes, Error> {
     let (body, _memory) = handler.client.hold_body(body);
     web::read_body(body, BODY_BYTES_MAX, RECEIVE_TIMEOUT).await.map_err(|e| match e {
         BodyError::TooLarge => Error::new(ErrorCode::InvalidForm, "http: POST too large"),

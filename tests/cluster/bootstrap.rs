@@ -128,7 +128,7 @@ fn all_initial_members_write_the_same_first_entries() {
     let dir = tempfile::tempdir().expect("create a directory");
     let ports: [u16; 3] = common::free_ports();
     let list = format!("a={},b={},c={}", url(ports[0]), url(ports[1]), url(ports[2]));
-    let new_cluster = InitialCluster::parse(&list, |url| Ok(url.to_owned())).expect("a list").new_cluster("t");
+    let new_cluster = InitialCluster::parse(&list).expect("a list").new_cluster("t");
     for (name, port) in ["a", "b"].into_iter().zip(ports) {
         let data = dir.path().join(name);
         let flags = [format!("--initial-cluster={list}"), "--initial-cluster-token=t".to_owned()];
@@ -152,8 +152,7 @@ fn force_new_cluster_removes_all_other_members() {
     let mut member = StartingMember::new(&data, "a", ports[0], &[&format!("--initial-cluster={list}")]);
     member.wait_for("store", || data.join("member/store/CURRENT").exists());
     drop(member);
-    let new_cluster =
-        InitialCluster::parse(&list, |url| Ok(url.to_owned())).expect("a list").new_cluster("etcd-cluster");
+    let new_cluster = InitialCluster::parse(&list).expect("a list").new_cluster("etcd-cluster");
     let id = new_cluster.member_id("a").expect("the list contains the member");
 
     let data_dir = format!("--data-dir={}", data.display());
@@ -236,10 +235,7 @@ fn a_member_that_lost_its_data_does_not_start() {
     let list = format!("m0={},m1={}", url(port), url(other));
     // The test simulates the other member, `m1`. In its member list, `m0` has a client URL, so `m0` was started before.
     // Now `m0` has no data, so the data was lost.
-    let id = InitialCluster::parse(&list, |url| Ok(url.to_owned()))
-        .expect("a list")
-        .new_cluster("etcd-cluster")
-        .member_id("m0");
+    let id = InitialCluster::parse(&list).expect("a list").new_cluster("etcd-cluster").member_id("m0");
     let body = format!(
         r#"[{{"id":{},"peerURLs":["{}"],"name":"m0","clientURLs":["http://c:1"]}}]"#,
         id.expect("the list contains the member"),
@@ -552,7 +548,7 @@ fn check_start_through_discovery(service: Server) {
     drop(service);
 
     let list = format!("a={},b={},c={}", url(ports[0]), url(ports[1]), url(ports[2]));
-    let new_cluster = InitialCluster::parse(&list, |url| Ok(url.to_owned())).expect("a list").new_cluster("tkn");
+    let new_cluster = InitialCluster::parse(&list).expect("a list").new_cluster("tkn");
     let check_members = async |client: Client| {
         let list = MemberListRequest { linearizable: true };
         let list = client.cluster.clone().member_list(list).await.expect("a list").into_inner();

@@ -291,8 +291,7 @@ impl Cluster {
         }
         let urls: Vec<String> = cluster.members.iter().map(Member::name_and_url).collect();
         // The relay must know the IDs before the members start.
-        let initial_cluster =
-            InitialCluster::parse(&urls.join(","), |url| Ok(url.to_owned())).expect("a list of members");
+        let initial_cluster = InitialCluster::parse(&urls.join(",")).expect("a list of members");
         let new_cluster = initial_cluster.new_cluster("etcd-cluster");
         for member in &mut cluster.members {
             member.set_id(new_cluster.member_id(&member.name).expect("an initial member"));

@@ -55,7 +55,7 @@ fn the_three_node_samples_form_one_cluster() {
     let mut ids = std::collections::BTreeSet::new();
     for name in ["three-node/a.yml", "three-node/b.yml", "three-node/c.yml"] {
         let (_, config) = samples().into_iter().find(|(sample, _)| sample == name).expect("the sample exists");
-        let initial = InitialCluster::parse(&config.initial_cluster, |url| Ok(url.to_owned())).expect("a list");
+        let initial = InitialCluster::parse(&config.initial_cluster).expect("a list");
         let advertised: Vec<String> = config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
         initial
             .check_advertised_urls(&config.name, &advertised, str::to_owned)

@@ -13,10 +13,9 @@ use std::{
 use actd_cli::{
     Command, Exit, Task, connect,
     exit::write,
-    http::{parse_json, request},
+    http::{get, parse_json},
 };
-use actd_client::admin::keys::RevisionAt;
-use actd_client::admin::limits::format_bytes;
+use actd_client::admin::{keys::RevisionAt, limits::format_bytes};
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -28,11 +27,15 @@ use actd_replica::backup::{
     target::Target,
 };
 use clap::Args;
-use http::Method;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use crate::{backup::past::is_confirmed, connect::Call, output::Format};
+use crate::{
+    backup::past::is_confirmed,
+    connect::Call,
+    output::Format,
+    terminal::{BYTES_BAR, progress_bar},
+};
 
 /// Time limit for listing the backup during `recover`.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -192,7 +195,7 @@ impl Backup {
             }
         }
         loop {
-            let bar = progress_bar(&plan.objects);
+            let bar = progress_bar(total_bytes(&plan.objects), BYTES_BAR);
             let shown = bar.clone();
             let result = blocking(|| read(&self.target, &plan, Box::new(move |bytes| shown.inc(bytes))));
             bar.finish_and_clear();
@@ -233,16 +236,8 @@ pub(crate) fn blocking<T>(run: impl FnOnce() -> T) -> T {
 }
 
 /// Asks a member for the revision at `second`, and for the URL of its backup.
-pub(crate) async fn ask_member(
-    call: &Call,
-    mut target: connect::Target,
-    endpoint: String,
-    second: u64,
-) -> Result<RevisionAt, Exit> {
-    target.endpoints = vec![endpoint];
-    let timeout = call.flags.dial_timeout.if_positive();
-    let body = request(timeout, &target, None, (Method::GET, &format!("/revision?at={second}")), String::new()).await?;
-    parse_json(&body)
+pub(crate) async fn ask_member(call: &Call, target: &connect::Target, second: u64) -> Result<RevisionAt, Exit> {
+    parse_json(&get(call.flags.dial_timeout.if_positive(), target, None, &format!("/revision?at={second}")).await?)
 }
 
 async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
@@ -251,7 +246,7 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     let target = anonymous.target().await?;
     let mut error = Exit::failed("the cluster has no --backup-url");
     for endpoint in &target.endpoints {
-        match ask_member(call, target.clone(), endpoint.clone(), 0).await {
+        match ask_member(call, &target.at(endpoint), 0).await {
             Ok(answer) if answer.backup_url.is_empty() => {}
             Ok(answer) => return Ok(answer.backup_url),
             Err(e) => error = Exit::failed(format!("cannot ask the cluster for its backup: {}", e.text)),
@@ -262,13 +257,8 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
 
 /// Returns a line that says whether the backup has newer data than the member at `endpoint`, which has `revision`. The line
 /// is empty if it has not, or if there is no backup.
-pub(crate) async fn describe_newer_data(
-    call: &Call,
-    target: connect::Target,
-    endpoint: String,
-    revision: i64,
-) -> String {
-    let Ok(answer) = ask_member(call, target, endpoint, 0).await else { return String::new() };
+pub(crate) async fn describe_newer_data(call: &Call, target: &connect::Target, revision: i64) -> String {
+    let Ok(answer) = ask_member(call, target, 0).await else { return String::new() };
     let url = answer.backup_url.clone();
     if url.is_empty() {
         return String::new();
@@ -301,23 +291,12 @@ pub(crate) async fn describe_newer_data(
     format!("The backup at {url} may have newer data, but cannot be read: {reason}.\n")
 }
 
-/// Creates a progress bar for reading objects. It is visible only if standard error is a terminal.
-fn progress_bar<'a>(objects: impl IntoIterator<Item = &'a Object>) -> ProgressBar {
-    let style =
-        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").expect("the template is valid");
-    let bar = ProgressBar::new(total_bytes(objects)).with_style(style);
-    bar.enable_steady_tick(Duration::from_millis(200));
-    bar
-}
-
 fn total_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
     objects.into_iter().map(|object| object.bytes).sum()
 }
 
 async fn open_without_arguments(call: &Call, flags: &FromFlags) -> Result<Backup, Exit> {
-    if !call.given.args.is_empty() {
-        return Err(Exit::bad_args("this command has no arguments; name the backup with --from=URL"));
-    }
+    call.given.expect_args(0, "this command has no arguments; name the backup with --from=URL")?;
     flags.open(call).await
 }
 
@@ -328,7 +307,7 @@ async fn list(call: Call, flags: FromFlags) -> Result<(), Exit> {
         Format::Json => format!("{}\n", to_json(&backup.catalog)),
         _ => timeline(&backup.catalog, current_second()),
     };
-    write(text.as_bytes())?;
+    write(text)?;
     if let Err(e) = check_no_rivals(&backup.catalog) {
         eprintln!("Warning: {e}");
     }
@@ -434,7 +413,7 @@ async fn delete(call: Call, flags: DeleteFlags) -> Result<(), Exit> {
         let names: Vec<_> = catalog.iter().map(|branch| format!("--series={}", branch.name())).collect();
         return Err(Exit::failed(format!("this series has several histories; choose {}", names.join(" or "))));
     }
-    write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())).as_bytes())?;
+    write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())))?;
     if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
     }
@@ -442,7 +421,7 @@ async fn delete(call: Call, flags: DeleteFlags) -> Result<(), Exit> {
     remove_objects(series, |object| shared.contains(&object.name()));
     blocking(|| target.delete(&series.changes).and_then(|()| target.delete(&series.bases)))?;
     target.delete_leftovers(series.id);
-    write(format!("Deleted {} objects.\n", series.objects().count()).as_bytes())
+    write(format!("Deleted {} objects.\n", series.objects().count()))
 }
 
 async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
@@ -450,7 +429,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
     check_no_rivals(&catalog)?;
     let mut objects: Vec<Object> = catalog.iter().flat_map(Series::objects).copied().collect();
     objects.sort_by_key(|object| (object.series, object.order()));
-    let bar = progress_bar(&objects);
+    let bar = progress_bar(total_bytes(&objects), BYTES_BAR);
     let mut unreadable = blocking(|| find_unreadable(&target, &objects, &bar))?;
     bar.finish_and_clear();
     let (mut problems, mut checked) = (Vec::new(), Vec::<&Object>::new());
@@ -463,9 +442,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
             Some(error) if i == 0 => return Err(error.clone().into()),
             Some(_) => {
                 let id = series.id;
-                write(
-                    format!("The series {id} is not checked: it needs its own key, and --series={id}.\n").as_bytes(),
-                )?;
+                write(format!("The series {id} is not checked: it needs its own key, and --series={id}.\n"))?;
             }
             None => {
                 problems.extend(errors.iter().map(ToString::to_string));
@@ -493,9 +470,9 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
             false => format!("The other series at {url} are intact"),
         };
         let (count, size) = (checked.len(), format_bytes(total_bytes(checked)));
-        return write(format!("{result}: {count} objects, {size}.\n").as_bytes());
+        return write(format!("{result}: {count} objects, {size}.\n"));
     }
-    write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>().as_bytes())?;
+    write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>())?;
     Err(Exit::failed(format!(
         "the backup at {url} is damaged; `actdctl backup list` shows the times that have all their objects"
     )))

@@ -37,6 +37,7 @@ use super::times::past_second;
 use crate::{
     backup::{Backup, ReadFlags, ask_member},
     connect::Call,
+    keys::kv,
     output::{Format, decoded},
 };
 
@@ -156,7 +157,7 @@ impl<'a> History<'a> {
         let endpoints: BTreeSet<String> = listed.chain(self.target.endpoints.iter().cloned()).collect();
         let ask = |endpoint: String| async move {
             let sent = unix_time().as_millis() as i64;
-            let body = ask_member(self.call, self.target.clone(), endpoint.clone(), second).await.ok()?;
+            let body = ask_member(self.call, &self.target.at(&endpoint), second).await.ok()?;
             let clock_ahead_ms = (body.answered_ms - unix_time().as_millis() as i64, body.received_ms - sent);
             Some(Answer { endpoint, body, clock_ahead_ms })
         };
@@ -303,16 +304,9 @@ fn oldest_in_store(answers: &[Answer]) -> String {
 
 /// Reads a range in pages, all at the same revision.
 async fn read_pages(client: &Client, request: RangeRequest) -> Result<RangeResponse, actd_client::Error> {
-    let (mut request, mut all) = (request.with_limit(PAGE_KEYS), RangeResponse::default());
-    loop {
-        let mut page = client.range(request.clone()).await?;
-        all.kvs.append(&mut page.kvs);
-        let Some(last) = all.kvs.last().filter(|_| page.more) else { return Ok(all) };
-        request.key = [&decoded(last).key[..], &[0]].concat().into();
-        if request.revision == 0 {
-            request.revision = page.header.map_or(0, |header| header.revision);
-        }
-    }
+    let mut all = RangeResponse::default();
+    kv::read_pages(client, request.with_limit(PAGE_KEYS), |page| all.kvs.extend(page)).await?;
+    Ok(all)
 }
 
 fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result<(Plan, RangeResponse), Exit> {
@@ -413,11 +407,11 @@ async fn diff(call: Call, flags: DiffFlags) -> Result<(), Exit> {
     let [from, to] = [Some(from), to].map(|second| second.map(Moment::Second));
     let found = differences(history.keys(prefix, from).await?, history.keys(prefix, to).await?);
     if format != Format::Json {
-        return write(format_differences(&found).as_bytes());
+        return write(format_differences(&found));
     }
     let record = |kv: &KeyValue| json!({ "value": BASE64_STANDARD.encode(&kv.value), "mod_revision": kv.mod_revision, "lease": kv.lease });
     let to_json = |Difference { key, old, new }: &Difference| json!({ "key": BASE64_STANDARD.encode(key), "old": old.as_ref().map(record), "new": new.as_ref().map(record) });
-    write(format!("{}\n", json!({ "differences": found.iter().map(to_json).collect::<Vec<_>>() })).as_bytes())
+    write(format!("{}\n", json!({ "differences": found.iter().map(to_json).collect::<Vec<_>>() })))
 }
 
 async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
@@ -440,10 +434,10 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
     }
     if writes.is_empty() {
         let word = if flags.since.is_some() { "since" } else { "after" };
-        return write(format!("{text}Nothing to undo {word} {moment}.\n").as_bytes());
+        return write(format!("{text}Nothing to undo {word} {moment}.\n"));
     }
     text += &summary(&writes, moment);
-    write(text.as_bytes())?;
+    write(text)?;
     if flags.dry_run {
         return Ok(());
     }
@@ -453,9 +447,7 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
     let (mut written, mut conflicts) = (0, Vec::new());
     let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
     let conflict = |key: &Bytes| format!("{} is not reverted, because it was changed meanwhile\n", format_key(key));
-    write(
-        format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)).as_bytes(),
-    )?;
+    write(format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)))?;
     result.map_err(|e| Exit::failed(format!("{}; run the command again for the other keys", Exit::from(e).text)))?;
     match conflicts.len() {
         0 => Ok(()),

@@ -8,7 +8,6 @@ use std::{
 };
 
 use actd_cli::{Arguments, Command, Exit, Task, exit::write};
-use actd_kit::go::Url;
 use actd_replica::{
     backup::{
         self,
@@ -94,11 +93,7 @@ struct Settings {
 }
 
 fn settings(given: &Arguments, flags: &RestoreFlags) -> Result<Settings, Exit> {
-    if !given.args.is_empty() {
-        return Err(Exit::bad_args(
-            "restore has no arguments; use --from=URL, or `actdctl snapshot restore` for a file",
-        ));
-    }
+    given.expect_args(0, "restore has no arguments; use --from=URL, or `actdctl snapshot restore` for a file")?;
     let goal = match (&flags.at, flags.revision) {
         (Some(_), Some(_)) => return Err(Exit::bad_args("choose either --at or --revision")),
         (Some(at), None) => Goal::Second(past_second("at", at)?),
@@ -114,8 +109,8 @@ fn settings(given: &Arguments, flags: &RestoreFlags) -> Result<Settings, Exit> {
         "" => format!("{}=http://localhost:2380", name.unwrap_or("default")),
         listed => listed.to_owned(),
     };
-    let cluster = InitialCluster::parse(&listed, |url| Url::parse(url).map(|url| url.to_string()));
-    let cluster = cluster.map_err(|e| Exit::bad_args(format!("--initial-cluster is invalid: {e}")))?;
+    let cluster =
+        InitialCluster::parse(&listed).map_err(|e| Exit::bad_args(format!("--initial-cluster is invalid: {e}")))?;
     if cluster.has_duplicate_url() {
         return Err(Exit::bad_args("--initial-cluster contains a URL twice"));
     }
@@ -172,7 +167,7 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
     for (name, dir) in &settings.members {
         text += &format!("  --name={name} --data-dir={}\n", dir.display());
     }
-    write((text + &limits).as_bytes())
+    write(text + &limits)
 }
 
 /// Returns the plan that was read, the revision in the backup, and a text with the restored limits.

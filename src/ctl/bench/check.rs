@@ -1,18 +1,15 @@
 //! The command `check`: checks the speed of a cluster, and measures how much memory its data takes.
 
 use std::{
+    cell::{Cell, RefCell},
     collections::BTreeMap,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
     time::{Duration, Instant},
 };
 
 use actd_cli::{
     Command, Exit, Task,
     exit::{BAD_INPUT, FAILED, UNSUPPORTED_VALUE, error_text, write},
-    http::request,
+    http::get,
 };
 use actd_client::{
     Client,
@@ -20,11 +17,13 @@ use actd_client::{
     prefix_end,
 };
 use clap::Args;
-use http::Method;
-use indicatif::{ProgressBar, ProgressStyle};
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 
-use crate::connect::Call;
+use crate::{
+    bench::{interrupted, random},
+    connect::Call,
+    terminal::progress_bar,
+};
 
 pub(crate) static CHECK: Command =
     Command::new("check", "Checks the speed of a cluster, and the memory that data takes").group(&[&DATASCALE, &PERF]);
@@ -88,31 +87,27 @@ fn requested_load(flags: &CheckFlags) -> Result<usize, Exit> {
 /// The results of all writes.
 #[derive(Default)]
 struct Results {
-    latencies: Mutex<Vec<Duration>>,
-    errors: Mutex<BTreeMap<String, u64>>,
+    latencies: RefCell<Vec<Duration>>,
+    errors: RefCell<BTreeMap<String, u64>>,
 }
 
 impl Results {
     /// Writes a random key with this prefix, and records the latency or the error.
     async fn measure_put(&self, client: &Client, prefix: &str, key_bytes: usize, value_bytes: usize) {
-        use std::hash::{BuildHasher, RandomState};
         let mut key = vec![0; prefix.len() + key_bytes];
         key[..prefix.len()].copy_from_slice(prefix.as_bytes());
-        key[prefix.len()..][..8].copy_from_slice(&RandomState::new().hash_one(0).to_be_bytes());
+        key[prefix.len()..][..8].copy_from_slice(&random().to_be_bytes());
         let began = Instant::now();
         let put = PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..Default::default() };
         match client.put_with(put).await {
-            Ok(_) => self.latencies.lock().unwrap_or_else(PoisonError::into_inner).push(began.elapsed()),
-            Err(status) => {
-                let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
-                *errors.entry(error_text(&status)).or_default() += 1;
-            }
+            Ok(_) => self.latencies.borrow_mut().push(began.elapsed()),
+            Err(status) => *self.errors.borrow_mut().entry(error_text(&status)).or_default() += 1,
         }
     }
 
     /// Formats the errors for the report. Returns an empty string if there are none.
     fn error_report(&self) -> String {
-        let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let errors = self.errors.borrow();
         if errors.is_empty() {
             return String::new();
         }
@@ -122,18 +117,7 @@ impl Results {
 }
 
 async fn has_keys(client: &Client, prefix: &str) -> Result<bool, Exit> {
-    let (key, range_end) = (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes()));
-    let range = RangeRequest { key: key.into(), range_end: range_end.into(), limit: 1, ..Default::default() };
-    Ok(!client.range(range).await?.kvs.is_empty())
-}
-
-async fn clients(call: &Call, count: usize) -> Result<Vec<Client>, Exit> {
-    let target = call.target().await?;
-    let mut clients = Vec::new();
-    for _ in 0..count {
-        clients.push(call.client_of(target.clone()).await?.with_timeout(Some(CHECK_DURATION)));
-    }
-    Ok(clients)
+    Ok(!client.range(RangeRequest::prefix(prefix).with_limit(1)).await?.kvs.is_empty())
 }
 
 /// Deletes the keys of a check. Then compacts and defragments, if the flags request this.
@@ -143,68 +127,53 @@ async fn clean_up(call: &Call, flags: &CheckFlags, client: &Client, prefix: &str
     let deleted = client.with_timeout(Some(CLEAN_UP_TIMEOUT)).delete_range(delete).await?;
     let revision = deleted.header.map_or(0, |header| header.revision);
     if flags.auto_compact {
-        write(format!("Compacting with revision {revision}\n").as_bytes())?;
+        write(format!("Compacting with revision {revision}\n"))?;
         client.compact(CompactionRequest { revision, physical: true }).await?;
-        write(format!("Compacted with revision {revision}\n").as_bytes())?;
+        write(format!("Compacted with revision {revision}\n"))?;
     }
     if flags.auto_defrag {
         for (endpoint, client) in call.clients(false).await? {
-            write(format!("Defragmenting {endpoint:?}\n").as_bytes())?;
+            write(format!("Defragmenting {endpoint:?}\n"))?;
             client.with_timeout(None).defragment(DefragmentRequest {}).await?;
-            write(format!("Defragmented {endpoint:?}\n").as_bytes())?;
+            write(format!("Defragmented {endpoint:?}\n"))?;
         }
     }
     Ok(())
 }
 
-fn progress_bar(length: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:60} {percent}%").unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(length).with_style(style)
-}
+const BAR: &str = "{bar:60} {percent}%";
 
 async fn perf(call: Call, flags: PerfFlags) -> Result<(), Exit> {
     let (rate, client_count) = [(150, 50), (1000, 200), (8000, 500), (15000, 1000)][requested_load(&flags.check)?];
     let prefix = flags.prefix;
-    let clients = clients(&call, client_count).await?;
+    let clients = call.connections(client_count, Some(CHECK_DURATION)).await?;
     if has_keys(&clients[0], &prefix).await? {
         let text = format!("prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first");
         return Err(Exit::new(BAD_INPUT, text));
     }
-    let (results, next, began) = (Arc::new(Results::default()), Arc::new(AtomicU64::new(0)), Instant::now());
-    let mut writers = JoinSet::new();
-    for client in clients.clone() {
-        let (results, next, prefix) = (results.clone(), next.clone(), prefix.clone());
-        writers.spawn(async move {
-            loop {
-                // Each write has a scheduled time, so that all clients together send `rate` writes per second.
-                let due = Duration::from_secs(1) * u32::try_from(next.fetch_add(1, Relaxed)).unwrap_or(u32::MAX) / rate;
-                if due >= CHECK_DURATION {
-                    return;
-                }
-                tokio::time::sleep_until((began + due).into()).await;
-                if began.elapsed() >= CHECK_DURATION {
-                    return;
-                }
-                results.measure_put(&client, &prefix, 256, 1024).await;
-            }
-        });
-    }
-    let bar = progress_bar(CHECK_DURATION.as_secs());
-    let mut ticks = tokio::time::interval(Duration::from_secs(1));
-    loop {
-        tokio::select! {
-            _ = ticks.tick() => bar.set_position(began.elapsed().as_secs()),
-            writer = writers.join_next() => if writer.is_none() { break },
-            _ = tokio::signal::ctrl_c() => break,
+    let (results, sent, began) = (Results::default(), Cell::new(0), Instant::now());
+    let bar = progress_bar(CHECK_DURATION.as_secs(), BAR);
+    let run_writer = async |client| loop {
+        // Each write has a scheduled time, so that all clients together send `rate` writes per second.
+        let due = Duration::from_secs(1) * sent.replace(sent.get() + 1) / rate;
+        tokio::time::sleep_until((began + due.min(CHECK_DURATION)).into()).await;
+        // A slow cluster does not get more time for the remaining puts.
+        if began.elapsed() >= CHECK_DURATION {
+            return;
         }
+        results.measure_put(client, &prefix, 256, 1024).await;
+        bar.set_position(began.elapsed().as_secs());
+    };
+    tokio::select! {
+        _ = join_all(clients.iter().map(run_writer)) => {}
+        () = interrupted() => {}
     }
     bar.finish_and_clear();
-    writers.shutdown().await;
     let elapsed_seconds = began.elapsed().as_secs_f64();
     clean_up(&call, &flags.check, &clients[0], &prefix).await?;
-    let latencies = results.latencies.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let latencies = results.latencies.take();
     let (text, passed) = judge_results(&latencies, elapsed_seconds, f64::from(rate), &results.error_report());
-    write(text.as_bytes())?;
+    write(text)?;
     if passed { Ok(()) } else { Err(Exit { code: FAILED, ..Exit::default() }) }
 }
 
@@ -239,9 +208,7 @@ fn judge_results(latencies: &[Duration], elapsed_seconds: f64, rate: f64, errors
 
 /// Returns the resident memory of the first endpoint's process, in bytes.
 async fn resident_memory(call: &Call) -> Option<f64> {
-    let metrics = request(call.timeout(), &call.target().await.ok()?, None, (Method::GET, "/metrics"), String::new())
-        .await
-        .ok()?;
+    let metrics = get(call.timeout(), &call.target().await.ok()?, None, "/metrics").await.ok()?;
     let text = std::str::from_utf8(&metrics).ok()?;
     text.lines().find_map(|line| line.strip_prefix("process_resident_memory_bytes ")?.parse().ok())
 }
@@ -250,36 +217,29 @@ async fn datascale(call: Call, flags: DatascaleFlags) -> Result<(), Exit> {
     let (pairs, client_count) =
         [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)][requested_load(&flags.check)?];
     let prefix = flags.prefix;
-    let clients = clients(&call, client_count).await?;
+    let clients = call.connections(client_count, Some(CHECK_DURATION)).await?;
     if has_keys(&clients[0], &prefix).await? {
         let text = format!("prefix {prefix:?} has keys. Delete with etcdctl del --prefix {prefix} first");
         return Err(Exit::new(BAD_INPUT, text));
     }
     let failed = |text: &str| {
-        write(format!("{text}\n").as_bytes())?;
+        write(format!("{text}\n"))?;
         Err(Exit { code: FAILED, ..Exit::default() })
     };
     let Some(memory_before) = resident_memory(&call).await else {
         return failed("FAIL: Could not read process_resident_memory_bytes before the put operations.");
     };
-    write(
-        format!(
-            "Start data scale check for work load [{pairs} key-value pairs, 1024 bytes per key-value, {client_count} concurrent clients].\n"
-        )
-        .as_bytes(),
-    )?;
-    let (results, next, bar) = (Arc::new(Results::default()), Arc::new(AtomicU64::new(0)), progress_bar(pairs));
-    let mut writers = JoinSet::new();
-    for client in clients.clone() {
-        let (results, next, prefix, bar) = (results.clone(), next.clone(), prefix.clone(), bar.clone());
-        writers.spawn(async move {
-            while next.fetch_add(1, Relaxed) < pairs {
-                results.measure_put(&client, &prefix, 512, 512).await;
-                bar.inc(1);
-            }
-        });
-    }
-    while writers.join_next().await.is_some() {}
+    write(format!(
+        "Start data scale check for work load [{pairs} key-value pairs, 1024 bytes per key-value, {client_count} concurrent clients].\n"
+    ))?;
+    let (results, sent, bar) = (Results::default(), Cell::new(0), progress_bar(pairs, BAR));
+    let run_writer = async |client| {
+        while sent.replace(sent.get() + 1) < pairs {
+            results.measure_put(client, &prefix, 512, 512).await;
+            bar.inc(1);
+        }
+    };
+    join_all(clients.iter().map(run_writer)).await;
     bar.finish_and_clear();
     let memory_after = resident_memory(&call).await;
     clean_up(&call, &flags.check, &clients[0], &prefix).await?;
@@ -289,7 +249,7 @@ async fn datascale(call: Call, flags: DatascaleFlags) -> Result<(), Exit> {
     match results.error_report() {
         errors if errors.is_empty() => {
             let used = (memory_after - memory_before) / f64::from(1 << 20);
-            write(format!("PASS: Approximate system memory used : {used:.2} MB.\n").as_bytes())
+            write(format!("PASS: Approximate system memory used : {used:.2} MB.\n"))
         }
         errors => failed(errors.trim_end()),
     }

@@ -23,7 +23,7 @@ use actd_client::{
     pb::{
         etcdserverpb::{
             CompactionRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-            RequestOp, StatusRequest, TxnRequest, WatchCreateRequest, request_op::Request,
+            RequestOp, StatusRequest, TxnRequest, WatchCreateRequest,
         },
         v3lockpb::LockRequest,
     },
@@ -32,14 +32,16 @@ use actd_client::{
 use actd_kit::go::GoDuration;
 use bytes::Bytes;
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep_until};
-use tonic::Status;
 
 use crate::{
     bench::report::{Report, Style},
     connect::Call,
-    keys::{kv::is_serializable, watch::end_reason},
+    keys::{
+        kv::{is_serializable, read_pages},
+        watch::end_reason,
+    },
+    terminal::progress_bar,
 };
 
 pub(crate) static BENCH: Command = Command::new(
@@ -328,17 +330,6 @@ fn random_bytes(count: u64) -> Bytes {
     (0..count).map(|_| random() as u8).collect()
 }
 
-/// Returns a client for each of the `--conns` connections.
-async fn connect(call: &Call, flags: &BenchFlags) -> Result<Vec<Client>, Exit> {
-    let target = call.target().await?;
-    let mut clients = Vec::new();
-    for _ in 0..flags.conns.max(1) {
-        // Use a timeout, so that the benchmark ends if the server does not respond.
-        clients.push(call.client_of(target.clone()).await?.with_timeout(call.timeout()));
-    }
-    Ok(clients)
-}
-
 /// Calls `job` with the numbers from 0 to `total` - 1, and measures how long each call takes. Up to `--clients` calls
 /// are in progress at once. Starts at most `rate` calls per second (0: no limit).
 async fn measure<F>(
@@ -350,12 +341,10 @@ async fn measure<F>(
 where
     F: Future<Output = Result<(), actd_client::Error>> + Send,
 {
-    let connections = connect(call, flags).await?;
+    let connections = call.connections(flags.conns.max(1), call.timeout()).await?;
     let workers = flags.clients.max(1);
     let is_open_loop = flags.open_loop && rate > 0;
-    let style = ProgressStyle::with_template("{bar:40} {pos} of {len}, {per_sec}")
-        .unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = ProgressBar::new(total).with_style(style);
+    let bar = progress_bar(total, "{bar:40} {pos} of {len}, {per_sec}");
     let (next, (results, mut receiver)) = (Arc::new(AtomicU64::new(0)), mpsc::unbounded_channel());
     let (mut report, began) = (Report::new(), Instant::now());
     let mut running = JoinSet::new();
@@ -396,7 +385,7 @@ where
 
 fn print_report(flags: &BenchFlags, operation: &str, report: &Report) -> Result<(), Exit> {
     let style = Style { precise: flags.precise, samples: flags.sample };
-    write(report.text(style).as_bytes())?;
+    write(report.text(style))?;
     let save = |path: &Path, text: String| {
         std::fs::write(path, text).map_err(|e| Exit::failed(format!("cannot write {}: {e}", path.display())))
     };
@@ -476,14 +465,14 @@ async fn show_hash(call: &Call) -> Result<(), Exit> {
     let text = format!(
         "HashKV Summary:\n\tHashKV: {hash}\n\tEndpoint: {endpoint}\n\tTime taken to get hashkv: {took}\n\tDB size: {size}\n"
     );
-    write(text.as_bytes())
+    write(text)
 }
 
 /// Prints whether the reads are linearizable or serializable. Returns true for serializable reads.
 fn print_consistency(consistency: &str) -> Result<bool, Exit> {
     let serializable = is_serializable(consistency)?;
     let kind = if serializable { "serializable" } else { "linearizable" };
-    write(format!("bench with {kind} range\n").as_bytes())?;
+    write(format!("bench with {kind} range\n"))?;
     Ok(serializable)
 }
 
@@ -518,7 +507,7 @@ async fn range(call: Call, flags: RangeFlags) -> Result<(), Exit> {
         let request = request.clone();
         async move {
             match use_stream {
-                _ if paginate => read_pages(client, request).await,
+                _ if paginate => read_pages(&client, request, drop).await,
                 true => client.range_stream(request).await.map(drop),
                 false => client.range(request).await.map(drop),
             }
@@ -529,18 +518,6 @@ async fn range(call: Call, flags: RangeFlags) -> Result<(), Exit> {
 
 /// Number of keys that `--paginate` reads with one request.
 const KEYS_PER_PAGE: i64 = 10_000;
-
-async fn read_pages(client: Client, mut request: RangeRequest) -> Result<(), actd_client::Error> {
-    loop {
-        let page = client.range(request.clone()).await?;
-        let (true, Some(last)) = (page.more, page.kvs.last()) else { return Ok(()) };
-        request.key =
-            [&last.decode_record().map_err(|e| Status::internal(e.to_string()))?.key[..], b"\0"].concat().into();
-        if request.revision == 0 {
-            request.revision = page.header.map_or(0, |header| header.revision);
-        }
-    }
-}
 
 async fn txn_put(call: Call, flags: TxnPutFlags) -> Result<(), Exit> {
     let (space, ops, key_size) = (key_space(flags.sizes.key_space_size)?, flags.txn_ops, flags.sizes.key_size);
@@ -556,7 +533,7 @@ async fn txn_put(call: Call, flags: TxnPutFlags) -> Result<(), Exit> {
             value: value.clone(),
             ..Default::default()
         };
-        let success = (0..ops).map(|i| RequestOp { request: Some(Request::RequestPut(put(i))) }).collect();
+        let success = (0..ops).map(|i| put(i).into()).collect();
         async move { client.txn(TxnRequest { success, ..Default::default() }).await.map(drop) }
     };
     print_report(&flags.bench, "txn-put", &measure(&call, &flags.bench, flags.load, job).await?)
@@ -571,17 +548,11 @@ async fn txn_mixed(call: Call, flags: TxnMixedFlags) -> Result<(), Exit> {
         let is_read = (random() as f64 / u64::MAX as f64) < ratio / (1.0 + ratio);
         let request = if is_read {
             // Like etcd's benchmark tool, ignore the arguments `key` and `end-range`, and read all keys.
-            let all = Bytes::from_static(b"\0");
-            let range = RangeRequest { key: all.clone(), range_end: all, limit, serializable, ..Default::default() };
-            Request::RequestRange(range)
+            RequestOp::from(RangeRequest { limit, serializable, ..RangeRequest::prefix("") })
         } else {
-            Request::RequestPut(PutRequest {
-                key: key(key_size, number % space),
-                value: value.clone(),
-                ..Default::default()
-            })
+            PutRequest::new(key(key_size, number % space), &value).into()
         };
-        let txn = TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };
+        let txn = TxnRequest { success: vec![request], ..Default::default() };
         let results = results.clone();
         async move {
             let began = Instant::now();
@@ -597,9 +568,9 @@ async fn txn_mixed(call: Call, flags: TxnMixedFlags) -> Result<(), Exit> {
         counts[usize::from(is_read)] += 1;
         if is_read { reads.add(result) } else { writes.add(result) }
     }
-    write(format!("Total Read Ops: {}\nDetails:", counts[1]).as_bytes())?;
+    write(format!("Total Read Ops: {}\nDetails:", counts[1]))?;
     print_report(&flags.bench, "txn-mixed-read", &reads.finish())?;
-    write(format!("\nTotal Write Ops: {}\nDetails:", counts[0]).as_bytes())?;
+    write(format!("\nTotal Write Ops: {}\nDetails:", counts[0]))?;
     print_second_report(&flags.bench, "txn-mixed-write", &writes.finish())
 }
 
@@ -626,11 +597,7 @@ async fn open_watchers(
     keys: &[Bytes],
     prev_kv: bool,
 ) -> Result<(Report, mpsc::UnboundedReceiver<Result<Instant, Exit>>, JoinSet<()>), Exit> {
-    let mut connections = Vec::new();
-    let target = call.target().await?;
-    for _ in 0..streams.max(1) {
-        connections.push(call.client_of(target.clone()).await?);
-    }
+    let connections = call.connections(streams.max(1), None).await?;
     let (events, receiver) = mpsc::unbounded_channel();
     let (mut report, mut watchers) = (Report::new(), JoinSet::new());
     let response = connections[0].range(RangeRequest { key: "\0".into(), ..Default::default() }).await?;
@@ -843,10 +810,7 @@ async fn watch_get(call: Call, flags: WatchGetFlags) -> Result<(), Exit> {
     }
     let create = WatchCreateRequest { key, start_revision: first_revision, ..Default::default() };
     let (finished_watchers, mut watcher_tasks) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
-    let mut connections = Vec::new();
-    for _ in 0..streams {
-        connections.push(call.client().await?);
-    }
+    let connections = call.connections(streams, None).await?;
     for number in 0..watchers {
         let (client, create, finished_watchers) =
             (connections[(number % streams) as usize].clone(), create.clone(), finished_watchers.clone());

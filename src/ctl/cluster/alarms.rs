@@ -23,9 +23,7 @@ pub(crate) fn text(alarm: &AlarmMember) -> String {
 }
 
 async fn alarm(call: Call, name: &str) -> Result<(), Exit> {
-    if !call.given.args.is_empty() {
-        return Err(Exit::bad_args(format!("alarm {name} command accepts no arguments")));
-    }
+    call.given.expect_args(0, &format!("alarm {name} command accepts no arguments"))?;
     let output = Output::of(&call)?;
     let client = call.client_with_timeout().await?;
     let get = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
@@ -45,17 +43,12 @@ async fn alarm(call: Call, name: &str) -> Result<(), Exit> {
         found.alarms = disarmed;
     }
     let simple = |out: &mut Vec<u8>| found.alarms.iter().for_each(|alarm| _ = writeln!(out, "{}", text(alarm)));
-    output.show(
-        "AlarmResponse",
-        &found,
-        simple,
-        Some(&|fields| {
-            fields.header(found.header.as_ref());
-            for alarm in &found.alarms {
-                fields.field("MemberID", alarm.member_id);
-                fields.field("AlarmType", kind(alarm));
-                fields.text.push('\n');
-            }
-        }),
-    )
+    output.show("AlarmResponse", &found, simple, |fields| {
+        fields.header(found.header.as_ref());
+        for alarm in &found.alarms {
+            fields.field("MemberID", alarm.member_id);
+            fields.field("AlarmType", kind(alarm));
+            fields.text.push('\n');
+        }
+    })
 }

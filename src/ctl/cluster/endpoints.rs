@@ -107,7 +107,7 @@ async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
             for Health { endpoint, took, error } in &found {
                 if error.is_empty() {
                     let text = format!("{endpoint} is healthy: successfully committed proposal: took = {took}\n");
-                    write(text.as_bytes())?;
+                    write(text)?;
                 } else {
                     eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
                 }
@@ -120,7 +120,7 @@ async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
                 let endpoint = json_string(endpoint);
                 format!("{{\"endpoint\":{endpoint},\"health\":{},\"took\":\"{took}\"{error_field}}}", error.is_empty())
             };
-            write(format!("[{}]\n", found.iter().map(object).collect::<Vec<_>>().join(",")).as_bytes())?;
+            write(format!("[{}]\n", found.iter().map(object).collect::<Vec<_>>().join(",")))?;
         }
         Format::Fields => {
             let mut fields = Fields::new(false);
@@ -131,7 +131,7 @@ async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
                 fields.field("Error", error);
                 fields.text.push('\n');
             }
-            write(fields.text.as_bytes())?;
+            write(fields.text)?;
         }
         Format::Table => {
             let row = |health: &Health| {
@@ -139,7 +139,7 @@ async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
                 vec![health.endpoint.clone(), is_healthy, health.took.to_string(), health.error.clone()]
             };
             let rows: Vec<_> = found.iter().map(row).collect();
-            write(table::render(&["endpoint", "health", "took", "error"], &rows).as_bytes())?;
+            write(table::render(&["endpoint", "health", "took", "error"], &rows))?;
         }
         Format::Protobuf => return Err(output.format.unsupported()),
     }
@@ -271,7 +271,7 @@ async fn status(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
         ),
         Format::Protobuf => return Err(output.format.unsupported()),
     };
-    write(text.as_bytes())?;
+    write(text)?;
     if failed { Err(Exit { code: FAILED, ..Exit::default() }) } else { Ok(()) }
 }
 
@@ -324,7 +324,7 @@ async fn hash_kv(call: Call, flags: HashKvFlags) -> Result<(), Exit> {
         }
         Format::Protobuf => return Err(output.format.unsupported()),
     }
-    write(text.as_bytes())?;
+    write(text)?;
     failed.map_or(Ok(()), Err)
 }
 
@@ -335,7 +335,7 @@ async fn defragment(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
         let result = client.defragment(DefragmentRequest {}).await;
         let took = elapsed_since(began);
         match result {
-            Ok(_) => write(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n").as_bytes())?,
+            Ok(_) => write(format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n"))?,
             Err(status) => {
                 eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({})", error_text(&status));
                 failed = true;

@@ -141,9 +141,7 @@ static CANCEL: Command =
     Command::new("cancel", "Cancels a downgrade").remote(|| Task::new(|call| downgrade(call, DowngradeAction::Cancel)));
 
 fn member_id(call: &Call) -> Result<u64, Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::bad_args("member ID is not provided"));
-    }
+    call.given.expect_args(1, "member ID is not provided")?;
     let bad = |e| Exit::bad_args(format!("bad member ID arg ({e}), expecting ID in Hex"));
     go::parse_uint(&call.given.arg(0), 16).map_err(bad)
 }
@@ -171,9 +169,9 @@ fn peer_urls(flags: &PeerUrlsFlag) -> Result<Vec<String>, Exit> {
 /// Prints the response to a command that changes the cluster. The format `fields` is not supported.
 fn show<M: Message>(output: &Output, name: &str, answer: &M, simple_text: String) -> Result<(), Exit> {
     if output.format == Format::Json && output.hex {
-        return write((json(name, answer, true) + "\n").as_bytes());
+        return write(json(name, answer, true) + "\n");
     }
-    output.show(name, answer, |out| out.extend_from_slice(simple_text.as_bytes()), None)
+    output.show_without_fields(name, answer, |out| out.extend_from_slice(simple_text.as_bytes()))
 }
 
 fn change_text(id: u64, action: &str, header: Option<&ResponseHeader>) -> String {
@@ -240,7 +238,7 @@ async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
 }
 
 async fn prune(call: Call) -> Result<(), Exit> {
-    let kept = InitialCluster::parse(&call.given.arg(0), |url| Url::parse(url).map(|url| url.to_string()));
+    let kept = InitialCluster::parse(&call.given.arg(0));
     let kept = kept.map_err(|e| Exit::bad_args(format!("the list of members is invalid: {e}")))?;
     let is_kept =
         |m: &Member| kept.has_member(&m.name) || kept.urls().any(|url| m.peer_urls.iter().any(|own| own == url));
@@ -253,7 +251,7 @@ async fn prune(call: Call) -> Result<(), Exit> {
         }
         let Some(&Member { id, .. }) = surplus.get(attempt % surplus.len().max(1)) else { break };
         match client.member_remove(MemberRemoveRequest { id }).await {
-            Ok(answer) => write(change_text(id, "removed from", answer.header.as_ref()).as_bytes())?,
+            Ok(answer) => write(change_text(id, "removed from", answer.header.as_ref()))?,
             Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_secs(1)).await,
             Err(e) => return Err(e.into()),
         }
@@ -324,28 +322,21 @@ async fn list(call: Call, flags: ListFlags) -> Result<(), Exit> {
     match output.format {
         Format::Table => {
             let headings = ["id", "status", "name", "peer addrs", "client addrs", "is learner"];
-            write(table::render(&headings, &rows).as_bytes())
+            write(table::render(&headings, &rows))
         }
-        Format::Json => write((json("MemberListResponse", &found, output.hex) + "\n").as_bytes()),
+        Format::Json => write(json("MemberListResponse", &found, output.hex) + "\n"),
         _ => {
             let simple = |out: &mut Vec<u8>| rows.iter().for_each(|row| _ = writeln!(out, "{}", row.join(", ")));
-            output.show(
-                "MemberListResponse",
-                &found,
-                simple,
-                Some(&|fields| {
-                    fields.header(found.header.as_ref());
-                    found.members.iter().for_each(|member| member_fields(fields, member));
-                }),
-            )
+            output.show("MemberListResponse", &found, simple, |fields| {
+                fields.header(found.header.as_ref());
+                found.members.iter().for_each(|member| member_fields(fields, member));
+            })
         }
     }
 }
 
 async fn move_leader(call: Call) -> Result<(), Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::bad_args("move-leader command needs 1 argument"));
-    }
+    call.given.expect_args(1, "move-leader command needs 1 argument")?;
     let target_id = go::parse_uint(&call.given.arg(0), 16).map_err(Exit::bad_args)?;
     let output = Output::of(&call)?;
     for (_, client) in call.clients(false).await? {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::request};
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -14,10 +14,8 @@ use actd_client::{
         MemberRemoveRequest, MoveLeaderRequest, StatusRequest, downgrade_request::DowngradeAction,
     },
 };
-use actd_kit::go::Url;
 use actd_replica::peer::client::Versions;
 use actd_store::cluster::bootstrap::InitialCluster;
-use http::Method;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
@@ -155,8 +153,8 @@ async fn migrate(call: Call) -> Result<(), Exit> {
     if pairs.is_empty() {
         return Err(Exit::bad_args("name the members that the cluster shall have, as in a1=http://10.0.0.4:2380"));
     }
-    let parse = |url: &str| Url::parse(url).map(|url| url.to_string());
-    let wanted_cluster = InitialCluster::parse(&pairs.join(","), parse).map_err(|e| Exit::bad_args(e.to_string()))?;
+
+    let wanted_cluster = InitialCluster::parse(&pairs.join(",")).map_err(|e| Exit::bad_args(e.to_string()))?;
     let (target, program) = (call.target().await?, call.given.program.clone().unwrap_or_default());
     let mut migration = Migration {
         call,
@@ -182,7 +180,7 @@ async fn migrate(call: Call) -> Result<(), Exit> {
 }
 
 fn print_line(text: String) -> Result<(), Exit> {
-    write((text + "\n").as_bytes())
+    write(text + "\n")
 }
 
 impl Migration {
@@ -348,7 +346,7 @@ impl Migration {
     /// Prints a hint if the cluster version is still that of an older release. Members of that release can join the
     /// cluster until the version is raised.
     async fn print_kept_version(&self) -> Result<(), Exit> {
-        let answer = request(self.call.timeout(), &self.target, None, (Method::GET, "/version"), String::new()).await?;
+        let answer = get(self.call.timeout(), &self.target, None, "/version").await?;
         let versions: Versions = serde_json::from_slice(&answer).map_err(|e| Exit::failed(format!("/version: {e}")))?;
         if versions.release() == versions.reported_release {
             return Ok(());
@@ -383,8 +381,7 @@ mod tests {
 
     #[test]
     fn members_are_replaced_one_after_another() {
-        let wanted_cluster =
-            InitialCluster::parse("a4=http://h:4,a5=http://h:5,a6=http://h:6", |url| Ok(url.to_owned())).unwrap();
+        let wanted_cluster = InitialCluster::parse("a4=http://h:4,a5=http://h:5,a6=http://h:6").unwrap();
         let (mut members, mut leader) = (vec![member(1, false), member(2, false), member(3, false)], 1);
         let mut steps = Vec::new();
         loop {

@@ -6,23 +6,23 @@ use std::{
     io::{self, BufRead},
     os::unix::fs::PermissionsExt,
     path::Path,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use actd_cli::{
     Command, Exit, Task,
     connect::Target,
     exit::write,
-    http::{NO_SUCH_PAGE, request},
+    http::{NO_SUCH_PAGE, get},
 };
 use actd_client::{
     admin::{ClusterStatus, MemberStatus, problems::NO_QUORUM},
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
 };
+use actd_kit::actor::timers::unix_time;
 use actd_store::cluster::{ids::hex, repair::Recovery};
 use clap::Args;
 use futures_util::future::join_all;
-use http::Method;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{backup::describe_newer_data, connect::Call};
@@ -234,8 +234,8 @@ impl Survey {
     }
 
     async fn ask(&self, endpoint: &str) -> Option<Vec<MemberStatus>> {
-        let target = Target { endpoints: vec![endpoint.to_owned()], user: None, ..self.target.clone() };
-        match request(Some(ASK_TIMEOUT), &target, None, (Method::GET, "/cluster"), String::new()).await {
+        let target = Target { user: None, ..self.target.at(endpoint) };
+        match get(Some(ASK_TIMEOUT), &target, None, "/cluster").await {
             Ok(body) => serde_json::from_slice::<ClusterStatus>(&body).ok().map(|status| status.members),
             Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.ask_etcd(target).await,
             Err(_) => None,
@@ -276,7 +276,7 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     // Report unreadable TLS files now. The survey would treat this error like a member that does not answer.
     survey.target.tls()?;
     let remains = survey.settled_remains().await?;
-    write(remains.list().as_bytes())?;
+    write(remains.list())?;
     remains.check_quorum_is_lost()?;
     let successor = remains.successor().ok_or_else(|| Exit::failed("no member of the newest list answers"))?;
     let (name, lost) = (&successor.name, remains.lost_voters());
@@ -286,10 +286,9 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
         lost.join(" or ")
     );
     let endpoint = successor.client_urls.iter().chain(&survey.target.endpoints).next().cloned().unwrap_or_default();
-    let anonymous = Target { user: None, ..survey.target.clone() };
-    let backup =
-        timeout(3 * ASK_TIMEOUT, describe_newer_data(&survey.call, anonymous, endpoint, successor.revision)).await;
-    write(format!("\n{}{}{warning}", remains.loss(successor), backup.unwrap_or_default()).as_bytes())?;
+    let target = survey.target.at(&endpoint);
+    let backup = timeout(3 * ASK_TIMEOUT, describe_newer_data(&survey.call, &target, successor.revision)).await;
+    write(format!("\n{}{}{warning}", remains.loss(successor), backup.unwrap_or_default()))?;
     if runs_etcd(successor) {
         return Err(Exit::failed(format!(
             "{name} runs etcd, which this command cannot recover; stop it, and start it once with --force-new-cluster"
@@ -297,7 +296,7 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     }
     if data_dir.is_empty() {
         let next = format!("To go on without them, run this command on the machine of {name}, with its --data-dir.\n");
-        return write(next.as_bytes());
+        return write(next);
     }
     confirm(&lost)?;
 
@@ -321,7 +320,7 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
                 &format!("{} stops, and does not return by itself. Add it with `actdctl member add`.\n", member.name);
         }
     }
-    write(text.as_bytes())
+    write(text)
 }
 
 /// Fails unless the operator types exactly these names, in any order.
@@ -344,7 +343,7 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
         member_id: id(successor),
         last_index: successor.last_index,
         standbys: remains.members.iter().filter(|member| member.role == "standby").map(id).collect(),
-        unix_secs: unix_secs(),
+        unix_secs: unix_time().as_secs(),
     };
     let path = data_dir.join("member").join(Recovery::FILE);
     let json = serde_json::to_vec(&recovery).expect("numbers always encode");
@@ -381,11 +380,6 @@ async fn wait_until_recovered(survey: &Survey, successor: &MemberStatus) -> Resu
         sleep(POLL_INTERVAL).await;
     }
     Err(Exit::failed(format!("{} has taken the request, but does not lead yet; look at its log", successor.name)))
-}
-
-#[allow(clippy::disallowed_methods)] // the members record when they were replaced
-fn unix_secs() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
 #[cfg(test)]

@@ -4,12 +4,11 @@
 
 use std::{ffi::OsStr, time::Duration};
 
-use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::request};
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get};
 use actd_client::pb::etcdserverpb::{Member, MemberListRequest};
 use actd_kit::go::GoDuration;
 use clap::Args;
 use futures_util::future::{join_all, try_join_all};
-use http::Method;
 use tokio::time::{Instant, sleep};
 
 use crate::{connect::Call, keys::concurrency::run_program};
@@ -77,8 +76,7 @@ impl Cluster {
     async fn get(&self, member: &Member, path: &str) -> Result<String, String> {
         let mut error = format!("the member {:x} has never started", member.id);
         for url in &member.client_urls {
-            let target = Target { endpoints: vec![url.clone()], ..self.target.clone() };
-            match request(Some(REQUEST_TIMEOUT), &target, None, (Method::GET, path), String::new()).await {
+            match get(Some(REQUEST_TIMEOUT), &self.target.at(url), None, path).await {
                 Ok(body) => return Ok(String::from_utf8_lossy(&body).into_owned()),
                 Err(exit) => error = format!("{}: {}", member.name, exit.text),
             }
@@ -159,7 +157,7 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
         false if member.id == leader => format!("{} (leader)", member.name),
         false => member.name.clone(),
     };
-    write(format!("Order: {}\n", waiting.iter().map(describe).collect::<Vec<_>>().join(", ")).as_bytes())?;
+    write(format!("Order: {}\n", waiting.iter().map(describe).collect::<Vec<_>>().join(", ")))?;
     if waiting.iter().filter(|member| !member.is_learner).count() < 3 {
         write(b"With fewer than three voters, the cluster does not work while one of them restarts.\n")?;
     }
@@ -170,15 +168,15 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
         let member = waiting.remove(0);
         let before = cluster.state(member).await.map_err(Exit::failed)?;
         if program.is_empty() {
-            write(format!("Restart {} now. Stop it with SIGTERM.\n", member.name).as_bytes())?;
+            write(format!("Restart {} now. Stop it with SIGTERM.\n", member.name))?;
         } else {
-            write(format!("Restarting {}.\n", member.name).as_bytes())?;
+            write(format!("Restarting {}.\n", member.name))?;
             // Not ETCD_NAME: a server that the program starts would refuse this variable beside its flag `--name`.
             run_program(&program, &[("MEMBER", OsStr::new(&member.name))]).await?;
         }
         cluster.wait_for_restart(member, before, !program.is_empty()).await?;
         sort(&mut waiting, cluster.wait_for_health().await?);
-        write(format!("{} is back, and all members are healthy.\n", member.name).as_bytes())?;
+        write(format!("{} is back, and all members are healthy.\n", member.name))?;
     }
     write(b"All members have restarted.\n")
 }

@@ -22,7 +22,7 @@ use prost::Message;
 
 use crate::{
     connect::Call,
-    output::{Fields, Format, Output, json},
+    output::{Format, Output, json},
     terminal,
 };
 
@@ -125,15 +125,9 @@ static ROLE_REVOKE: Command =
     Command::new("revoke-permission <role name> <key> [endkey]", "Revokes a permission from a role")
         .remote(|| Task::with_flags(role_revoke));
 
-fn check_no_arguments(call: &Call, text: &str) -> Result<(), Exit> {
-    if call.given.args.is_empty() { Ok(()) } else { Err(Exit::bad_args(text)) }
-}
-
 /// Returns the arguments. Fails with `text` if there are more or fewer than `N`.
 fn arguments<const N: usize>(call: &Call, text: &str) -> Result<[String; N], Exit> {
-    if call.given.args.len() != N {
-        return Err(Exit::bad_args(text));
-    }
+    call.given.expect_args(N, text)?;
     Ok(std::array::from_fn(|i| call.given.arg(i)))
 }
 
@@ -147,11 +141,11 @@ fn print_change<M: Message>(
     text: &str,
 ) -> Result<(), Exit> {
     let simple = |out: &mut Vec<u8>| _ = writeln!(out, "{text}");
-    output.show(response_type, answer, simple, Some(&|fields: &mut Fields| fields.header(header)))
+    output.show(response_type, answer, simple, |fields| fields.header(header))
 }
 
 async fn auth_enable(call: Call) -> Result<(), Exit> {
-    check_no_arguments(&call, "auth enable command does not accept any arguments")?;
+    call.given.expect_args(0, "auth enable command does not accept any arguments")?;
     let client = call.client_with_timeout().await?;
     let mut result = client.auth_enable(AuthEnableRequest {}).await;
     if result.as_ref().is_err_and(|status| status.message() == "etcdserver: root user does not have root role") {
@@ -172,17 +166,17 @@ async fn grant_root_role(client: &Client) -> Result<(), actd_client::Error> {
 }
 
 async fn auth_disable(call: Call) -> Result<(), Exit> {
-    check_no_arguments(&call, "auth disable command does not accept any arguments")?;
+    call.given.expect_args(0, "auth disable command does not accept any arguments")?;
     call.client_with_timeout().await?.auth_disable(AuthDisableRequest {}).await?;
     write(b"Authentication Disabled\n")
 }
 
 async fn auth_status(call: Call) -> Result<(), Exit> {
-    check_no_arguments(&call, "auth status command does not accept any arguments")?;
+    call.given.expect_args(0, "auth status command does not accept any arguments")?;
     let output = Output::of(&call)?;
     let status = call.client_with_timeout().await?.auth_status(AuthStatusRequest {}).await?;
     let text = format!("Authentication Status: {}\nAuthRevision: {}\n", status.enabled, status.auth_revision);
-    output.show("AuthStatusResponse", &status, |out| out.extend_from_slice(text.as_bytes()), None)
+    output.show_without_fields("AuthStatusResponse", &status, |out| out.extend_from_slice(text.as_bytes()))
 }
 
 /// Prompts for a new password twice. With `--interactive=false`, reads one word from standard input.
@@ -237,7 +231,7 @@ async fn user_get(call: Call, flags: UserGetFlags) -> Result<(), Exit> {
     let client = call.client().await?;
     let user = client.user_get(AuthUserGetRequest { name: name.clone() }).await?;
     if flags.detail {
-        write(format!("User: {name}\n").as_bytes())?;
+        write(format!("User: {name}\n"))?;
         for role in user.roles {
             let found = client.role_get(AuthRoleGetRequest { role: role.clone() }).await?;
             write(b"\n")?;
@@ -249,15 +243,15 @@ async fn user_get(call: Call, flags: UserGetFlags) -> Result<(), Exit> {
         let roles: String = user.roles.iter().map(|role| format!(" {role}")).collect();
         _ = writeln!(out, "User: {name}\nRoles:{roles}");
     };
-    output.show("AuthUserGetResponse", &user, simple, None)
+    output.show_without_fields("AuthUserGetResponse", &user, simple)
 }
 
 async fn user_list(call: Call) -> Result<(), Exit> {
-    check_no_arguments(&call, "user list command requires no arguments")?;
+    call.given.expect_args(0, "user list command requires no arguments")?;
     let output = Output::of(&call)?;
     let found = call.client().await?.user_list(AuthUserListRequest {}).await?;
     let simple = |out: &mut Vec<u8>| found.users.iter().for_each(|user| _ = writeln!(out, "{user}"));
-    output.show("AuthUserListResponse", &found, simple, None)
+    output.show_without_fields("AuthUserListResponse", &found, simple)
 }
 
 async fn user_passwd(call: Call, flags: InteractiveFlag) -> Result<(), Exit> {
@@ -312,7 +306,7 @@ fn kind(permission: &Permission) -> Type {
 
 fn show_role(output: &Output, name: &str, role: &AuthRoleGetResponse) -> Result<(), Exit> {
     if output.format == Format::Json {
-        return write((json("AuthRoleGetResponse", role, false) + "\n").as_bytes());
+        return write(json("AuthRoleGetResponse", role, false) + "\n");
     }
     let simple = |out: &mut Vec<u8>| {
         _ = writeln!(out, "Role {name}");
@@ -328,20 +322,15 @@ fn show_role(output: &Output, name: &str, role: &AuthRoleGetResponse) -> Result<
             }
         }
     };
-    output.show(
-        "AuthRoleGetResponse",
-        role,
-        simple,
-        Some(&|fields| {
-            fields.header(role.header.as_ref());
-            for permission in &role.perm {
-                // Like etcdctl, print an additional space before the type.
-                fields.field("PermType", format_args!(" {}", kind(permission).as_str_name()));
-                fields.quoted_text("Key", &permission.key);
-                fields.quoted_text("RangeEnd", &permission.range_end);
-            }
-        }),
-    )
+    output.show("AuthRoleGetResponse", role, simple, |fields| {
+        fields.header(role.header.as_ref());
+        for permission in &role.perm {
+            // Like etcdctl, print an additional space before the type.
+            fields.field("PermType", format_args!(" {}", kind(permission).as_str_name()));
+            fields.quoted_text("Key", &permission.key);
+            fields.quoted_text("RangeEnd", &permission.range_end);
+        }
+    })
 }
 
 /// Prints a range of keys as `key`, `[from, to)` or `[from, <open ended>`. If the range consists of all keys with a
@@ -360,20 +349,15 @@ fn write_range(out: &mut Vec<u8>, key: &[u8], end: &[u8]) {
 }
 
 async fn role_list(call: Call) -> Result<(), Exit> {
-    check_no_arguments(&call, "role list command requires no arguments")?;
+    call.given.expect_args(0, "role list command requires no arguments")?;
     let output = Output::of(&call)?;
     let found = call.client().await?.role_list(AuthRoleListRequest {}).await?;
     let simple = |out: &mut Vec<u8>| found.roles.iter().for_each(|role| _ = writeln!(out, "{role}"));
-    output.show(
-        "AuthRoleListResponse",
-        &found,
-        simple,
-        Some(&|fields| {
-            fields.header(found.header.as_ref());
-            let roles: String = found.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
-            fields.text += &format!("\"Roles\" :{roles}\n");
-        }),
-    )
+    output.show("AuthRoleListResponse", &found, simple, |fields| {
+        fields.header(found.header.as_ref());
+        let roles: String = found.roles.iter().map(|role| format!(" {}", quote(role.as_bytes()))).collect();
+        fields.text += &format!("\"Roles\" :{roles}\n");
+    })
 }
 
 /// Returns the key range of a permission. `key_index` is the index of the argument `<key>`. The argument `[endkey]` may
@@ -439,10 +423,5 @@ async fn role_revoke(call: Call, flags: RangeFlags) -> Result<(), Exit> {
     let request = AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: range_end.into() };
     let answer = call.client().await?.role_revoke_permission(request).await?;
     let simple = |out: &mut Vec<u8>| out.extend_from_slice(&text);
-    output.show(
-        "AuthRoleRevokePermissionResponse",
-        &answer,
-        simple,
-        Some(&|fields| fields.header(answer.header.as_ref())),
-    )
+    output.show("AuthRoleRevokePermissionResponse", &answer, simple, |fields| fields.header(answer.header.as_ref()))
 }

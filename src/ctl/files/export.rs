@@ -55,7 +55,7 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
         Ok(index)
     });
     match result {
-        Ok(index) => write(format!("Exported {source_dir} up to log entry {index} to {target_dir}\n").as_bytes()),
+        Ok(index) => write(format!("Exported {source_dir} up to log entry {index} to {target_dir}\n")),
         Err(e) => {
             let _ = fs::remove_dir_all(&incomplete_dir);
             Err(Exit::failed(format!("cannot export {source_dir}: {e:#}")))

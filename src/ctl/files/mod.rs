@@ -4,7 +4,6 @@ pub(crate) mod export;
 pub(crate) mod restore;
 pub(crate) mod save;
 
-use actd_kit::disk::{RealDisk, Replacement};
 use std::{
     collections::HashSet,
     fs::{self, File},
@@ -16,7 +15,10 @@ use std::{
 
 use actd_cli::{Arguments, Command, Exit, Task, exit::write, go};
 use actd_client::pb::record::KeyValue;
-use actd_kit::go::GoDuration;
+use actd_kit::{
+    disk::{RealDisk, Replacement},
+    go::GoDuration,
+};
 use actd_replica::snapshot::{
     Error,
     bbolt::{Reader, Source, Visitor},
@@ -181,9 +183,7 @@ pub(crate) fn read_status(path: &str) -> Result<Status, Error> {
 }
 
 async fn status(given: Arguments, format: FormatFlag) -> Result<(), Exit> {
-    if given.args.len() != 1 {
-        return Err(Exit::bad_args("snapshot status requires exactly one argument"));
-    }
+    given.expect_args(1, "snapshot status requires exactly one argument")?;
     let (path, format) = (given.arg(0), format.parse()?);
     fs::metadata(&path).map_err(|e| Exit::failed(stat_error(&path, &e)))?;
     let Status { hash, revision, keys, bytes, version } =
@@ -201,7 +201,7 @@ async fn status(given: Arguments, format: FormatFlag) -> Result<(), Exit> {
         ),
         Format::Protobuf => return Err(format.unsupported()),
     };
-    write(text.as_bytes())
+    write(text)
 }
 
 /// Handles `hashkv`. Imports the database into memory to compute the hash, so the file is not changed.
@@ -240,7 +240,7 @@ async fn hash_kv(given: Arguments, flags: HashKvFlags) -> Result<(), Exit> {
         }
         Format::Protobuf => return Err(format.unsupported()),
     };
-    write(text.as_bytes())
+    write(text)
 }
 
 /// Locks the database of an etcd member with the same lock as etcd. Waits up to `timeout` (0: without limit) while

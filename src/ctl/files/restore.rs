@@ -74,9 +74,7 @@ struct RestorePlan {
 }
 
 fn plan(given: &Arguments, flags: &RestoreFlags) -> Result<RestorePlan, Exit> {
-    if given.args.len() != 1 {
-        return Err(Exit::bad_args("snapshot restore requires exactly one argument"));
-    }
+    given.expect_args(1, "snapshot restore requires exactly one argument")?;
     let revision_bump =
         i64::try_from(flags.bump_revision).map_err(|_| Exit::bad_args("--bump-revision is too large"))?;
     if (revision_bump > 0) != flags.mark_compacted {
@@ -89,7 +87,7 @@ fn plan(given: &Arguments, flags: &RestoreFlags) -> Result<RestorePlan, Exit> {
     }
     let name = flags.name.clone();
     let parse = |text: &str| Url::parse(text).map(|url| url.to_string());
-    let cluster = InitialCluster::parse(&flags.initial_cluster, parse).map_err(|e| Exit::failed(e.to_string()))?;
+    let cluster = InitialCluster::parse(&flags.initial_cluster).map_err(|e| Exit::failed(e.to_string()))?;
     if !cluster.has_member(&name) {
         let text = format!("couldn't find local name {name:?} in the initial cluster configuration");
         return Err(Exit::failed(text));
@@ -153,7 +151,7 @@ async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
         print_log_lines(&plan);
         return Ok(());
     }
-    write((summary(&plan) + &limits).as_bytes())
+    write(summary(&plan) + &limits)
 }
 
 /// Returns a text that says what was restored, and what to do next.

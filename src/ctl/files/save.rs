@@ -1,17 +1,20 @@
 //! The command `snapshot save`: downloads a snapshot from a member.
 
-use actd_kit::disk::{RealDisk, Replacement};
-use std::{io::Write, path::Path, time::Duration};
+use std::{io::Write, path::Path};
 
 use actd_cli::{
     Command, Exit, Task,
     exit::{INTERRUPTED, code_name, write},
 };
 use actd_client::Client;
-use indicatif::{ProgressBar, ProgressStyle};
+use actd_kit::disk::{RealDisk, Replacement};
 
 use super::restore;
-use crate::{connect::Call, files};
+use crate::{
+    connect::Call,
+    files,
+    terminal::{BYTES_BAR, progress_bar},
+};
 
 pub(crate) static ETCDCTL_SNAPSHOT: Command = Command::new("snapshot", "Saves a snapshot of a member").group(&[&SAVE]);
 
@@ -56,7 +59,7 @@ async fn save(call: Call) -> Result<(), Exit> {
     if !version.is_empty() {
         text += &format!("Server version {version}\n");
     }
-    write(text.as_bytes())
+    write(text)
 }
 
 /// Replaces the file `path` only if the download is complete. Returns the version of the snapshot's storage format.
@@ -73,10 +76,7 @@ async fn download_to(client: &Client, path: &str) -> Result<String, String> {
     let mut responses = client.snapshot().await.map_err(|e| status_text(e.into()))?;
     let (mut version, mut received) = (String::new(), 0);
     // The progress bar is visible only if standard error is a terminal.
-    let style =
-        ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes}, {eta} left").map_err(|e| e.to_string())?;
-    let progress = ProgressBar::new(0).with_style(style);
-    progress.enable_steady_tick(Duration::from_millis(200));
+    let progress = progress_bar(0, BYTES_BAR);
     while let Some(response) = responses.message().await.map_err(status_text)? {
         file.write_all(&response.blob).map_err(|e| format!("could not write snapshot: {e}"))?;
         received += response.blob.len() as u64;

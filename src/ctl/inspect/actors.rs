@@ -61,11 +61,11 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
             _ => tables(&admin.get_from_all("/actors").await?, kind, name.as_deref(), flags.all)?,
         };
         if interval.is_zero() {
-            return write(shown.as_bytes());
+            return write(shown);
         }
         // These escape codes clear the screen.
         let clear_screen = if format == Format::Json { "" } else { "\x1b[2J\x1b[H" };
-        write(format!("{clear_screen}{shown}").as_bytes())?;
+        write(format!("{clear_screen}{shown}"))?;
         tokio::time::sleep(interval).await;
         admin = admin.reconnect().await?;
     }

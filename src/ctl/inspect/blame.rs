@@ -34,9 +34,9 @@ async fn blame(call: Call, flags: BlameFlags) -> Result<(), Exit> {
     let path = format!("/blame?key={}&prefix={is_prefix}&limit={limit}", percent_encode(key, NON_ALPHANUMERIC));
     let found: KeyChanges = Admin::connect(&call).await?.get(&path).await?;
     if format == Format::Json {
-        return write(format!("{}\n", serde_json::json!(found)).as_bytes());
+        return write(format!("{}\n", serde_json::json!(found)));
     }
-    write(changes_table(&found, is_prefix).as_bytes())
+    write(changes_table(&found, is_prefix))
 }
 
 /// Formats the response of the endpoint `/blame`.

@@ -111,7 +111,7 @@ async fn bundle(call: Call) -> Result<(), Exit> {
             "{missing_lines}Wrote {path}. It has no keys, values or passwords, but the addresses of the members.\n"
         ),
     };
-    write(text.as_bytes())
+    write(text)
 }
 
 fn readme(now: u64, missing: &str) -> String {

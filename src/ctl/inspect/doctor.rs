@@ -1,16 +1,13 @@
 //! The command `doctor`: finds problems of a cluster, and says what to do. Members find their own problems
 //! (`monitor::problems`). This command collects them, and adds what can only be seen from the outside.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use actd_cli::{
     Command, Exit, Task,
     connect::Target,
     exit::write,
-    http::{NO_SUCH_PAGE, request, request_full_response},
+    http::{NO_SUCH_PAGE, get, parse_json, request},
 };
 use actd_client::{
     admin::{
@@ -25,6 +22,7 @@ use actd_client::{
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
 };
+use actd_kit::actor::timers::unix_time;
 use actd_replica::peer::client::Versions;
 use actd_store::cluster::ids::hex;
 use clap::Args;
@@ -284,29 +282,21 @@ struct Prober {
 
 impl Prober {
     fn target_for(&self, endpoint: &str) -> Target {
-        Target { endpoints: vec![endpoint.to_owned()], user: None, ..self.target.clone() }
+        Target { user: None, ..self.target.at(endpoint) }
     }
 
     async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
         // Looking up a name can take longer than the timeouts of the request.
-        let answer = tokio::time::timeout(TIMEOUT, self.ask_without_timeout(endpoint)).await;
-        match answer.unwrap_or_else(|_| Err(format!("{endpoint}: no answer within {TIMEOUT:?}"))) {
-            Err(error) => Err(admin::explain(&self.call, &self.target, endpoint, error).await),
-            answer => answer,
-        }
-    }
-
-    async fn ask_without_timeout(&self, endpoint: &str) -> Result<Answer, String> {
-        let target = self.target_for(endpoint);
-        let page = (Method::GET, "/cluster");
-        match request(None, &target, None, page, String::new()).await {
+        let answer = match get(Some(TIMEOUT), &self.target.at(endpoint), None, "/cluster").await {
             Ok(body) => {
-                let status: ClusterStatus =
-                    serde_json::from_slice(&body).map_err(|e| format!("invalid answer: {e}"))?;
-                Ok(Answer::Cluster(status.members))
+                parse_json(&body).map(|status: ClusterStatus| Answer::Cluster(status.members)).map_err(|exit| exit.text)
             }
             Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.etcd_status(endpoint).await.map(Answer::Etcd),
             Err(exit) => Err(exit.text.replace("/cluster: ", ": ")),
+        };
+        match answer {
+            Err(error) => Err(admin::explain(&self.call, &self.target, endpoint, error).await),
+            answer => answer,
         }
     }
 
@@ -328,27 +318,23 @@ impl Prober {
     /// Checks the client port of a member: whether it answers, its clock, and its version.
     async fn check_port(&self, endpoint: &str) -> Result<(Option<f64>, Versions), String> {
         let page = (Method::GET, "/version");
-        let target = self.target_for(endpoint);
-        let response = tokio::time::timeout(TIMEOUT, request_full_response(None, &target, None, page, String::new()));
-        let response = response.await.map_err(|_| format!("{endpoint}: no answer within {TIMEOUT:?}"))?;
+        let response = request(Some(TIMEOUT), &self.target.at(endpoint), None, page, String::new()).await;
         let response = match response.map_err(|exit| exit.text.replace("/version: ", ": ")) {
             Ok(response) => response,
             Err(error) => return Err(admin::explain(&self.call, &self.target, endpoint, error).await),
         };
         let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
         let date = date.and_then(|date| time::PrimitiveDateTime::parse(date, &HTTP_DATE).ok());
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let clock_ahead = date.map(|date| date.assume_utc().unix_timestamp() as f64 - now);
+        let clock_ahead = date.map(|date| date.assume_utc().unix_timestamp() as f64 - unix_time().as_secs_f64());
         Ok((clock_ahead, serde_json::from_slice(response.body()).unwrap_or_default()))
     }
 
     /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns nothing
     /// if the user is not root.
     async fn keys_behind_problems(&self, endpoint: &str) -> Option<Vec<String>> {
-        let target = Target { endpoints: vec![endpoint.to_owned()], ..self.target.clone() };
+        let target = self.target.at(endpoint);
         let client = self.call.client_of(target.clone()).await.ok()?;
-        let body =
-            request(Some(TIMEOUT), &target, Some(&client), (Method::GET, "/causes"), String::new()).await.ok()?;
+        let body = get(Some(TIMEOUT), &target, Some(&client), "/causes").await.ok()?;
         serde_json::from_slice(&body).ok()
     }
 }
@@ -508,7 +494,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     let first_text = found.text();
     if format != Format::Json {
         // Print what is known before the next requests, which may have to wait for their timeout.
-        write(first_text.as_bytes())?;
+        write(first_text)?;
     }
 
     let answered = |endpoint: &&String| {
@@ -558,7 +544,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     found.0.extend(outside.0);
     if format == Format::Json {
         let report = serde_json::json!({ "members": members, "problems": found.0, "incidents": story.ok() });
-        write(format!("{report}\n").as_bytes())?;
+        write(format!("{report}\n"))?;
     } else {
         let answering = members.iter().filter(|member| member.answers).count();
         let past = match (&story, period) {
@@ -572,7 +558,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
             (_, all) => format!("{answering} of {all} members checked.\n"),
         };
-        write((outside_text + &summary + &past).as_bytes())?;
+        write(outside_text + &summary + &past)?;
     }
     match found.exit_code() {
         0 => Ok(()),

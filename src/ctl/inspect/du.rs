@@ -1,8 +1,10 @@
 //! The command `du`: shows which keys fill the store, like the tool of this name for disks.
 
 use actd_cli::{Command, Exit, Task, exit::write, go};
-use actd_client::admin::keys::{OtherChildren, PrefixSize, PrefixSizes, Writer};
-use actd_client::admin::limits::format_bytes;
+use actd_client::admin::{
+    keys::{OtherChildren, PrefixSize, PrefixSizes, Writer},
+    limits::format_bytes,
+};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -39,9 +41,9 @@ async fn du(call: Call) -> Result<(), Exit> {
         eprintln!("warning: the member that has answered has no leader, so these sizes may be old");
     }
     if format == Format::Json {
-        return write(format!("{}\n", serde_json::json!(sizes)).as_bytes());
+        return write(format!("{}\n", serde_json::json!(sizes)));
     }
-    write((sizes_table(&sizes) + &writers_text(&sizes.writers) + &missing_text(&sizes.missing_members)).as_bytes())
+    write(sizes_table(&sizes) + &writers_text(&sizes.writers) + &missing_text(&sizes.missing_members))
 }
 
 /// Names those who have written most of the bytes.

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, fmt::Write, time::Duration};
 use actd_cli::{
     Exit,
     connect::Target,
-    http::{NO_SUCH_PAGE, parse_json, request},
+    http::{NO_SUCH_PAGE, get, parse_json},
 };
 use actd_client::admin::{
     incidents::{Incident, Story, Witness},
@@ -14,7 +14,6 @@ use actd_client::admin::{
 use actd_kit::go::GoDuration;
 use actd_replica::backup::{format_second, settings::parse_seconds};
 use futures_util::future::join_all;
-use http::Method;
 
 use crate::connect::Call;
 
@@ -52,16 +51,9 @@ pub(crate) async fn fetch(
         }
     }
     let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
-    let ask = async |endpoint: &String| {
-        let target = Target { endpoints: vec![endpoint.clone()], ..target.clone() };
-        let answer = request(None, &target, client.as_ref(), (Method::GET, &path), String::new());
-        match tokio::time::timeout(TIMEOUT, answer).await {
-            Ok(Err(exit)) if exit.text.ends_with(NO_SUCH_PAGE) => {
-                Err(format!("{endpoint} keeps none, because it runs etcd"))
-            }
-            Ok(answer) => answer.and_then(|body| parse_json::<Story>(&body)).map_err(|exit| exit.text),
-            Err(_) => Err(format!("{endpoint}: no answer within {TIMEOUT:?}")),
-        }
+    let ask = async |endpoint: &String| match get(Some(TIMEOUT), &target.at(endpoint), client.as_ref(), &path).await {
+        Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => Err(format!("{endpoint} keeps none, because it runs etcd")),
+        answer => answer.and_then(|body| parse_json::<Story>(&body)).map_err(|exit| exit.text),
     };
     let answers = join_all(endpoints.iter().map(ask)).await;
     let witnesses = |story: &Story| story.members.iter().filter(|member| member.error.is_none()).count();

@@ -60,7 +60,7 @@ async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
         Format::Json => format!("{}\n", answers.to_json("report")),
         _ => limits_table(&answers.parse()?),
     };
-    write(shown.as_bytes())
+    write(shown)
 }
 
 /// Parses `NAME KEY=VALUE...`.

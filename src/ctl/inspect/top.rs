@@ -21,7 +21,6 @@ use ratatui::{
     crossterm::event::{self, Event, KeyCode, KeyModifiers},
     layout::{Constraint, Layout, Rect},
     style::{Color, Modifier, Style, Stylize},
-    symbols::bar,
     text::Line,
     widgets::{Block, Paragraph, Row, Table},
 };
@@ -222,17 +221,7 @@ impl ScreenData {
     fn bars(&self, member: &str, actor: &str) -> String {
         let rate_history = self.rate_history.get(&(member.to_owned(), actor.to_owned()));
         let highest = rate_history.into_iter().flatten().copied().fold(1.0, f64::max);
-        let levels = [
-            " ",
-            bar::ONE_EIGHTH,
-            bar::ONE_QUARTER,
-            bar::THREE_EIGHTHS,
-            bar::HALF,
-            bar::FIVE_EIGHTHS,
-            bar::THREE_QUARTERS,
-            bar::SEVEN_EIGHTHS,
-            bar::FULL,
-        ];
+        let levels = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
         let level = |rate: &f64| levels[(rate / highest * (levels.len() - 1) as f64).ceil() as usize];
         rate_history.into_iter().flatten().map(level).collect()
     }
@@ -377,10 +366,10 @@ async fn top(call: Call, flags: TopFlags) -> Result<(), Exit> {
     if format == Format::Json {
         let mut output = answers.to_json("load");
         (output["owners"], output["prefixes"]) = (json!(state.load.owners), json!(state.load.prefixes));
-        return write(format!("{output}\n").as_bytes());
+        return write(format!("{output}\n"));
     }
     if flags.once || !std::io::stdout().is_terminal() {
-        return write(state.text().as_bytes());
+        return write(state.text());
     }
     let mut terminal = ratatui::try_init().map_err(|e| Exit::failed(format!("cannot use the terminal: {e}")))?;
     let result = run_screen(&mut terminal, state, admin, flags.interval.to_std().max(Duration::from_millis(100))).await;

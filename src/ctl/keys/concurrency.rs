@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, exit::error_text};
+use actd_cli::{Command, Exit, Task};
 use actd_client::{
     Client, Election, Mutex, Session,
     pb::{
@@ -72,13 +72,21 @@ impl Signals {
             _ = self.terminate.recv() => {}
         }
     }
+
+    /// Runs `call`, and fails if a signal comes first.
+    async fn interrupt<T>(&mut self, call: impl Future<Output = Result<T, actd_client::Error>>) -> Result<T, Exit> {
+        tokio::select! {
+            result = call => Ok(result?),
+            () = self.next() => Err(Exit::failed("context canceled")),
+        }
+    }
 }
 
 /// Prints a key in the same format as the command `get`.
 fn print_key(output: &Output, header: ResponseHeader, kv: &KeyValue) -> Result<(), Exit> {
     let response = RangeResponse { header: Some(header), kvs: vec![kv.to_raw()], count: 1, ..Default::default() };
     let simple = |out: &mut Vec<u8>| kv::append_range(output, out, &response, false);
-    output.show("RangeResponse", &response, simple, Some(&|fields| kv::range_fields(fields, &response)))
+    output.show("RangeResponse", &response, simple, |fields| kv::range_fields(fields, &response))
 }
 
 /// Reads the key of a lock or of a candidate, and prints it. Fails if the key is missing, because this means that the
@@ -100,12 +108,8 @@ async fn lock(call: Call, flags: LockFlags) -> Result<(), Exit> {
     let ttl = Duration::from_secs(flags.ttl.unsigned_abs());
     let session = Session::new(&client, ttl).await?;
     let mut mutex = Mutex::new(&session, name);
-    let locked = tokio::select! {
-        locked = mutex.lock() => locked.map_err(Exit::from),
-        () = signals.next() => Err(Exit::failed("context canceled")),
-    };
     let hold_lock = async {
-        let header = locked?;
+        let header = signals.interrupt(mutex.lock()).await?;
         if program.is_empty() {
             read_and_print_key(&output, &client, mutex.key()).await?;
             return tokio::select! {
@@ -119,9 +123,7 @@ async fn lock(call: Call, flags: LockFlags) -> Result<(), Exit> {
     };
     let result = hold_lock.await;
     // Closing the session also deletes the lock's key.
-    let closed = session.close().await;
-    result?;
-    closed.map_err(|status| Exit::failed(error_text(&status)))
+    result.and(session.close().await.map_err(Exit::from))
 }
 
 /// Runs a program with additional environment variables. If the program fails, `actdctl` ends with the same exit
@@ -154,12 +156,8 @@ async fn elect(call: Call, flags: ElectFlags) -> Result<(), Exit> {
     let Some(proposal) = proposal else { return observe(&output, &client, name, &mut signals).await };
     let session = Session::new(&client, ELECTION_TTL).await?;
     let mut election = Election::new(&session, name);
-    let elected = tokio::select! {
-        elected = election.campaign(proposal) => elected.map_err(Exit::from),
-        () = signals.next() => Err(Exit::failed("context canceled")),
-    };
     let hold_leadership = async {
-        elected?;
+        signals.interrupt(election.campaign(proposal)).await?;
         read_and_print_key(&output, &client, election.key().unwrap_or_default()).await?;
         tokio::select! {
             () = signals.next() => Ok(()),
@@ -168,9 +166,7 @@ async fn elect(call: Call, flags: ElectFlags) -> Result<(), Exit> {
     };
     let result = hold_leadership.await;
     // Closing the session also ends the leadership or the candidacy.
-    let closed = session.close().await;
-    result?;
-    closed.map_err(|status| Exit::failed(error_text(&status)))
+    result.and(session.close().await.map_err(Exit::from))
 }
 
 async fn observe(output: &Output, client: &Client, name: &[u8], signals: &mut Signals) -> Result<(), Exit> {

@@ -11,10 +11,14 @@ use actd_cli::{
     go,
 };
 use actd_client::{
-    pb::etcdserverpb::{
-        CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-        RangeResponse,
-        range_request::{SortOrder, SortTarget},
+    Client,
+    pb::{
+        etcdserverpb::{
+            CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+            RangeResponse,
+            range_request::{SortOrder, SortTarget},
+        },
+        record::RawKeyValue,
     },
     prefix_end,
 };
@@ -299,12 +303,30 @@ pub(crate) fn delete_fields(fields: &mut Fields, response: &DeleteRangeResponse)
     response.prev_kvs.iter().for_each(|kv| fields.kv("Prev", &decoded(kv)));
 }
 
+/// Reads a range in pages of `request.limit` keys, all at the same revision.
+pub(crate) async fn read_pages(
+    client: &Client,
+    mut request: RangeRequest,
+    mut on_page: impl FnMut(Vec<RawKeyValue>),
+) -> Result<(), actd_client::Error> {
+    loop {
+        let page = client.range(request.clone()).await?;
+        let next_key = page.kvs.last().filter(|_| page.more).map(|last| [&decoded(last).key[..], &[0]].concat());
+        on_page(page.kvs);
+        let Some(next_key) = next_key else { return Ok(()) };
+        request.key = next_key.into();
+        if request.revision == 0 {
+            request.revision = page.header.map_or(0, |header| header.revision);
+        }
+    }
+}
+
 async fn put(call: Call, flags: PutFlags) -> Result<(), Exit> {
     let request = put_request(&call.given, &flags, &mut std::io::stdin())?;
     let output = Output::of(&call)?;
     let response = call.client_with_timeout().await?.put_with(request).await?;
     let simple = |out: &mut Vec<u8>| append_put(&output, out, &response);
-    output.show("PutResponse", &response, simple, Some(&|fields| put_fields(fields, &response)))
+    output.show("PutResponse", &response, simple, |fields| put_fields(fields, &response))
 }
 
 /// `at` is the value of `--at`, and the backup that is read if the store no longer has this time.
@@ -324,7 +346,7 @@ async fn get(call: Call, flags: GetFlags, at: Option<(String, PastFlags)>) -> Re
         None => call.client_with_timeout().await?.range(request).await?,
     };
     let simple = |out: &mut Vec<u8>| append_range(&output, out, &response, only_values);
-    output.show("RangeResponse", &response, simple, Some(&|fields| range_fields(fields, &response)))
+    output.show("RangeResponse", &response, simple, |fields| range_fields(fields, &response))
 }
 
 async fn del(call: Call, flags: DelFlags) -> Result<(), Exit> {
@@ -332,13 +354,11 @@ async fn del(call: Call, flags: DelFlags) -> Result<(), Exit> {
     let output = Output::of(&call)?;
     let response = call.client_with_timeout().await?.delete_range(request).await?;
     let simple = |out: &mut Vec<u8>| append_delete(&output, out, &response);
-    output.show("DeleteRangeResponse", &response, simple, Some(&|fields| delete_fields(fields, &response)))
+    output.show("DeleteRangeResponse", &response, simple, |fields| delete_fields(fields, &response))
 }
 
 async fn compaction(call: Call, flags: CompactionFlags) -> Result<(), Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::bad_args("compaction command needs 1 argument"));
-    }
+    call.given.expect_args(1, "compaction command needs 1 argument")?;
     let given = match &*call.given.arg(0) {
         "now" if call.given.tool == "actdctl" => None,
         text => Some(go::parse_int(text, 10).map_err(Exit::failed)?),
@@ -354,5 +374,5 @@ async fn compaction(call: Call, flags: CompactionFlags) -> Result<(), Exit> {
     };
     let request = CompactionRequest { revision, physical: flags.physical };
     client.compact(request).await?;
-    write(format!("compacted revision {revision}\n").as_bytes())
+    write(format!("compacted revision {revision}\n"))
 }

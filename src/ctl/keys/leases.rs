@@ -54,9 +54,7 @@ struct TimeToLiveFlags {
 
 /// Parses the only argument as a lease ID. Fails with `text` if there are more or fewer arguments.
 fn lease_id(call: &Call, text: &str) -> Result<i64, Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::bad_args(text));
-    }
+    call.given.expect_args(1, text)?;
     call.hex_lease_id(0, |reason| format!("bad lease ID arg ({reason}), expecting ID in Hex"))
 }
 
@@ -66,28 +64,21 @@ fn connection_error(status: actd_client::Error) -> Exit {
 }
 
 async fn grant(call: Call) -> Result<(), Exit> {
-    if call.given.args.len() != 1 {
-        return Err(Exit::bad_args("lease grant command needs TTL argument"));
-    }
+    call.given.expect_args(1, "lease grant command needs TTL argument")?;
     let ttl = go::parse_int(&call.given.arg(0), 10).map_err(|e| Exit::bad_args(format!("bad TTL ({e})")))?;
     let output = Output::of(&call)?;
     let granted = call.client_with_timeout().await?.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
     let lease = granted.map_err(|e| Exit::failed(format!("failed to grant lease ({})", error_text(&e))))?;
     if output.format == Format::Json {
         let (header, error) = (header_json_fields(lease.header.as_ref()), crate::output::json_string(&lease.error));
-        return write(format!("{{{header}\"ID\":{},\"TTL\":{},\"Error\":{error}}}\n", lease.id, lease.ttl).as_bytes());
+        return write(format!("{{{header}\"ID\":{},\"TTL\":{},\"Error\":{error}}}\n", lease.id, lease.ttl));
     }
     let simple = |out: &mut Vec<u8>| _ = writeln!(out, "lease {:016x} granted with TTL({}s)", lease.id, lease.ttl);
-    output.show(
-        "LeaseGrantResponse",
-        &lease,
-        simple,
-        Some(&|fields| {
-            fields.header(lease.header.as_ref());
-            fields.lease("ID", lease.id);
-            fields.field("TTL", lease.ttl);
-        }),
-    )
+    output.show("LeaseGrantResponse", &lease, simple, |fields| {
+        fields.header(lease.header.as_ref());
+        fields.lease("ID", lease.id);
+        fields.field("TTL", lease.ttl);
+    })
 }
 
 async fn revoke(call: Call) -> Result<(), Exit> {
@@ -96,7 +87,7 @@ async fn revoke(call: Call) -> Result<(), Exit> {
     let revoked = call.client_with_timeout().await?.lease_revoke(LeaseRevokeRequest { id }).await;
     let revoked = revoked.map_err(|e| Exit::failed(format!("failed to revoke lease ({})", error_text(&e))))?;
     let simple = |out: &mut Vec<u8>| _ = writeln!(out, "lease {id:016x} revoked");
-    output.show("LeaseRevokeResponse", &revoked, simple, Some(&|fields| fields.header(revoked.header.as_ref())))
+    output.show("LeaseRevokeResponse", &revoked, simple, |fields| fields.header(revoked.header.as_ref()))
 }
 
 async fn time_to_live(call: Call, flags: TimeToLiveFlags) -> Result<(), Exit> {
@@ -110,7 +101,7 @@ async fn time_to_live(call: Call, flags: TimeToLiveFlags) -> Result<(), Exit> {
         let keys = if keys.is_empty() { "null".to_owned() } else { format!("[{}]", keys.join(",")) };
         let (header, ttl, granted) = (header_json_fields(lease.header.as_ref()), lease.ttl, lease.granted_ttl);
         let json = format!("{{{header}\"id\":{id},\"ttl\":{ttl},\"granted-ttl\":{granted},\"keys\":{keys}}}\n");
-        return write(json.as_bytes());
+        return write(json);
     }
     let simple = |out: &mut Vec<u8>| {
         if lease.granted_ttl == 0 && lease.ttl == -1 {
@@ -125,18 +116,13 @@ async fn time_to_live(call: Call, flags: TimeToLiveFlags) -> Result<(), Exit> {
         }
         out.push(b'\n');
     };
-    output.show(
-        "LeaseTimeToLiveResponse",
-        &lease,
-        simple,
-        Some(&|fields| {
-            fields.header(lease.header.as_ref());
-            fields.lease("ID", lease.id);
-            fields.field("TTL", lease.ttl);
-            fields.field("GrantedTTL", lease.granted_ttl);
-            lease.keys.iter().for_each(|key| fields.quoted_text("Key", key));
-        }),
-    )
+    output.show("LeaseTimeToLiveResponse", &lease, simple, |fields| {
+        fields.header(lease.header.as_ref());
+        fields.lease("ID", lease.id);
+        fields.field("TTL", lease.ttl);
+        fields.field("GrantedTTL", lease.granted_ttl);
+        lease.keys.iter().for_each(|key| fields.quoted_text("Key", key));
+    })
 }
 
 async fn list(call: Call) -> Result<(), Exit> {
@@ -145,21 +131,16 @@ async fn list(call: Call) -> Result<(), Exit> {
     if output.format == Format::Json {
         let leases: Vec<_> = found.leases.iter().map(|lease| format!("{{\"id\":{}}}", lease.id)).collect();
         let json = format!("{{{}\"leases\":[{}]}}\n", header_json_fields(found.header.as_ref()), leases.join(","));
-        return write(json.as_bytes());
+        return write(json);
     }
     let simple = |out: &mut Vec<u8>| {
         _ = writeln!(out, "found {} leases", found.leases.len());
         found.leases.iter().for_each(|lease| _ = writeln!(out, "{:016x}", lease.id));
     };
-    output.show(
-        "LeaseLeasesResponse",
-        &found,
-        simple,
-        Some(&|fields| {
-            fields.header(found.header.as_ref());
-            found.leases.iter().for_each(|lease| fields.lease("ID", lease.id));
-        }),
-    )
+    output.show("LeaseLeasesResponse", &found, simple, |fields| {
+        fields.header(found.header.as_ref());
+        found.leases.iter().for_each(|lease| fields.lease("ID", lease.id));
+    })
 }
 
 async fn keep_alive(call: Call, flags: KeepAliveFlags) -> Result<(), Exit> {
@@ -168,20 +149,15 @@ async fn keep_alive(call: Call, flags: KeepAliveFlags) -> Result<(), Exit> {
     let show = |lease: &LeaseKeepAliveResponse| {
         if output.format == Format::Json {
             let header = header_json_fields(lease.header.as_ref());
-            return write(format!("{{{header}\"ID\":{},\"TTL\":{}}}\n", lease.id, lease.ttl).as_bytes());
+            return write(format!("{{{header}\"ID\":{},\"TTL\":{}}}\n", lease.id, lease.ttl));
         }
         let simple =
             |out: &mut Vec<u8>| _ = writeln!(out, "lease {:016x} keepalived with TTL({})", lease.id, lease.ttl);
-        output.show(
-            "LeaseKeepAliveResponse",
-            lease,
-            simple,
-            Some(&|fields| {
-                fields.header(lease.header.as_ref());
-                fields.lease("ID", lease.id);
-                fields.field("TTL", lease.ttl);
-            }),
-        )
+        output.show("LeaseKeepAliveResponse", lease, simple, |fields| {
+            fields.header(lease.header.as_ref());
+            fields.lease("ID", lease.id);
+            fields.field("TTL", lease.ttl);
+        })
     };
     let client = call.client().await?;
     if flags.once {
@@ -192,7 +168,7 @@ async fn keep_alive(call: Call, flags: KeepAliveFlags) -> Result<(), Exit> {
         show(&renewed)?;
     }
     if output.format == Format::Simple {
-        write(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
+        write(format!("lease {id:016x} expired or revoked.\n"))?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use actd_cli::{Command, Exit, Task, exit::write, http::request};
+use actd_cli::{Command, Exit, Task, exit::write, http::get};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -10,7 +10,6 @@ use actd_client::{
     },
 };
 use clap::Args;
-use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 
@@ -94,9 +93,7 @@ struct Report {
 
 async fn migrate(call: Call, flags: MigrateFlags) -> Result<(), Exit> {
     let (given, target) = (&call.given, call.target().await?);
-    if !given.args.is_empty() {
-        return Err(Exit::bad_args("migrate-v2 takes no arguments"));
-    }
+    given.expect_args(0, "migrate-v2 takes no arguments")?;
     let (prefix, is_dry_run) = (flags.prefix.trim_matches('/'), flags.dry_run);
     let names = prefix.split('/').filter(|name| !name.is_empty());
     let path: String = names.map(|name| format!("/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).collect();
@@ -104,7 +101,7 @@ async fn migrate(call: Call, flags: MigrateFlags) -> Result<(), Exit> {
     // parameter and leaves hidden keys out.
     let path = format!("/v2/keys{path}?recursive=true&sorted=true&quorum=true&hidden=true");
     let client = call.client_of(target.clone()).await?.with_timeout(call.timeout());
-    let body = request(call.timeout(), &target, Some(&client), (Method::GET, &path), String::new()).await?;
+    let body = get(call.timeout(), &target, Some(&client), &path).await?;
     let mut json = serde_json::Deserializer::from_slice(&body);
     // Subdirectories are nested JSON objects. Deep directories would exceed the parser's limit for nested objects.
     json.disable_recursion_limit();
@@ -131,7 +128,7 @@ async fn migrate(call: Call, flags: MigrateFlags) -> Result<(), Exit> {
         "{heading}: {copied}, with a lease: {with_lease}. Keys that exist already with the same value: {same}, with another \
          one: {different}. Empty directories, which the v3 API does not have: {empty_dirs}.\n"
     );
-    write(text.as_bytes())?;
+    write(text)?;
     if different > 0 { Err(Exit::failed("some keys were not copied")) } else { Ok(()) }
 }
 
@@ -179,7 +176,7 @@ async fn copy_keys(
             continue;
         }
         for name in &different {
-            write(format!("{name} exists with another value\n").as_bytes())?;
+            write(format!("{name} exists with another value\n"))?;
         }
         report.copied += missing.len();
         report.with_lease += missing.iter().filter(|key| key.ttl.is_some()).count();

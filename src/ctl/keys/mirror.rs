@@ -6,19 +6,16 @@ use actd_cli::{Command, Exit, Task, connect::Target, exit::write};
 use actd_client::{
     Client,
     pb::{
-        etcdserverpb::{
-            DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-            request_op::Request,
-        },
+        etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest},
         record::Event,
     },
-    prefix_end,
 };
 use clap::Args;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
     connect::{Call, name_and_password},
+    keys::watch::end_reason,
     output::{decoded, decoded_event},
 };
 
@@ -74,9 +71,7 @@ struct Mirror {
 
 async fn mirror(call: Call, flags: MirrorFlags) -> Result<(), Exit> {
     let given = &call.given;
-    if given.args.len() != 1 {
-        return Err(Exit::bad_args("make-mirror takes one destination argument"));
-    }
+    given.expect_args(1, "make-mirror takes one destination argument")?;
     if flags.dest_prefix.is_some() && flags.no_dest_prefix {
         let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
         return Err(Exit::bad_args(text));
@@ -104,74 +99,48 @@ async fn mirror(call: Call, flags: MirrorFlags) -> Result<(), Exit> {
         0 | 1 => mirror.copy().await? + 1,
         revision => revision,
     };
-    Err(mirror.follow(next_revision).await)
+    mirror.follow(next_revision).await
 }
 
 impl Mirror {
-    /// Returns the range of all keys that begin with `prefix`.
-    fn range(&self) -> (Vec<u8>, Vec<u8>) {
-        if self.prefix.is_empty() { (vec![0], vec![0]) } else { (self.prefix.clone(), prefix_end(&self.prefix)) }
-    }
-
     fn mirrored_key(&self, key: &[u8]) -> Vec<u8> {
         [&self.new_prefix, key.strip_prefix(&self.prefix[..]).unwrap_or(key)].concat()
     }
 
     /// Copies all keys as they are at the current revision. Returns this revision.
     async fn copy(&mut self) -> Result<i64, Exit> {
-        let (mut key, range_end) = self.range();
-        let mut revision = 0;
+        let mut request = RangeRequest::prefix(&self.prefix).with_limit(KEYS_PER_PAGE);
         loop {
-            let page = RangeRequest {
-                key: key.clone().into(),
-                range_end: range_end.clone().into(),
-                limit: KEYS_PER_PAGE,
-                revision,
-                ..Default::default()
-            };
-            let page = self.source.range(page).await?;
-            if revision == 0 {
-                revision = page.header.as_ref().map_or(0, |header| header.revision);
+            let page = self.source.range(request.clone()).await?;
+            if request.revision == 0 {
+                request.revision = page.header.as_ref().map_or(0, |header| header.revision);
             }
             for kv in page.kvs.iter().map(decoded) {
                 self.destination.put(self.mirrored_key(&kv.key), &kv.value).await?;
                 self.copied += 1;
-                key = [&kv.key[..], &[0]].concat();
+                request.key = [&kv.key[..], &[0]].concat().into();
             }
             if !page.more {
-                return Ok(revision);
+                return Ok(request.revision);
             }
         }
     }
 
     /// Copies all changes from `start_revision` on. Returns only after an error.
-    async fn follow(&mut self, start_revision: i64) -> Exit {
-        let (key, range_end) = self.range();
-        let create =
-            WatchCreateRequest { key: key.into(), range_end: range_end.into(), start_revision, ..Default::default() };
-        let mut watch = self.source.watch_responses(create);
+    async fn follow(&mut self, start_revision: i64) -> Result<(), Exit> {
+        let mut watch =
+            self.source.watch_responses(WatchCreateRequest::prefix(&self.prefix).from_revision(start_revision));
         let mut report_timer = interval(REPORT_INTERVAL);
         report_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         report_timer.reset();
         loop {
-            let response = tokio::select! {
-                response = watch.next() => response,
-                _ = report_timer.tick() => match write(format!("{}\n", self.copied).as_bytes()) {
-                    Ok(()) => continue,
-                    Err(exit) => return exit,
-                },
-            };
-            let response = match response {
-                Ok(response) if response.compact_revision > 0 => {
-                    return Exit::failed("etcdserver: mvcc: required revision has been compacted");
+            tokio::select! {
+                response = watch.next() => {
+                    let response = response?;
+                    end_reason(&response).map_or(Ok(()), |reason| Err(Exit::failed(reason)))?;
+                    self.apply(&Vec::from_iter(response.events.iter().map(decoded_event))).await?;
                 }
-                Ok(response) if response.canceled => return Exit::failed(response.cancel_reason),
-                Ok(response) => response,
-                Err(status) => return status.into(),
-            };
-            let events: Vec<Event> = response.events.iter().map(decoded_event).collect();
-            if let Err(exit) = self.apply(&events).await {
-                return exit;
+                _ = report_timer.tick() => write(format!("{}\n", self.copied))?,
             }
         }
     }
@@ -193,10 +162,9 @@ impl Mirror {
     fn mirrored_op(&self, event: &Event) -> RequestOp {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.mirrored_key(&kv.key).into();
-        let request = match event.is_delete() {
-            true => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
-            false => Request::RequestPut(PutRequest { key, value: kv.value, ..Default::default() }),
-        };
-        RequestOp { request: Some(request) }
+        match event.is_delete() {
+            true => DeleteRangeRequest { key, ..Default::default() }.into(),
+            false => PutRequest { key, value: kv.value, ..Default::default() }.into(),
+        }
     }
 }

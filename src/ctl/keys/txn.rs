@@ -38,21 +38,6 @@ fn bad_input(text: impl Into<String>) -> Exit {
     Exit::new(BAD_INPUT, text)
 }
 
-fn trim_blanks(mut line: &[u8]) -> &[u8] {
-    let is_blank = |byte: &u8| [b' ', b'\t', b'\r', b'\n'].contains(byte);
-    while let [first, rest @ ..] = line
-        && is_blank(first)
-    {
-        line = rest;
-    }
-    while let [rest @ .., last] = line
-        && is_blank(last)
-    {
-        line = rest;
-    }
-    line
-}
-
 /// Reads the next line of one part of the transaction. Returns `None` for the empty line that ends the part.
 fn read_part_line(input: &mut dyn BufRead) -> Result<Option<Vec<u8>>, Exit> {
     let mut line = Vec::new();
@@ -60,14 +45,14 @@ fn read_part_line(input: &mut dyn BufRead) -> Result<Option<Vec<u8>>, Exit> {
     if line.last() != Some(&b'\n') {
         return Err(bad_input("EOF"));
     }
-    let line = trim_blanks(&line);
+    let line = line.trim_ascii();
     Ok((!line.is_empty()).then(|| line.to_vec()))
 }
 
 /// Splits a line into words. Words can be in double quotes, with Go's escapes, or in single quotes, without escapes.
 /// Returns `None` if a quoted word is invalid.
 pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut words, mut rest) = (Vec::new(), trim_blanks(line));
+    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
     while let Some(first) = rest.first() {
         let (word, remaining) = match first {
             b'"' => go::unquote(rest)?,
@@ -81,7 +66,7 @@ pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
             }
         };
         words.push(word);
-        rest = trim_blanks(remaining);
+        rest = remaining.trim_ascii();
     }
     Some(words)
 }
@@ -91,14 +76,14 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, Exit> {
     let text = String::from_utf8_lossy(line);
     let malformed = || bad_input(format!("malformed comparison: {text}"));
     let open = line.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
-    let (target, rest) = (&line[..open], trim_blanks(&line[open + 1..]));
+    let (target, rest) = (&line[..open], line[open + 1..].trim_ascii());
     let (key, rest) = go::unquote(rest).ok_or_else(malformed)?;
     let rest = rest.strip_prefix(b")").ok_or_else(malformed)?;
     let is_blank = |byte: &u8| [b' ', b'\t'].contains(byte);
     if !rest.first().is_some_and(is_blank) {
         return Err(malformed());
     }
-    let rest = trim_blanks(rest);
+    let rest = rest.trim_ascii();
     let end = rest.iter().position(is_blank).ok_or_else(malformed)?;
     let result = match &rest[..end] {
         b"=" => CompareResult::Equal,
@@ -107,7 +92,7 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, Exit> {
         b">" => CompareResult::Greater,
         _ => return Err(malformed()),
     };
-    let (value, _) = go::unquote(trim_blanks(&rest[end..])).ok_or_else(malformed)?;
+    let (value, _) = go::unquote(rest[end..].trim_ascii()).ok_or_else(malformed)?;
     let number = || {
         let value = String::from_utf8_lossy(&value);
         go::parse_int(&value, 10).map_err(|_| bad_input(format!("invalid txn compare request: {text}")))
@@ -214,14 +199,12 @@ fn txn_fields(fields: &mut Fields, response: &TxnResponse) {
 }
 
 async fn txn(call: Call, flags: TxnFlags) -> Result<(), Exit> {
-    if !call.given.args.is_empty() {
-        return Err(Exit::bad_args("txn command does not accept argument"));
-    }
+    call.given.expect_args(0, "txn command does not accept argument")?;
     let output = Output::of(&call)?;
     let request = read_transaction(&mut io::BufReader::new(io::stdin()), flags.interactive).await?;
     let response = call.client().await?.txn(request).await?;
     let append_txn = |out: &mut Vec<u8>| append_txn(&output, out, &response);
-    output.show("TxnResponse", &response, append_txn, Some(&|fields| txn_fields(fields, &response)))
+    output.show("TxnResponse", &response, append_txn, |fields| txn_fields(fields, &response))
 }
 
 #[cfg(test)]

@@ -162,15 +162,15 @@ fn print_and_run_program(output: &Output, response: &WatchResponse, program: &[O
         eprintln!("watch was canceled ({reason})");
     }
     if is_progress {
-        write(format!("progress notify: {revision}\n").as_bytes())?;
+        write(format!("progress notify: {revision}\n"))?;
     }
     match output.format {
-        Format::Simple => write(&simple_output(output, &events))?,
-        Format::Fields => write(fields_output(output, response, &events).as_bytes())?,
-        Format::Json => write(response_json(response).as_bytes())?,
+        Format::Simple => write(simple_output(output, &events))?,
+        Format::Fields => write(fields_output(output, response, &events))?,
+        Format::Json => write(response_json(response))?,
         Format::Protobuf => {
             let response = WatchResponse { watch_id: 0, ..response.clone() };
-            write(&prost::Message::encode_to_vec(&response))?;
+            write(prost::Message::encode_to_vec(&response))?;
         }
         Format::Table => return Err(output.format.unsupported()),
     }

@@ -10,7 +10,7 @@ use std::{
     os::unix::fs::{MetadataExt, OpenOptionsExt, fchown},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, SyncSender, sync_channel},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use serde_json::{Map, Value, error::Category};
@@ -20,6 +20,7 @@ use time::{
 };
 
 use super::line::local_time;
+use crate::actor::timers::unix_time;
 
 const MEGABYTE: u64 = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -271,9 +272,7 @@ impl Cleaner {
         for event in events {
             match event {
                 Event::Rotated => {
-                    #[allow(clippy::disallowed_methods)] // the age of files
-                    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-                    if let Err(error) = self.clean_up(now) {
+                    if let Err(error) = self.clean_up(unix_time()) {
                         tracing::warn!("cannot compress or delete old log files: {error}");
                     }
                 }

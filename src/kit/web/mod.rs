@@ -42,6 +42,12 @@ pub fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Response {
     response
 }
 
+pub fn json(status: StatusCode, body: impl Into<Bytes>) -> Response {
+    let mut response = ok("application/json", body);
+    *response.status_mut() = status;
+    response
+}
+
 /// A plain text error as Go's HTTP library writes it.
 pub fn text_error(status: StatusCode, text: &str) -> Response {
     let mut response = ok(PLAIN_TEXT, format!("{text}\n"));
@@ -81,13 +87,14 @@ pub enum BodyError {
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// The body of a request on any port.
+pub trait AnyBody: http_body::Body<Error: Into<BoxError>> {}
+
+impl<B: http_body::Body<Error: Into<BoxError>>> AnyBody for B {}
+
 /// Receives the body of a request. Fails if the body is larger than `bytes_max`, or if receiving it takes longer than
 /// `time_limit`.
-pub async fn read_body<B>(body: B, bytes_max: usize, time_limit: Duration) -> Result<Bytes, BodyError>
-where
-    B: http_body::Body,
-    B::Error: Into<BoxError>,
-{
+pub async fn read_body(body: impl AnyBody, bytes_max: usize, time_limit: Duration) -> Result<Bytes, BodyError> {
     match timeout(time_limit, Limited::new(body, bytes_max).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(e)) if e.is::<LengthLimitError>() => Err(BodyError::TooLarge),

@@ -75,7 +75,7 @@ impl Pod {
         for name in self.wanted.clone().map(|number| format!("{}-{number}", self.set)) {
             pairs.extend(own_urls.iter().map(|url| format!("{name}={}", url.replacen(&own_name, &name, 1))));
         }
-        InitialCluster::parse(&pairs.join(","), |url| Ok(url.to_owned())).map_err(|e| Error::Failed(e.to_string()))
+        InitialCluster::parse(&pairs.join(",")).map_err(|e| Error::Failed(e.to_string()))
     }
 }
 

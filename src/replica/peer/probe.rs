@@ -9,10 +9,10 @@
 use std::{
     collections::HashMap,
     sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
-use actd_kit::{go::Url, logs::timestamp};
+use actd_kit::{actor::timers::unix_time, go::Url, logs::timestamp};
 use actd_store::cluster::ids::hex;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -60,7 +60,7 @@ pub(crate) fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
 
 /// Body of this member's response to a probe.
 pub(crate) fn response_body() -> String {
-    format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", timestamp(now()))
+    format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", timestamp(unix_time()))
 }
 
 #[derive(Deserialize)]
@@ -87,7 +87,7 @@ pub struct PeerClock {
 impl PeerClock {
     /// Returns by how much the member's clock differs from the local one, at least.
     pub fn difference(self) -> Duration {
-        Duration::from_secs_f64(self.seconds_ahead(Instant::now(), now()).abs()).saturating_sub(self.tolerance)
+        Duration::from_secs_f64(self.seconds_ahead(Instant::now(), unix_time()).abs()).saturating_sub(self.tolerance)
     }
 
     fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
@@ -203,13 +203,8 @@ impl Prober {
         // The other member read its clock about half a round trip before the response arrived.
         let clock = PeerClock { seconds: their_time, read_at: began + round_trip / 2, tolerance: round_trip / 2 };
         self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).clock = Some(clock);
-        Ok((connection, clock.seconds_ahead(Instant::now(), now()), settings))
+        Ok((connection, clock.seconds_ahead(Instant::now(), unix_time()), settings))
     }
-}
-
-fn now() -> Duration {
-    #[allow(clippy::disallowed_methods)] // compares the system clocks
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO)
 }
 
 /// Parses an RFC 3339 time into seconds since 1970.
@@ -241,7 +236,7 @@ mod tests {
             assert_eq!(parse_time(text), Some(seconds), "{text}");
         }
         let own: ProbeResponse = serde_json::from_str(&response_body()).unwrap();
-        assert!((parse_time(&own.now).unwrap() - now().as_secs_f64()).abs() < 1.0);
+        assert!((parse_time(&own.now).unwrap() - unix_time().as_secs_f64()).abs() < 1.0);
         for bad in ["", "now", "2026-13-01T00:00:00Z", "2026-11-21T04:38:07", "2026-11-21T04:38:07+é", "-1-1-1T1:1:1Z"]
         {
             assert_eq!(parse_time(bad), None, "{bad}");

@@ -57,7 +57,7 @@ pub(super) fn options(id: u64) -> Options {
 
 /// Id, log and hard state of the only member of a new cluster.
 fn new_cluster_state() -> (u64, Vec<raftpb::Entry>, raftpb::HardState) {
-    let cluster = InitialCluster::parse("a=http://127.0.0.1:1", |url| Ok(url.to_owned())).unwrap().new_cluster("t");
+    let cluster = InitialCluster::parse("a=http://127.0.0.1:1").unwrap().new_cluster("t");
     (cluster.member_id("a").unwrap(), cluster.entries(), cluster.hard_state())
 }
 

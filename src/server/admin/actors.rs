@@ -34,11 +34,11 @@ use actd_store::{
     mvcc::prefix_sizes::prefix_summary,
     request::stages::STAGE_NAMES,
 };
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::limits;
+use super::{cluster::role, json_response, limits};
 use crate::{
     api::Handler,
     http::{allow_lists, runtime::ServedEndpoints},
@@ -63,16 +63,12 @@ pub(crate) fn handles_path(path: &str) -> bool {
 }
 
 /// Handles a request for `/actors` or `/gates`. `endpoints` are those of the listener that received the request.
-pub(crate) async fn respond<B>(
+pub(crate) async fn respond(
     handler: &Handler,
     endpoints: ServedEndpoints,
     request: &Request<()>,
-    body: B,
-) -> Response
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+    body: impl web::AnyBody,
+) -> Response {
     let answer = match *request.method() {
         Method::GET => read(handler, endpoints, request).await,
         Method::PATCH if endpoints == ServedEndpoints::Metrics => {
@@ -85,10 +81,7 @@ where
         Ok(value) => (StatusCode::OK, value),
         Err((status, text)) => (status, json!({ "error": text })),
     };
-    let mut response = web::ok("application/json", format!("{value}\n"));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
-    response
+    json_response(status, &value)
 }
 
 /// Handles a GET request, which returns the state of actors or gates.
@@ -136,11 +129,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
 }
 
 /// Handles a PATCH request, which changes limits or the state of an actor.
-async fn change_settings<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Value, Refusal>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn change_settings(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> Result<Value, Refusal> {
     let body = web::read_body(body, BODY_BYTES_MAX, crate::api::RECEIVE_TIMEOUT).await;
     let body = body.map_err(|e| {
         let is_late = matches!(e, BodyError::Timeout);
@@ -277,13 +266,7 @@ impl StatusReport<'_> {
                 id: hex(member.id),
                 name: member.name.clone(),
                 client_urls: member.client_urls.clone(),
-                role: match member.id {
-                    id if id == raft.leader => "leader",
-                    _ if node.replica.is_standby(member) => "standby",
-                    _ if member.is_learner => "learner",
-                    _ => "follower",
-                }
-                .to_owned(),
+                role: role(node, member, raft.leader),
                 is_self,
                 connected: is_self || node.replica.connected_since(member.id).is_some(),
                 lag_entries: matched.map(|matched| raft.last_index.saturating_sub(matched)),

@@ -22,12 +22,12 @@ use actd_client::{
     prefix_end,
 };
 use actd_control::monitor::problems::format_time;
-use actd_kit::web::{self, Response};
-use http::{Request, StatusCode, header};
+use actd_kit::web::Response;
+use http::{Request, StatusCode};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::du::requested_bytes;
+use super::{du::requested_bytes, json_response};
 use crate::{
     admin::query_values,
     api::Handler,
@@ -56,10 +56,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         Ok(blame) => (StatusCode::OK, to_json(&blame)),
         Err(e) => (gateway::http_status(e.code()), json!({ "error": e.message() })),
     };
-    let mut response = web::ok("application/json", format!("{value}\n"));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
-    response
+    json_response(status, &value)
 }
 
 fn to_json(blame: &Blame) -> Value {

@@ -27,7 +27,7 @@ const PREFIXES_MAX: usize = 30;
 pub(crate) fn own_status(node: &Node) -> MemberStatus {
     let (settings, view) = (node.replica.settings(), node.replica.view().load());
     let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
-    let health = node.health();
+    let (health, metrics) = (node.health(), node.replica.metrics());
     let unlisted = Member { id: settings.member_id, ..Member::default() };
     let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(Instant::now()));
     MemberStatus {
@@ -38,11 +38,11 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         store_bytes: view.store_bytes(),
         quota_bytes: settings.quota_bytes,
         disk_free_bytes: health.disk_free_bytes(),
-        disk_sync_p99_seconds: node.log_sync_p99(),
+        disk_sync_p99_seconds: node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs),
         requests_per_second: node.calls_per_second(),
         failed_per_second: node.failed_calls_per_second(),
-        read_p99_seconds: node.read_p99(),
-        write_p99_seconds: node.write_p99(),
+        read_p99_seconds: node.recent_p99(&metrics.read_times, |earlier| &earlier.read_times),
+        write_p99_seconds: node.recent_p99(&metrics.write_times, |earlier| &earlier.write_times),
         connections: node.traffic.connections(),
         problems: health.problems.clone(),
         cost,
@@ -58,19 +58,23 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
 
 /// Returns what this member knows about `member` without asking it.
 fn listed_status(node: &Node, member: &Member) -> MemberStatus {
-    let role = match member.id {
-        id if id == node.replica.raft_status().read().leader => "leader",
-        _ if node.replica.is_standby(member) => "standby",
-        _ if member.is_learner => "learner",
-        _ => "follower",
-    };
     MemberStatus {
         id: hex(member.id),
         name: member.name.clone(),
         client_urls: member.client_urls.clone(),
-        role: role.to_owned(),
+        role: role(node, member, node.replica.raft_status().read().leader),
         ..MemberStatus::default()
     }
+}
+
+pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
+    let role = match member.is_learner {
+        _ if member.id == leader => "leader",
+        true if node.replica.is_standby(member) => "standby",
+        true => "learner",
+        false => "follower",
+    };
+    role.to_owned()
 }
 
 /// Handles `/cluster`.

@@ -25,13 +25,14 @@
 use std::time::Duration;
 
 use actd_client::admin::keys::{ChildSize, OtherChildren, PrefixSize, PrefixSizes, Writer};
-use actd_kit::web::{self, Response};
+use actd_kit::web::Response;
 use actd_store::mvcc::{growth::GrowthHistory, index::Summary, prefix_sizes::Children};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use http::{Request, StatusCode, header};
+use http::{Request, StatusCode};
 use serde_json::json;
 use tonic::Status;
 
+use super::json_response;
 use crate::{api::Handler, gateway};
 
 /// Maximum length of the prefix in a request. The response contains the prefix up to a hundred times.
@@ -44,10 +45,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         Ok(sizes) => (StatusCode::OK, json!(sizes)),
         Err(e) => (gateway::http_status(e.code()), json!({ "error": e.message() })),
     };
-    let mut response = web::ok("application/json", format!("{value}\n"));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
-    response
+    json_response(status, &value)
 }
 
 async fn sizes(handler: &Handler, request: &Request<()>) -> Result<PrefixSizes, Status> {

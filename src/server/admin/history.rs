@@ -1,11 +1,12 @@
 //! The endpoint `/history`: the load of this member in the last hour or day, as JSON.
 
 use actd_control::monitor::history::Point;
-use actd_kit::web::{self, Response};
+use actd_kit::web::Response;
 use actd_store::cluster::ids::hex;
-use http::{HeaderValue, StatusCode, header};
+use http::StatusCode;
 use serde_json::{Value, json};
 
+use super::json_response;
 use crate::{admin::query_values, node::Node};
 
 /// Handles a GET request. The parameter `period` is `hour` (the default) or `day`.
@@ -19,10 +20,7 @@ pub(crate) fn respond(node: &Node, query: &str) -> Response {
             (StatusCode::BAD_REQUEST, json!({ "error": text }))
         }
     };
-    let mut response = web::ok("application/json", format!("{body}\n"));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+    json_response(status, &body)
 }
 
 /// Returns the points as one array for each value. All arrays have the same length, and contain `null` for periods in

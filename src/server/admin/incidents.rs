@@ -7,17 +7,13 @@
 use std::time::Duration;
 
 use actd_control::monitor::incidents::{Account, Answer, Log, tell};
-use actd_kit::{
-    actor::timers::unix_time,
-    go::GoDuration,
-    logs::secrets,
-    web::{self, Response},
-};
+use actd_kit::{actor::timers::unix_time, go::GoDuration, logs::secrets, web::Response};
 use actd_replica::{backup::settings::parse_seconds, peer::client};
 use actd_store::cluster::{Member, ids::hex};
 use futures_util::future::join_all;
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{Request, StatusCode};
 
+use super::json_response;
 use crate::{admin::query_values, api::Handler, node::Node};
 
 /// Limit for requests that ask other members at the same time. Lease renewals need the same connections.
@@ -44,14 +40,6 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_
     let now = unix_time();
     let since_ms = now.saturating_sub(period).as_millis() as u64;
     json_response(StatusCode::OK, &tell(accounts, since_ms, now.as_millis() as u64, shows_names))
-}
-
-fn json_response(status: StatusCode, value: &impl serde::Serialize) -> Response {
-    let body = serde_json::to_string(value).expect("texts and numbers always encode") + "\n";
-    let mut response = web::ok("application/json", body);
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
 }
 
 /// Returns the log of this member.

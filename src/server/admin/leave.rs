@@ -4,7 +4,7 @@ use actd_kit::web::{self, Response, clients::Clients};
 use http::{Method, Request, StatusCode};
 use serde_json::json;
 
-use super::actors::authorized_client;
+use super::{actors::authorized_client, json_response};
 use crate::{api::Handler, http::connection::Connection, node::Error};
 
 pub(crate) const PATH: &str = "/leave";
@@ -13,11 +13,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
     if request.method() != Method::POST {
         return web::method_not_allowed("POST");
     }
-    let refused = |status, text: String| {
-        let mut response = web::ok("application/json", format!("{}\n", json!({ "error": text })));
-        *response.status_mut() = status;
-        response
-    };
+    let refused = |status, text: String| json_response(status, &json!({ "error": text }));
     let client = match authorized_client(handler, request, false).await {
         Ok(client) => client.text,
         Err(reason) => return refused(StatusCode::FORBIDDEN, reason),

@@ -7,7 +7,7 @@ use actd_store::cluster::{
     Version,
     version::{ACTD_VERSION, ETCD_VERSION},
 };
-use http::{HeaderMap, Method, Request, header};
+use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
     api::Handler,
@@ -99,6 +99,14 @@ pub(crate) fn version(node: &Node) -> Response {
     if let Ok(date) = httpdate::fmt_http_date(std::time::UNIX_EPOCH + actd_kit::actor::timers::unix_time()).try_into() {
         response.headers_mut().insert(http::header::DATE, date);
     }
+    response
+}
+
+/// Returns a response with one line of JSON, which browsers must not cache.
+fn json_response(status: StatusCode, value: &impl serde::Serialize) -> Response {
+    let body = serde_json::to_string(value).expect("texts and numbers always encode") + "\n";
+    let mut response = web::json(status, body);
+    response.headers_mut().insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
     response
 }
 

@@ -56,9 +56,7 @@ impl AllowLists {
         let origin = origins.find(|origin| !self.is_listed(origin) && !self.is_own_page(request, origin))?;
         let origin = String::from_utf8_lossy(origin.as_bytes());
         let text = format!("web pages from {origin} may not use this server; to allow them, list {origin} in --cors");
-        let mut response = web::ok("application/json", json!({ "error": text }).to_string());
-        *response.status_mut() = StatusCode::FORBIDDEN;
-        Some(response)
+        Some(web::json(StatusCode::FORBIDDEN, json!({ "error": text }).to_string()))
     }
 
     fn is_listed(&self, origin: &HeaderValue) -> bool {

@@ -275,15 +275,7 @@ fn write(
                 )
             }
         };
-        force_new_cluster(
-            &mut log,
-            &mut recovered_log,
-            members.clone(),
-            changes,
-            renew_identity,
-            applied,
-            learners_max,
-        )?;
+        force_new_cluster(&mut log, &mut recovered_log, apply_core, changes, renew_identity, learners_max)?;
         tracing::warn!("recovered the cluster with this member only");
     } else if plan.forces_new_cluster {
         let own_member = Member {
@@ -292,15 +284,8 @@ fn write(
             ..Member::default()
         };
         let changes = |members: &Members| Ok(bootstrap::force_new_cluster_changes(members, own_member));
-        let (dropped_count, members_before) = force_new_cluster(
-            &mut log,
-            &mut recovered_log,
-            members.clone(),
-            changes,
-            renew_identity,
-            applied,
-            learners_max,
-        )?;
+        let (dropped_count, members_before) =
+            force_new_cluster(&mut log, &mut recovered_log, apply_core, changes, renew_identity, learners_max)?;
         tracing::warn!(
             uncommitted_entries_dropped = dropped_count,
             members_before = members_before.join(","),
@@ -386,12 +371,12 @@ fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -
 fn force_new_cluster(
     log: &mut Wal,
     recovered_log: &mut wal::Recovered,
-    mut members: Members,
+    apply_core: &apply::Core,
     changes: impl FnOnce(&Members) -> anyhow::Result<Vec<Change>>,
     renew_identity: impl FnOnce(u64, u64) -> anyhow::Result<()>,
-    applied: u64,
     learners_max: usize,
 ) -> anyhow::Result<(usize, Vec<String>)> {
+    let (mut members, applied) = (apply_core.members().clone(), apply_core.applied_index());
     let commit = recovered_log.hard_state.commit.unwrap_or(0).max(applied);
     let count_before = recovered_log.entries.len();
     recovered_log.entries.retain(|entry| entry.index.unwrap_or(0) <= commit);

@@ -17,7 +17,6 @@ use actd_client::{
     tls::{self, Connector},
 };
 use actd_config::Discovery;
-use actd_kit::go::Url;
 use actd_store::cluster::{
     bootstrap::InitialCluster,
     discovery,
@@ -126,8 +125,7 @@ impl DiscoveryJoin<'_> {
             (registrations, revision) = self.fetch_registrations().await?;
         }
         self.wait_until_complete(&mut registrations, revision).await?;
-        let parse = |text: &str| Url::parse(text).map(|url| url.to_string());
-        let cluster = registrations.initial_cluster(parse)?;
+        let cluster = registrations.initial_cluster()?;
         tracing::info!(initial_cluster = %cluster, "all members are registered at the discovery service");
         Ok(cluster)
     }
@@ -194,8 +192,9 @@ fn add_registration(registrations: &mut Registrations, kv: &KeyValue) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use actd_config::Config;
+
+    use super::*;
 
     #[test]
     fn the_user_setting_can_contain_the_password() {

@@ -97,7 +97,7 @@ pub(crate) async fn bootstrap_member(config: &Config, starting: &Starting) -> an
 }
 
 pub(crate) fn initial_cluster(config: &Config) -> anyhow::Result<InitialCluster> {
-    InitialCluster::parse(&config.initial_cluster, parse_url).map_err(initial_cluster_error)
+    InitialCluster::parse(&config.initial_cluster).map_err(initial_cluster_error)
 }
 
 fn initial_cluster_error(reason: impl Display) -> anyhow::Error {
@@ -116,10 +116,6 @@ pub(crate) async fn with_members_from_dns(config: &Config) -> anyhow::Result<Con
 pub(crate) fn has_log(config: &Config) -> anyhow::Result<bool> {
     let log = wal::Options::new(config.wal_path());
     Ok(Wal::exists(&*log.disk, &log.dir)?)
-}
-
-fn parse_url(text: &str) -> Result<String, String> {
-    Url::parse(text).map(|url| url.to_string())
 }
 
 pub(crate) fn advertised_peer_urls(config: &Config) -> Vec<String> {

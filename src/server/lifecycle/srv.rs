@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use actd_config::Config;
-use actd_kit::go::Url;
 use actd_replica::discovery::{dns, dns::Resolver};
 use actd_store::cluster::{
     bootstrap::InitialCluster,
@@ -34,8 +33,8 @@ async fn initial_cluster(config: &Config, resolver: &Resolver) -> Result<Initial
         results.push(service_members);
     }
     let list = srv::join_member_lists(results)?;
-    let parse_url = |text: &str| Url::parse(text).map(|url| url.to_string());
-    match InitialCluster::parse(&list, parse_url) {
+
+    match InitialCluster::parse(&list) {
         Ok(cluster) if list.is_empty() || cluster.has_member(&config.name) => Ok(cluster),
         _ => Err(format!("cannot find local etcd member {:?} in SRV records", config.name)),
     }

@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use actd_config::Config;
@@ -18,6 +18,7 @@ use actd_kit::{
     actor::{
         Inbox, Registry,
         placement::{ActorThreads, Thread},
+        timers::unix_time,
     },
     sim,
     web::memory::client_memory_max,
@@ -123,12 +124,6 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
         fast_lease_keep_alive: config.feature_gates.enabled("FastLeaseKeepAlive"),
         features: config.feature_gates.states().map(|(gate, open)| (gate.name, gate.stage.name(), open)).collect(),
     }
-}
-
-/// Current Unix time in milliseconds. Used as a seed for ids that must differ after a restart.
-#[allow(clippy::disallowed_methods)] // the applier does not use this time
-pub(crate) fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
 }
 
 /// Creates raft's inbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
@@ -372,7 +367,7 @@ pub(crate) fn node(
         peer_client,
         defragmenter: defragmenter.context("cannot start a thread for defragmentation")?,
         limits: Limits::new(&handles.registry, &handles.raft.stats, client_memory_max(config.max_client_memory_bytes)),
-        request_ids: RequestIds::new(handles.settings.member_id, unix_ms()),
+        request_ids: RequestIds::new(handles.settings.member_id, unix_time().as_millis() as u64),
         tracing: tracing(config)?,
     };
     Ok(Arc::new(Node::new(handles.clone(), wiring)))

@@ -11,8 +11,9 @@ use std::{
 use actd_client::admin::problems::{STORE_FILLS, STORE_FULL};
 use actd_control::{
     accounts::{owners, prefixes},
-    monitor::Health,
+    monitor::{Health, counters::EarlierCounters},
 };
+use actd_kit::metrics::{AtomicHistogram, BucketCounts};
 use actd_store::mvcc::prefix_sizes;
 use arc_swap::Guard;
 
@@ -67,22 +68,13 @@ impl Node {
         Some(calls as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
     }
 
-    /// Returns the 99th percentile of the times of reads in the last seconds. `None` if there were no reads.
-    pub(crate) fn read_p99(&self) -> Option<f64> {
-        let (health, times) = (self.health(), &self.replica.metrics.read_times);
-        times.quantile(0.99, &times.counts().since(&health.load.earlier_counters()?.read_times))
-    }
-
-    /// Returns the 99th percentile of the times of writes in the last seconds. `None` if there were no writes.
-    pub(crate) fn write_p99(&self) -> Option<f64> {
-        let (health, times) = (self.health(), &self.replica.metrics.write_times);
-        times.quantile(0.99, &times.counts().since(&health.load.earlier_counters()?.write_times))
-    }
-
-    /// Returns the 99th percentile of the log's sync times in the last seconds. `None` if there were no syncs.
-    pub(crate) fn log_sync_p99(&self) -> Option<f64> {
-        let (health, sync_times) = (self.health(), self.replica.metrics.wal_sync_times.with(&[]));
-        sync_times.quantile(0.99, &sync_times.counts().since(&health.load.earlier_counters()?.log_syncs))
+    /// Returns the p99 of the recent samples in `times`. `earlier` selects the earlier copy of this histogram.
+    pub(crate) fn recent_p99(
+        &self,
+        times: &AtomicHistogram,
+        earlier: fn(&EarlierCounters) -> &BucketCounts,
+    ) -> Option<f64> {
+        times.quantile(0.99, &times.counts().since(earlier(self.health().load.earlier_counters()?)))
     }
 
     /// Returns the load by prefix. While authentication is enabled, only root gets more than the public prefixes.

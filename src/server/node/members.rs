@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use actd_client::{
@@ -20,7 +20,7 @@ use actd_client::{
         ResponseHeader,
     },
 };
-use actd_kit::go::Url;
+use actd_kit::{actor::timers::unix_time, go::Url};
 use actd_replica::peer::{MemberReport, client};
 use actd_store::{
     cluster::{
@@ -65,7 +65,7 @@ impl Membership {
     pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, Error> {
         let peer_urls = parse_peer_urls(&request.peer_urls).ok_or(Invalid::MemberUrls)?;
         self.replica.require_root(caller).await?;
-        let id = ids::member_id_for_add(&peer_urls, unix_secs());
+        let id = ids::member_id_for_add(&peer_urls, unix_time().as_secs());
         let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
         let members = repeat_if_lost(|| self.check_and_add(caller, member.clone())).await?;
         Ok(MemberAddResponse { header: self.member_header(), member: Some((&member).into()), members: members.list() })
@@ -210,7 +210,7 @@ impl Membership {
         let mut members = self.replica.linearizable_view(caller).await?.members.clone();
         loop {
             let limit = self.learner_limit(&members, &peer_urls, true);
-            match repair::admit(&members, &peer_urls, as_standby, limit.max, unix_secs()) {
+            match repair::admit(&members, &peer_urls, as_standby, limit.max, unix_time().as_secs()) {
                 Admission::Listed => return Ok(members),
                 Admission::Remove(change) => {
                     let id = change.member_id();
@@ -226,7 +226,7 @@ impl Membership {
                     if !as_standby {
                         self.check_reconfig(|voters| voters.may_add(true))?;
                     }
-                    let id = ids::member_id_for_add(&peer_urls, unix_secs());
+                    let id = ids::member_id_for_add(&peer_urls, unix_time().as_secs());
                     let member =
                         Member { id, peer_urls, is_learner: true, is_standby: as_standby, ..Member::default() };
                     let change = limit.add(member, &members).ok_or_else(|| no_place(limit))?;
@@ -342,13 +342,6 @@ pub(super) fn can_store(report: &MemberReport) -> bool {
 /// Returns the error for a learner that would exceed `limit`.
 fn no_place(limit: LearnerLimit) -> Error {
     if limit.is_provisional { Invalid::LearnerLimitUnknown.into() } else { Refusal::TooManyLearners.into() }
-}
-
-/// Returns the current Unix time in seconds. It is used for the ids of new members and for the expiry of JSON web
-/// tokens.
-#[allow(clippy::disallowed_methods)] // the applier does not use this time
-pub(super) fn unix_secs() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
 }
 
 /// Parses and sorts the peer URLs of a new member (C-7). Returns `None` if a URL is invalid or the list is empty.

@@ -6,14 +6,14 @@
 use std::{sync::Arc, time::Instant};
 
 use actd_control::accounts::owners::ConnectionOwner;
-use actd_kit::actor::Owner;
+use actd_kit::actor::{Owner, timers::unix_time};
 use actd_store::{
     apply::View,
     auth::{self, Access, User},
     watch::MayRead,
 };
 
-use super::{Caller, Error, Replica, members::unix_secs};
+use super::{Caller, Error, Replica};
 
 impl Replica {
     /// Determines the user of a call. All clients are anonymous while authentication is disabled.
@@ -40,7 +40,7 @@ impl Replica {
     fn token_user(&self, token: &str) -> Result<Option<User>, auth::Error> {
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         let (view, tokens) = (self.view.load(), &self.logins.tokens);
-        match tokens.user(token, &view.auth, Instant::now(), unix_secs()) {
+        match tokens.user(token, &view.auth, Instant::now(), unix_time().as_secs()) {
             Ok(user) => Ok(Some(user)),
             Err(_) if tokens.may_be_newer(token, view.applied_index) => Ok(None),
             Err(e) => {

@@ -22,32 +22,7 @@ pub(crate) fn logged(request: &Request) -> Option<(&'static str, Vec<KeyValue>)>
             Some(("lease_grant", vec![KeyValue::new("id", grant.id), KeyValue::new("ttl", grant.ttl)]))
         }
         Request::LeaseRevoke(revoke) => Some(("lease_revoke", vec![KeyValue::new("id", revoke.id)])),
-        Request::LeaseCheckpoint(_)
-        | Request::Alarm(_)
-        | Request::ClusterVersionSet(_)
-        | Request::ClusterMemberAttrSet(_)
-        | Request::DowngradeInfoSet(_)
-        | Request::Authenticate(_)
-        | Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::AuthUserAdd(_)
-        | Request::AuthUserDelete(_)
-        | Request::AuthUserChangePassword(_)
-        | Request::AuthUserGrantRole(_)
-        | Request::AuthUserRevokeRole(_)
-        | Request::AuthRoleAdd(_)
-        | Request::AuthRoleDelete(_)
-        | Request::AuthRoleGrantPermission(_)
-        | Request::AuthRoleRevokePermission(_)
-        | Request::V2(_)
-        | Request::LimitChange(_)
-        | Request::Range(_)
-        | Request::AuthStatus(_)
-        | Request::AuthUserGet(_)
-        | Request::AuthUserList(_)
-        | Request::AuthRoleGet(_)
-        | Request::AuthRoleList(_)
-        | Request::DowngradeVersionTest(_) => None,
+        _ => None,
     }
 }
 

@@ -1,7 +1,6 @@
 //! Users, roles, passwords and logins.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use actd_client::pb::{
     authpb::{Permission, permission::Type},
@@ -19,7 +18,7 @@ use actd_client::pb::{
 };
 use actd_control::accounts::audit::{Event, Kind};
 use actd_kit::{
-    actor::{jobs, threads},
+    actor::{jobs, threads, timers::unix_time},
     logs::PerCauseLogLimiter,
 };
 use actd_store::{
@@ -29,7 +28,7 @@ use actd_store::{
 };
 use aws_lc_rs::rand;
 
-use super::{Caller, Error, Replica, members::unix_secs};
+use super::{Caller, Error, Replica};
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 
@@ -119,7 +118,7 @@ impl Users {
     async fn issue_jwt(&self, name: String, auth: Auth) -> Result<String, Error> {
         let logins = self.replica.logins.clone();
         let issue = move || match &logins.tokens {
-            TokenProvider::Jwt(jwt) => jwt.issue(&name, &auth, unix_secs()),
+            TokenProvider::Jwt(jwt) => jwt.issue(&name, &auth, unix_time().as_secs()),
             _ => Err(auth::Error::LoginFailed),
         };
         Ok(jobs::run_in_pool(issue).await.map_err(|e| Error::Storage(e.to_string()))??)

@@ -5,9 +5,10 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
+use actd_kit::actor::timers::unix_time;
 use actd_replica::peer::client::ask_member;
 use actd_store::{
     cluster::{Member, ids::hex},
@@ -21,10 +22,8 @@ use super::{Caller, Error, Replica};
 const V2_SUPPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The current time in Unix nanoseconds.
-#[allow(clippy::disallowed_methods)] // the applier does not read this clock, but uses the time in the log entry
 pub(crate) fn unix_nanos() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
+    i64::try_from(unix_time().as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Numbers of reads and watches of v2 keys that this member has served. Writes are counted in the replicated state.

@@ -24,7 +24,7 @@ use actd_kit::{
 use bytes::Bytes;
 use clap::Args;
 use futures_util::future::{Either, ready};
-use http::{Method, StatusCode};
+use http::StatusCode;
 use hyper::body::Incoming;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::mpsc;
@@ -254,8 +254,7 @@ impl Proxy {
         match request.uri().path() {
             "/metrics" => {
                 let target = Target { endpoints: self.client.endpoints(), ..(*self.target).clone() };
-                let path = (Method::GET, "/metrics");
-                match actd_cli::http::request(Some(METRICS_TIMEOUT), &target, None, path, String::new()).await {
+                match actd_cli::http::get(Some(METRICS_TIMEOUT), &target, None, "/metrics").await {
                     Ok(metrics) => web::ok(web::PLAIN_TEXT, metrics),
                     Err(exit) => web::text_error(StatusCode::INTERNAL_SERVER_ERROR, &exit.text),
                 }
@@ -320,11 +319,8 @@ impl Proxy {
 fn health_response(checked: Result<(), String>) -> Response {
     let (is_healthy, reason) = (checked.is_ok(), checked.err().unwrap_or_default());
     let text = serde_json::to_string(&reason).unwrap_or_default();
-    let mut response = web::ok("application/json", format!(r#"{{"health":"{is_healthy}","reason":{text}}}"#));
-    if !is_healthy {
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    }
-    response
+    let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    web::json(status, format!(r#"{{"health":"{is_healthy}","reason":{text}}}"#))
 }
 
 fn client(flags: &Flags, target: &Target) -> Result<Client, Exit> {

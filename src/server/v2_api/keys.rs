@@ -23,6 +23,7 @@ use crate::{
     api::Handler,
     http::connection::Connection,
     node::{self, v2::unix_nanos},
+    peer_api::is_zero,
 };
 
 const INDEX_HEADER: &str = "x-etcd-index";
@@ -34,7 +35,7 @@ struct NodeJson {
     key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_zero")]
     dir: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     expiration: Option<String>,
@@ -65,16 +66,6 @@ struct ErrorJson<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     cause: &'a str,
     index: u64,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde's signature
-fn is_false(value: &bool) -> bool {
-    !value
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde's signature
-fn is_zero(value: &i64) -> bool {
-    *value == 0
 }
 
 impl NodeJson {
@@ -115,7 +106,7 @@ fn event_json(event: &Event, without_nodes: bool) -> Vec<u8> {
     })
 }
 
-fn json_line(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn json_line(value: &impl Serialize) -> Vec<u8> {
     let mut text = json::to_vec(value);
     text.push(b'\n');
     text
@@ -151,8 +142,7 @@ fn path_of(request: &v2::Request) -> Path {
 
 pub(crate) fn error(e: &Error) -> Response {
     let body = ErrorJson { code: e.code as u16, message: e.code.message(), cause: &e.cause, index: e.index };
-    let mut response = web::ok("application/json", json_line(&body));
-    *response.status_mut() = match e.code {
+    let status = match e.code {
         ErrorCode::KeyNotFound => StatusCode::NOT_FOUND,
         ErrorCode::NotFile | ErrorCode::DirNotEmpty => StatusCode::FORBIDDEN,
         ErrorCode::Unauthorized => StatusCode::UNAUTHORIZED,
@@ -160,6 +150,7 @@ pub(crate) fn error(e: &Error) -> Response {
         ErrorCode::Raft => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::BAD_REQUEST,
     };
+    let mut response = web::json(status, json_line(&body));
     response.headers_mut().insert(INDEX_HEADER, e.index.into());
     response
 }
@@ -175,30 +166,15 @@ fn to_v2_error(e: node::Error) -> Error {
     }
 }
 
-pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, key: &str, body: B) -> http::Response<Body>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    match try_respond(handler, request, key, body).await {
-        Ok(response) => response,
-        Err(e) => error(&e).map(Body::new),
-    }
-}
-
 /// If all keys together are larger than this, a recursive read can take long and runs on a separate thread.
 const QUICK_READ_BYTES_MAX: u64 = 256 << 10;
 
-async fn try_respond<B>(
+pub(crate) async fn respond(
     handler: &Handler,
     request: &Request<()>,
     key: &str,
-    body: B,
-) -> Result<http::Response<Body>, Error>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+    body: impl web::AnyBody,
+) -> Result<http::Response<Body>, Error> {
     let method = request.method();
     if ![Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(method) {
         return Ok(web::method_not_allowed("HEAD,GET,PUT,POST,DELETE").map(Body::new));
@@ -238,10 +214,8 @@ where
         }
         _ => {
             let event = node.v2.write(&handler.caller, key_request).await.map_err(to_v2_error)?;
-            let mut response = web::ok("application/json", event_json(&event, options.without_nodes));
-            if event.has_created_node() {
-                *response.status_mut() = StatusCode::CREATED;
-            }
+            let status = if event.has_created_node() { StatusCode::CREATED } else { StatusCode::OK };
+            let mut response = web::json(status, event_json(&event, options.without_nodes));
             response.headers_mut().insert(INDEX_HEADER, event.node.modified.into());
             response
         }
@@ -256,11 +230,7 @@ fn add_raft_headers(handler: &Handler, headers: &mut http::HeaderMap) {
     headers.insert("x-raft-term", raft.term.into());
 }
 
-async fn read_form<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Form, Error>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn read_form(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> Result<Form, Error> {
     let mut form = Form::default();
     let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();

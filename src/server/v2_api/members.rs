@@ -13,7 +13,7 @@ use http::{Method, Request, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{authorize, read_body};
+use super::{authorize, keys::json_line, read_body};
 use crate::{
     api::Handler,
     node::{self, Node},
@@ -47,17 +47,11 @@ struct PeerUrlsRequest {
 }
 
 fn json_response(status: StatusCode, value: &impl Serialize) -> Response {
-    let mut body = json::to_vec(value);
-    body.push(b'\n');
-    let mut response = web::ok("application/json", body);
-    *response.status_mut() = status;
-    response
+    web::json(status, json_line(value))
 }
 
 pub(crate) fn error(status: StatusCode, text: &str) -> Response {
-    let mut response = web::ok("application/json", json::to_vec(&json!({ "message": text })));
-    *response.status_mut() = status;
-    response
+    web::json(status, json::to_vec(&json!({ "message": text })))
 }
 
 /// Handles `/v2/machines`, which lists the client URLs of all members.
@@ -72,11 +66,7 @@ pub(crate) fn machines(handler: &Handler, request: &Request<()>) -> Response {
 }
 
 /// Handles `/v2/members`. `id` is the part of the path after `/v2/members/`.
-pub(crate) async fn respond<B>(handler: &Handler, request: &Request<()>, id: &str, body: B) -> Response
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>, id: &str, body: impl web::AnyBody) -> Response {
     let method = request.method();
     if ![Method::GET, Method::POST, Method::DELETE, Method::PUT].contains(method) {
         return web::method_not_allowed("GET,POST,DELETE,PUT");
@@ -125,11 +115,11 @@ fn no_member(id: &str) -> Response {
 /// An error response. Boxed, because it is large.
 type ErrorResponse = Box<Response>;
 
-async fn read_urls<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Vec<String>, ErrorResponse>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn read_urls(
+    handler: &Handler,
+    request: &Request<()>,
+    body: impl web::AnyBody,
+) -> Result<Vec<String>, ErrorResponse> {
     let content_type = request.headers().get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.unwrap_or_default();
     let media_type = content_type
@@ -168,11 +158,7 @@ fn failed_change_response(e: &node::Error, id: u64) -> ErrorResponse {
     })
 }
 
-async fn add<B>(handler: &Handler, request: &Request<()>, body: B) -> Result<Response, ErrorResponse>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn add(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> Result<Response, ErrorResponse> {
     let peer_urls = read_urls(handler, request, body).await?;
     let request = MemberAddRequest { peer_urls, is_learner: false };
     let added = handler
@@ -200,11 +186,12 @@ async fn remove(handler: &Handler, id: u64) -> Result<Response, ErrorResponse> {
     removed.map(|_| no_content()).map_err(|e| failed_change_response(&e, id))
 }
 
-async fn update<B>(handler: &Handler, request: &Request<()>, id: u64, body: B) -> Result<Response, ErrorResponse>
-where
-    B: http_body::Body,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+async fn update(
+    handler: &Handler,
+    request: &Request<()>,
+    id: u64,
+    body: impl web::AnyBody,
+) -> Result<Response, ErrorResponse> {
     let request = MemberUpdateRequest { id, peer_urls: read_urls(handler, request, body).await? };
     let updated = handler.node.members.member_update(&handler.caller.as_member(), request).await;
     updated.map(|_| no_content()).map_err(|e| failed_change_response(&e, id))

@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use actd_kit::actor::{
@@ -13,6 +13,7 @@ use actd_kit::actor::{
     placement::{ActorThreads, StopSignal},
     shell::Flow,
     threads,
+    timers::unix_time,
 };
 
 use super::{
@@ -246,12 +247,6 @@ fn queue_for_hubs<'a>(hubs: &'a [Box<dyn Hub>], old: &View, view: &View, changes
     active.filter(|hub| hub.queue(published.clone(), has_only_key_changes)).collect()
 }
 
-/// Returns the current Unix time, for the metric that shows when the last compaction ended.
-#[allow(clippy::disallowed_methods)]
-fn current_unix_secs() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
-}
-
 impl ApplyActor {
     pub fn new(core: Core, wiring: Wiring) -> Self {
         let answers = wiring.answer_queues.new_batch();
@@ -426,7 +421,7 @@ impl ApplyActor {
     fn report_finished_compaction(&self, took: Duration) {
         let (view, metrics) = (self.wiring.view.load(), &self.wiring.metrics);
         metrics.compaction_times_ms.record(took.as_secs_f64() * 1e3);
-        metrics.last_compaction_time.set(current_unix_secs() as f64);
+        metrics.last_compaction_time.set(unix_time().as_secs() as f64);
         let compact_revision = view.kv.compact_revision;
         let hash = view.kv.hashes.find_by_revision(compact_revision).map(|found| found.hash);
         tracing::info!(compact_revision, hash, ?took, "finished scheduled compaction");

@@ -7,6 +7,7 @@ use actd_client::pb::{
     membershippb::{Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest},
     raftpb::{Entry, EntryType, HardState},
 };
+use actd_kit::go::Url;
 use prost::Message;
 
 use super::{Change, Member, Members, Version, ids};
@@ -78,13 +79,12 @@ pub struct InitialCluster {
 }
 
 impl InitialCluster {
-    /// Parses the value of `--initial-cluster`, for example `a=http://h:1,a=http://h:2,b=http://i:1`. The function
-    /// `parse_url` checks a URL and returns its normal form.
-    pub fn parse(text: &str, parse_url: impl Fn(&str) -> Result<String, String>) -> Result<Self, Error> {
+    /// Parses the value of `--initial-cluster`, for example `a=http://h:1,a=http://h:2,b=http://i:1`. URLs get their normal form.
+    pub fn parse(text: &str) -> Result<Self, Error> {
         let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let (name, url) = pair.split_once('=').unwrap_or((pair, ""));
-            members.entry(name.to_owned()).or_default().push(parse_url(url).map_err(Error::Url)?);
+            members.entry(name.to_owned()).or_default().push(Url::parse(url).map_err(Error::Url)?.to_string());
         }
         for urls in members.values_mut() {
             urls.sort_unstable();

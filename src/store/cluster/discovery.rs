@@ -138,12 +138,11 @@ impl Registrations {
         self.members.len() >= self.cluster_size
     }
 
-    /// Returns the initial members of the new cluster. `parse_url` has the same meaning as in
-    /// [`InitialCluster::parse`].
-    pub fn initial_cluster(&self, parse_url: impl Fn(&str) -> Result<String, String>) -> Result<InitialCluster, Error> {
+    /// Returns the initial members of the new cluster.
+    pub fn initial_cluster(&self) -> Result<InitialCluster, Error> {
         let first: Vec<&str> =
             self.members.iter().take(self.cluster_size).map(|member| member.value.as_str()).collect();
-        InitialCluster::parse(&first.join(","), parse_url).map_err(|_: bootstrap::Error| Error::InvalidUrl)
+        InitialCluster::parse(&first.join(",")).map_err(|_: bootstrap::Error| Error::InvalidUrl)
     }
 }
 
@@ -173,7 +172,7 @@ mod tests {
     }
 
     fn initial_cluster_text(registrations: &Registrations) -> String {
-        registrations.initial_cluster(|url| Ok(url.to_owned())).unwrap().to_string()
+        registrations.initial_cluster().unwrap().to_string()
     }
 
     #[test]
@@ -245,6 +244,8 @@ mod tests {
         let mut registrations = Registrations::new(discovery_keys(1), 1);
         registrations.add(registration_key(1).as_bytes(), b"a=http://h:1,a=http://h:2", 1).unwrap();
         assert_eq!(initial_cluster_text(&registrations), "a=http://h:1,a=http://h:2");
-        assert_eq!(registrations.initial_cluster(|_| Err("bad".into())), Err(Error::InvalidUrl));
+        let mut invalid = Registrations::new(discovery_keys(1), 1);
+        invalid.add(registration_key(1).as_bytes(), b"a=http://h:1,a=ftp://h:2", 1).unwrap();
+        assert_eq!(invalid.initial_cluster(), Err(Error::InvalidUrl));
     }
 }

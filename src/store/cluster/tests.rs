@@ -436,7 +436,7 @@ fn memory_and_stored_rows_always_match() {
 // --- Tests of the bootstrap of a new cluster
 
 fn initial_cluster(text: &str) -> InitialCluster {
-    InitialCluster::parse(text, |url| Ok(url.to_owned())).unwrap()
+    InitialCluster::parse(text).unwrap()
 }
 
 #[test]
@@ -511,8 +511,7 @@ fn errors_in_the_initial_cluster_are_explained() {
         "--initial-cluster has a=http://j:1 but missing from --initial-advertise-peer-urls=http://h:1 \
          (len([\"http://h:1\"]) != len([\"http://h:1\" \"http://j:1\"]))"
     );
-    let parse = |text| InitialCluster::parse(text, |url| Err(format!("bad {url:?}")));
-    assert_eq!(parse("a").unwrap_err().to_string(), r#"bad """#);
+    assert!(InitialCluster::parse("a").unwrap_err().to_string().starts_with("URL scheme must be"));
     assert_eq!(
         initial_cluster("").check_advertised_urls("a", &[], str::to_owned),
         Err(bootstrap::Error::UnknownName("a".to_owned()))

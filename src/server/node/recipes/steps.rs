@@ -6,11 +6,9 @@
 
 use actd_client::pb::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
-        TxnResponse, WatchCreateRequest,
-        compare::{CompareResult, CompareTarget, TargetUnion},
+        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+        WatchCreateRequest,
         range_request::{SortOrder, SortTarget},
-        request_op::Request,
         response_op::Response,
         watch_create_request::FilterType,
     },
@@ -37,13 +35,9 @@ pub(super) struct Candidate {
 pub(super) fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
     let key = key_of(name, lease);
     let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
-    let own_key = RangeRequest { key: key.clone(), ..Default::default() };
-    let reads = [Request::RequestRange(own_key), Request::RequestRange(oldest_key_request(name))].map(to_operation);
-    TxnRequest {
-        compare: vec![create_revision_comparison(key, 0)],
-        success: [&[to_operation(Request::RequestPut(put))][..], &reads].concat(),
-        failure: reads.into(),
-    }
+    let (own_key, oldest_key) = (RangeRequest::from(&key), oldest_key_request(name));
+    let txn = TxnRequest::when([Compare::is_missing(key)]).then(put).then(own_key.clone()).then(oldest_key.clone());
+    txn.or_else(own_key).or_else(oldest_key)
 }
 
 impl Candidate {
@@ -115,19 +109,13 @@ pub(super) fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequ
     let LeaderKey { key, rev, lease, .. } = leader.clone();
     // If the request contains no lease, the key keeps its current lease.
     let put = PutRequest { key: key.clone(), value, lease, ignore_lease: lease == 0, ..Default::default() };
-    conditional_request(key, rev, Request::RequestPut(put))
+    TxnRequest::when([Compare::created_at(key, rev)]).then(put)
 }
 
 /// Creates a transaction that deletes `key` only if the key was created at this revision.
 pub(crate) fn conditional_delete_request(key: Bytes, create_revision: i64) -> TxnRequest {
     let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    conditional_request(key, create_revision, Request::RequestDeleteRange(delete))
-}
-
-/// Creates a transaction that runs `operation` only if `key` was created at this revision.
-fn conditional_request(key: Bytes, create_revision: i64, operation: Request) -> TxnRequest {
-    let compare = vec![create_revision_comparison(key, create_revision)];
-    TxnRequest { compare, success: vec![to_operation(operation)], failure: Vec::new() }
+    TxnRequest::when([Compare::created_at(key, create_revision)]).then(delete)
 }
 
 /// Returns the key of the caller that owns this lease, for example `name/4d` for lease 77 (LE-1).
@@ -148,22 +136,6 @@ pub(crate) fn oldest_key_request(name: &[u8]) -> RangeRequest {
         limit: 1,
         ..Default::default()
     }
-}
-
-/// Creates a comparison that is true if `key` was created at this revision. With revision 0, it is true if the key does
-/// not exist.
-fn create_revision_comparison(key: Bytes, create_revision: i64) -> Compare {
-    Compare {
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Create as i32,
-        key,
-        target_union: Some(TargetUnion::CreateRevision(create_revision)),
-        ..Default::default()
-    }
-}
-
-fn to_operation(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
 }
 
 pub(super) fn revision(header: Option<ResponseHeader>) -> i64 {
