@@ -1,6 +1,7 @@
 //! Wrong passwords and old tokens.
 
 use std::{
+    fs,
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
@@ -49,6 +50,28 @@ fn wrong_passwords_from_another_address_hardly_delay_a_login() {
         refused.load(Ordering::Relaxed) - before
     });
     assert!(refused_meanwhile < ATTEMPTS / 4, "{refused_meanwhile} wrong passwords were checked before the right one");
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn a_single_login_has_the_normal_priority() {
+    let scene = Scene::start(Protection::TlsAndUsers, &["--bcrypt-cost=12"]);
+    scene.add_user("alice", "secret", "k", "");
+    let niceness_of = |thread: &str| {
+        let tasks = fs::read_dir(format!("/proc/{}/task", scene.server.pid())).expect("the threads").flatten();
+        let stats = tasks.filter_map(|task| fs::read_to_string(task.path().join("stat")).ok());
+        stats.filter_map(|stat| Some(stat.split_once(&format!("({thread}) "))?.1.split(' ').nth(16)?.to_owned())).last()
+    };
+    let last_seen = scene.run(async {
+        let (client, mut last_seen) = (scene.client("alice", "secret"), None);
+        let login = tokio::spawn(async move { client.log_in().await });
+        while !login.is_finished() {
+            last_seen = niceness_of("passwords").or(last_seen);
+        }
+        login.await.expect("no panic").expect("alice logs in");
+        last_seen
+    });
+    assert_eq!(last_seen.expect("a thread has checked the password"), niceness_of("raft").expect("raft's thread"));
 }
 
 #[test]

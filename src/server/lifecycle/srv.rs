@@ -74,7 +74,7 @@ mod tests {
             name: name.into(),
             discovery_srv: "example.org".into(),
             discovery_srv_name: suffix.into(),
-            initial_advertise_peer_urls: vec![Url::parse(peer_url).unwrap()],
+            initial_advertise_peer_urls: vec![actd_kit::go::Url::parse(peer_url).unwrap()],
             ..Config::default()
         }
     }

@@ -133,9 +133,10 @@ impl Users {
         Ok((new.auth_revision == revision).then_some(new.token))
     }
 
-    /// Runs `work`, which hashes or checks a password of the user `name`, on one of a few threads with a low priority.
-    /// This way, many logins do not slow down other requests. The owners of the calls take turns, so that one address
-    /// with many wrong passwords hardly delays the logins of others.
+    /// Runs `work`, which hashes or checks a password of the user `name`, on one of a few threads. While other
+    /// passwords wait, it has a low priority, so that many logins do not slow down other requests. A single login does
+    /// not: beside busy programs it would take ten times as long. The owners of the calls take turns, so that one
+    /// address with many wrong passwords hardly delays the logins of others.
     async fn on_password_thread<T: Send + 'static>(
         &self,
         caller: &Caller,
@@ -146,8 +147,11 @@ impl Users {
         let _waiting =
             self.replica.logins.add_waiting_password(source.owner, name).ok_or(request::Error::TooManyRequests)?;
         caller.owner.iter().for_each(|owner| _ = owner.usage.checked_passwords.fetch_add(1, Relaxed));
+        let gate = self.replica.limits.passwords.clone();
         let work = move || {
-            threads::lower_priority();
+            if gate.waiting() > 0 {
+                threads::lower_priority();
+            }
             work()
         };
         self.replica.limits.passwords.run_blocking_from(source, work).await.map_err(|e| Error::Storage(e.to_string()))
