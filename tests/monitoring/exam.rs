@@ -147,11 +147,13 @@ impl Draw {
         members.iter_mut().for_each(Server::wait_until_healthy);
         let leads = |member: &Server| member.metric("etcd_server_is_leader") == Some(1.0);
         let position = members.iter().position(|member| leads(member) == is_leader).expect("one member leads");
-        // Short lists take turns so quickly that they delay nobody.
-        let keys = if fault == Fault::GreedyLister { rng.random_range(100_000..200_000) } else { 20_000 };
+        let keys = if fault == Fault::GreedyLister { rng.random_range(5_000..8_000) } else { 20_000 };
         runtime.block_on(fill(&members[position], keys));
         let token = (fault == Fault::LoginStorm).then(|| runtime.block_on(enable_logins(&members[position])));
-        let loads = members.iter().map(|member| light_load(&runtime, member, token.clone()));
+        // Owners take turns, so a greedy lister delays only the long lists of others.
+        let listed = |member: usize| if fault == Fault::GreedyLister && member == position { keys } else { 1_200 };
+        let loads =
+            members.iter().enumerate().map(|(n, member)| light_load(&runtime, member, token.clone(), listed(n)));
         let times = Vec::from_iter(loads).swap_remove(position);
         let busy_loops = Vec::from_iter((0..if is_busy { 2 } else { 0 }).map(|_| BusyLoop::start()));
         let (name, held) = (format!("n{position}"), Vec::new());
@@ -198,12 +200,19 @@ impl Draw {
                 let compare = vec![Compare { range_end: "/data0".into(), ..exists }];
                 let txn = TxnRequest { compare, ..unconditional_txn([put("/busy", "").op()]) };
                 let request = async move |mut client: Client| client.txn(txn).await.is_ok();
-                greedy_load(greedy, client, rng.random_range(0.4..1.0), request);
+                let time = |_| {
+                    let began = Instant::now();
+                    assert!(greedy.block_on(request.clone()(client.clone())));
+                    began.elapsed().as_secs_f64()
+                };
+                // Together, the requests in progress take up to a second.
+                let count = rng.random_range(0.4..1.0) / (0..5).map(time).fold(f64::MAX, f64::min);
+                greedy_load(greedy, client, count as usize + 1, request);
                 ("the writes of", GREEDY.to_string())
             }
             Fault::GreedyLister => {
                 let request = async move |mut client: Client| client.range(sorted_list()).await.is_ok();
-                greedy_load(greedy, client, rng.random_range(2.0..5.0), request);
+                greedy_load(greedy, client, rng.random_range(25..50), request);
                 (" a second;", format!("{GREEDY} reads"))
             }
             Fault::SlowWatcher => {
@@ -408,23 +417,23 @@ fn sorted_list() -> RangeRequest {
     RangeRequest { sort_order: 2, sort_target: 4, limit: 2_000, ..get_range("/data/", "/data0") }
 }
 
-/// The times of the requests of a light load, in seconds.
+/// The times of the requests of a light load in seconds, in the order in which they were sent. `None` while a request is in progress.
 #[derive(Clone, Default)]
-struct Times(Arc<Mutex<Vec<f64>>>);
+struct Times(Arc<Mutex<Vec<Option<f64>>>>);
 
 impl Times {
     fn p99_of_next(&self, count: usize) -> f64 {
-        self.0.lock().unwrap().clear();
-        let times = || Some(self.0.lock().unwrap().clone()).filter(|times| times.len() >= count);
+        let first = self.0.lock().unwrap().len();
+        let times = || self.0.lock().unwrap().get(first..first + count)?.iter().copied().collect::<Option<Vec<_>>>();
         let mut times = common::eventually("requests", times);
         times.sort_by(f64::total_cmp);
         times[(times.len() * 99).div_ceil(100) - 1]
     }
 }
 
-/// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts 1,200 keys and returns ten,
+/// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts `listed` keys and returns ten,
 /// because this process would need much longer for a large response than the member.
-fn light_load(runtime: &Runtime, member: &Server, token: Option<String>) -> Times {
+fn light_load(runtime: &Runtime, member: &Server, token: Option<String>, listed: usize) -> Times {
     fn with<T>(token: Option<String>, message: T) -> Request<T> {
         let mut request = Request::new(message);
         token.map(|token| request.metadata_mut().insert("token", token.parse().unwrap()));
@@ -437,43 +446,30 @@ fn light_load(runtime: &Runtime, member: &Server, token: Option<String>) -> Time
         for n in (0..20).cycle() {
             ticks.tick().await;
             let (mut kv, times, token, began) = (client.kv.clone(), times.clone(), token.clone(), Instant::now());
+            let list = RangeRequest { range_end: format!("/data/{listed:06}").into(), limit: 10, ..sorted_list() };
+            let position = times.0.lock().unwrap().len();
+            times.0.lock().unwrap().push(None);
             tokio::spawn(async move {
                 _ = match n {
-                    0 => kv
-                        .range(with(
-                            token,
-                            RangeRequest {
-                                key: "/data/010000".into(),
-                                range_end: "/data/011200".into(),
-                                limit: 10,
-                                ..sorted_list()
-                            },
-                        ))
-                        .await
-                        .is_ok(),
+                    0 => kv.range(with(token, list)).await.is_ok(),
                     _ if n % 2 == 0 => kv.range(with(token, get("/light"))).await.is_ok(),
                     _ => kv.put(with(token, put("/light", ""))).await.is_ok(),
                 };
-                times.0.lock().unwrap().push(began.elapsed().as_secs_f64());
+                times.0.lock().unwrap()[position] = Some(began.elapsed().as_secs_f64());
             });
         }
     });
     result
 }
 
-/// Keeps requests in progress that take `seconds` in total. After an error, a client waits a second.
+/// Keeps `count` requests in progress. After an error, a client waits a second.
 fn greedy_load<F: Future<Output = bool> + Send>(
     runtime: &Runtime,
     client: Client,
-    seconds: f64,
+    count: usize,
     request: impl FnOnce(Client) -> F + Clone + Send + 'static,
 ) {
-    let time = |_| {
-        let began = Instant::now();
-        assert!(runtime.block_on(request.clone()(client.clone())));
-        began.elapsed().as_secs_f64()
-    };
-    for _ in 0..(seconds / (0..5).map(time).fold(f64::MAX, f64::min)) as usize + 1 {
+    for _ in 0..count {
         let (client, request) = (client.clone(), request.clone());
         runtime.spawn(async move {
             loop {

@@ -31,6 +31,8 @@ const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
 /// An owner whose responses have this size on average sends mostly lists.
 const LIST_BYTES_MIN: f64 = 32e3;
+/// A list that sorts or counts reads many rows, but sends few bytes. Each row counts as so many bytes.
+const ROW_BYTES: f64 = 128.0;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
 /// it, stores it, and copies it again when files are merged.
 pub(super) const REQUEST_COST: f64 = 25e-6;
@@ -271,14 +273,15 @@ pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
     Some(Greedy { text, budget: budget(reports, owner, quarter_of_requests(requests)) })
 }
 
-/// Returns the owner that gets most of the data that this member sends.
+/// Returns the owner for which this member reads and sends most of the data.
 pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
-    let owner = main_cause(reports, |report| report.per_second.sent_bytes, HEAVY_BYTES_PER_SECOND)?;
-    let Totals { sent_bytes, requests, .. } = owner.per_second;
-    let text = format!("{} reads {} a second", owner.name, format_bytes(sent_bytes as u64));
+    let bytes = |report: &Report| report.per_second.sent_bytes + ROW_BYTES * report.per_second.rows_read;
+    let owner = main_cause(reports, bytes, HEAVY_BYTES_PER_SECOND)?;
+    let Totals { sent_bytes, rows_read, requests, .. } = owner.per_second;
+    let text = format!("{} reads {rows_read:.0} keys and {} a second", owner.name, format_bytes(sent_bytes as u64));
     // A budget for bytes admits many lists at once, and then none for some time. One for requests spreads them out, but
     // would hit the owner's small requests, too.
-    let limit = match sent_bytes > requests * LIST_BYTES_MIN {
+    let limit = match bytes(owner) > requests * LIST_BYTES_MIN {
         true => quarter_of_requests(requests),
         false => format!("bytes_per_second={:.0}KiB", sent_bytes / 4.0 / 1024.0),
     };

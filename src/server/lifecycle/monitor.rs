@@ -37,7 +37,7 @@ use actd_replica::peer::MemberReport;
 use actd_store::{mvcc::growth, request::stages::Class, watch::HubClient};
 
 use super::security::self_signed_dir;
-use crate::node::{Caller, Handles, Node};
+use crate::node::{Caller, Handles, Limits, Node};
 
 /// The running monitor, and the files to save when it stops.
 pub(crate) struct RunningMonitor {
@@ -265,7 +265,7 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
         time: times.sum().as_secs_f64(),
         stages: metrics.stages.totals(&[class]).map(|(_, time)| time.as_secs_f64()),
     };
-    let passwords = &node.replica.limits().passwords;
+    let Limits { passwords, lists, whole_answers, .. } = node.replica.limits();
     Counters {
         writes: requests(&metrics.write_times, Class::Write),
         reads: requests(&metrics.read_times, Class::Read),
@@ -274,6 +274,8 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
             time: passwords.knobs().map(|knob| knob.waited.as_secs_f64()).sum(),
             ..Requests::default()
         },
+        lists: Requests { count: (lists.total_waits() + whole_answers.total_waits()) as f64, ..Requests::default() },
+        waiting_lists: (lists.waiting() + whole_answers.waiting()) as f64,
         apply_time: actors
             .iter()
             .find(|actor| actor.name == "apply")

@@ -1,6 +1,6 @@
 //! Finds out why requests are slow, from where they have spent their time and from what the resource behind that stage did.
 //!
-//! Requests are slow if reads, writes or logins took more than [`SLOW`] on average in most of the last seconds. A cause is named only if
+//! Requests are slow if reads, writes, logins or the waits of lists took more than [`SLOW`] on average in most of the last seconds. A cause is named only if
 //! its stage has at least half of the time, and its resource explains this:
 //!
 //! | requests wait | evidence | cause |
@@ -44,6 +44,10 @@ pub struct Counters {
     pub reads: Requests,
     /// Only the logins that have waited for the check of their password, and only the time of this wait.
     pub logins: Requests,
+    /// Only the lists that have waited at their gates. [`Slowness`] derives the time from `waiting_lists`: a gate knows it only
+    /// after the wait, and on a busy machine hardly any wait ends.
+    pub lists: Requests,
+    pub waiting_lists: f64,
     /// The time for which the applier has worked, and for which it has waited because the store had no room.
     pub apply_time: f64,
     pub store_wait: f64,
@@ -154,9 +158,13 @@ impl Slowness {
 
     /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
     pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
+        let mut counters = now.counters.clone();
+        if let Some((time, _, last)) = self.samples.back() {
+            counters.lists.time = last.lists.time + counters.waiting_lists * (now.uptime - *time).as_secs_f64();
+        }
         let kept = if is_outage { 0 } else { PERIODS };
         self.samples.drain(..self.samples.len().saturating_sub(kept));
-        self.samples.push_back((now.uptime, now.log_syncs, now.counters.clone()));
+        self.samples.push_back((now.uptime, now.log_syncs, counters));
         // Evidence from before the slowness would hide its cause.
         let first_slow = |of, limit| {
             let periods = Vec::from_iter(self.slow_periods(of, limit));
@@ -165,19 +173,23 @@ impl Slowness {
             periods.iter().position(|slow| *slow).filter(|_| is_slow || self.cpu_waits().throttled > MISSING)
         };
         let (writes, reads) = (first_slow(|c| &c.writes, SLOW), first_slow(|c| &c.reads, SLOW));
-        let logins = first_slow(|c| &c.logins, SLOW);
+        let (logins, lists) = (first_slow(|c| &c.logins, SLOW), first_slow(|c| &c.lists, SLOW));
         // All members apply the writes of a client, but only the one that receives them knows its name.
         let are_others_slow = now.members.iter().any(|member| member.problems.iter().any(|id| id == SLOW_REQUESTS.id));
         let delayed_writes = first_slow(|c| &c.writes, SLOW / 5.0).filter(|_| are_others_slow);
-        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(logins).or(delayed_writes)?];
+        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(lists).or(logins).or(delayed_writes)?];
         let period = Period {
             now,
             old,
+            new: &self.samples.back()?.2,
             seconds: (now.uptime - *began).as_secs_f64(),
             sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
             cpu: self.cpu_waits(),
         };
         match (writes, reads) {
+            (None, None) if lists.is_some() => {
+                Some(period.lister().with_symptom("lists", &period.average(|c| &c.lists)))
+            }
             (None, None) if logins.is_some() => Some(period.diagnose_logins()),
             (None, None) => Some(period.diagnose(true, false)).filter(|found| found.cause == Cause::Writer),
             _ => Some(period.diagnose(writes.is_some(), reads.is_some())),
@@ -189,6 +201,7 @@ impl Slowness {
 struct Period<'a> {
     now: &'a Observation,
     old: &'a Counters,
+    new: &'a Counters,
     seconds: f64,
     /// The average time of a sync of the log.
     sync_time: f64,
@@ -201,11 +214,11 @@ impl Period<'_> {
     }
 
     fn average(&self, of: fn(&Counters) -> &Requests) -> Requests {
-        self.now.counters.average_since(self.old, of)
+        self.new.average_since(self.old, of)
     }
 
     fn rate(&self, of: impl Fn(&Counters) -> f64) -> f64 {
-        (of(&self.now.counters) - of(self.old)) / self.seconds
+        (of(self.new) - of(self.old)) / self.seconds
     }
 
     /// Returns a knob, and for how many seconds work has waited for it in each second.
@@ -213,30 +226,25 @@ impl Period<'_> {
         let is_it = |knob: &&Reading| knob.setting.name == name && knob.setting.key == key;
         let waited =
             |counters: &Counters| counters.knobs.iter().find(is_it).map_or(0.0, |knob| knob.waited.as_secs_f64());
-        Some((self.now.counters.knobs.iter().find(is_it)?, self.rate(waited)))
+        Some((self.new.knobs.iter().find(is_it)?, self.rate(waited)))
     }
 
     fn diagnose(&self, are_writes_slow: bool, are_reads_slow: bool) -> Finding {
         let (writes, reads) = (self.average(|c| &c.writes), self.average(|c| &c.reads));
-        let gates = [("lists", "slots"), ("answers_whole", "bytes")].map(|(name, key)| self.knob(name, key));
-        let list_wait: f64 = gates.into_iter().flatten().map(|(_, waited)| waited).sum();
+        let list_wait = self.rate(|counters| counters.lists.time);
         let do_lists_wait = are_reads_slow && list_wait > 0.5 && reads.stages.iter().sum::<f64>() < reads.time / 2.0;
         let (what, slow) = if are_writes_slow && !do_lists_wait { ("writes", writes) } else { ("reads", reads) };
-        let lister = self.now.greedy_reader.as_ref().filter(|_| do_lists_wait);
-        let found = lister.map(|owner| blame(Cause::Reader, owner)).or_else(|| self.throttling());
-        let found = found.or_else(|| do_lists_wait.then(|| self.many_lists()));
+        let found = do_lists_wait.then(|| self.lister()).or_else(|| self.throttling());
         let found = found.or_else(|| self.by_stage(&slow)).or_else(|| self.lack_of_cores());
         let unknown = || Finding::new(Cause::Unknown, String::new(), SLOW_REQUESTS.advice);
         found.unwrap_or_else(unknown).with_symptom(what, &slow)
     }
 
-    fn many_lists(&self) -> Finding {
+    fn lister(&self) -> Finding {
         let advice = "`actdctl top` shows who reads most. Give these owners a budget with `actdctl limit owner`.";
-        Finding::new(
-            Cause::Reader,
-            format!("on {}, the lists of several clients wait for each other", self.name()),
-            advice,
-        )
+        let text = format!("on {}, the lists of several clients wait for each other", self.name());
+        let several = || self.throttling().unwrap_or_else(|| Finding::new(Cause::Reader, text, advice));
+        self.now.greedy_reader.as_ref().map_or_else(several, |owner| blame(Cause::Reader, owner))
     }
 
     fn diagnose_logins(&self) -> Finding {

@@ -146,16 +146,24 @@ fn a_rate_is_not_taken_for_a_slow_disk() {
 #[test]
 fn a_reader_is_named_only_if_lists_wait_for_each_other() {
     let reads = |wait_at_gate| {
-        let mut lists = Gate::new("lists", 4, usize::MAX).knobs().next().unwrap();
         let found = after(4, |now| {
             add(&mut now.counters.reads, &[], 2.0);
-            lists.waited += Duration::from_secs_f64(40.0 * wait_at_gate);
-            (now.counters.knobs, now.greedy_reader) = (vec![lists.clone()], alice());
+            now.counters.lists.count += 40.0;
+            (now.counters.waiting_lists, now.greedy_reader) = (40.0 * wait_at_gate, alice());
         });
         found.expect("reads are slow").cause
     };
     assert_eq!(reads(1.8), Cause::Reader);
     assert_eq!(reads(0.01), Cause::Unknown);
+}
+
+#[test]
+fn a_reader_is_named_even_if_no_list_ends() {
+    let found = after(4, |now| {
+        add(&mut now.counters.reads, &[], 0.001);
+        (now.counters.waiting_lists, now.greedy_reader) = (8.0, alice());
+    });
+    assert!(found.is_some_and(|found| found.cause == Cause::Reader && found.text == "alice"));
 }
 
 #[test]
