@@ -115,7 +115,7 @@ fn every_tool_reports_the_problems_of_a_cluster() {
         // A follower is lost.
         cluster.members[b].kill();
         let text = expect_problems(&cluster.members[leader], &["member_away"]).await;
-        assert!(text.contains(&format!("{} missing", cluster.members[b].name)), "{text}");
+        assert!(text.contains(&format!("{} cannot be reached", cluster.members[b].name)), "{text}");
         // Another follower is lost, and with it the quorum.
         cluster.members[c].kill();
         expect_problems(&cluster.members[leader], &["no_quorum"]).await;

@@ -300,7 +300,7 @@ fn a_voter_is_not_removed_because_somebody_else_names_its_url() {
         let mut site = Site::start(3, 3, &[]).await;
         site.members[2].kill();
         site.write(0, 5).await;
-        site.wait_for_doctor(0, "m2 missing").await;
+        site.wait_for_doctor(0, "m2 cannot be reached").await;
         let body = format!(r#"{{"peer_urls":["{}"],"promote":null,"as_standby":true}}"#, site.members[2].peer_url());
         let mut socket = TcpStream::connect(("127.0.0.1", site.members[0].peer_port)).expect("the peer port is open");
         let head =

@@ -164,7 +164,7 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
         alarms.await.expect("no panic").expect("administration is not refused");
     });
     assert!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.1"}"#) >= Some(1.0));
-    assert_eq!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.2"}"#), None);
+    assert_eq!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.2"}"#), Some(0.0));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-use actd_kit::actor::{Gate, Knob};
+use actd_kit::actor::Knob;
 
 use super::*;
 use crate::monitor::problems::tests::healthy;
