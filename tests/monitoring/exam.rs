@@ -151,7 +151,7 @@ impl Draw {
         runtime.block_on(fill(&members[position], keys));
         let token = (fault == Fault::LoginStorm).then(|| runtime.block_on(enable_logins(&members[position])));
         // Owners take turns, so a greedy lister delays only the long lists of others.
-        let listed = |member: usize| if fault == Fault::GreedyLister && member == position { keys } else { 1_200 };
+        let listed = |member: usize| if fault == Fault::GreedyLister && member == position { keys / 2 } else { 1_200 };
         let loads =
             members.iter().enumerate().map(|(n, member)| light_load(&runtime, member, token.clone(), listed(n)));
         let times = Vec::from_iter(loads).swap_remove(position);

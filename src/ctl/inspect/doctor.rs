@@ -246,6 +246,7 @@ fn comes_with(problem: &Problem, first: &Problem) -> bool {
         }
         id if id == problem.id && is_one_of(&[&NO_ANSWER, &LEADER_CHANGED, &KEYS_BEHIND_PROBLEMS]) => true,
         id if id == MEMBER_AWAY.id => is_one_of(&[&ENDPOINT_AWAY]),
+        id if [STORE_FULL.id, STORE_FILLS.id].contains(&id) => is_one_of(&[&STORE_FULL, &STORE_FILLS]),
         _ if first.cause.is_some() => {
             is_effect_of_delays || is_one_of(&[&REQUESTS_REFUSED, &HEAVY_READS, &DOMINANT_OWNER, &DOMINANT_PREFIX])
         }

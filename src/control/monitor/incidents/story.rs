@@ -14,7 +14,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use actd_client::admin::{
     incidents::{Incident, Kind, Story, Witness},
-    problems::{MEMBER_AWAY, Severity},
+    problems::{MEMBER_AWAY, STORE_FILLS, STORE_FULL, Severity},
 };
 use actd_replica::raft::ChangeCause;
 use serde::{Deserialize, Serialize};
@@ -175,6 +175,10 @@ fn combine(records: &[(Record, usize)]) -> Option<Merged> {
             let count = best().map(|other| other.count).max()?;
             (record.end_ms, record.is_cut_short, record.count) = (last.end_ms, last.is_cut_short, count);
             record.start_ms = all().map(|other| other.start_ms).min()?;
+            // Not every member has found out who has filled the store.
+            if [STORE_FULL.id, STORE_FILLS.id].contains(&record.id.as_str()) {
+                record.text.clone_from(&best().max_by_key(|other| other.text.len())?.text);
+            }
         }
         Kind::Leader => {
             record.start_ms = all().map(|other| other.start_ms).min()?;
