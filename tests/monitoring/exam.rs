@@ -377,7 +377,8 @@ fn has_cause_first(story: &str, began_at: time::OffsetDateTime, is_cause: impl F
     let incidents = Vec::from_iter(story.lines().filter_map(|line| Some((seconds(line)?, line))));
     let causes = incidents.iter().filter(|(_, line)| is_cause(line));
     let Some(cause) = causes.map(|(time, _)| *time).reduce(f64::min) else { return false };
-    let is_too_early = |(time, line): &(f64, &str)| (0.0..cause - 3.0).contains(time) && !line.contains("  note  ");
+    // The times differ by whole seconds, apart from rounding errors.
+    let is_too_early = |(time, line): &(f64, &str)| (0.0..cause - 3.5).contains(time) && !line.contains("  note  ");
     cause.abs() <= 10.0 && !incidents.iter().any(is_too_early)
 }
 

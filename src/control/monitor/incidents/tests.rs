@@ -213,6 +213,16 @@ fn a_problem_is_told_at_its_worst_also_if_it_returns() {
 }
 
 #[test]
+fn a_full_store_is_told_with_its_writer_if_one_member_knows_it() {
+    let mut cluster = Cluster::new([0; 3]);
+    for (id, details) in [(1, "25 MiB"), (2, "25 MiB, mostly written by alice"), (3, "25 MiB")] {
+        cluster.problems.push((id, &kinds::STORE_FULL, details));
+        cluster.pass(1);
+    }
+    assert_eq!(cluster.texts(true), ["The store is full (alarm NOSPACE): 25 MiB, mostly written by alice"]);
+}
+
+#[test]
 fn an_outage_of_all_members_is_told_as_one() {
     let mut cluster = Cluster::new([0; 3]);
     cluster.pass(10);
