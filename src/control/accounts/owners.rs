@@ -31,7 +31,7 @@ const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
 /// An owner whose responses have this size on average sends mostly lists.
 const LIST_BYTES_MIN: f64 = 32e3;
-/// A list that sorts or counts reads many rows, but sends few bytes. Each row counts as so many bytes.
+/// The cost of reading one row, in bytes. A sorted or counting list reads many rows but sends little.
 const ROW_BYTES: f64 = 128.0;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
 /// it, stores it, and copies it again when files are merged.
@@ -249,7 +249,7 @@ pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
     (reports.iter().map(|report| report.per_second.cost()).sum(), found.into_iter().map(owner_load).collect())
 }
 
-/// Returns the owner that has at least `min`, and clearly more than all others together.
+/// Returns the owner whose `value` is at least `min`, and more than 60 % of the total.
 fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> Option<&Report> {
     let total: f64 = reports.iter().map(&value).sum();
     reports.iter().find(|report| value(report) >= min && value(report) > 0.6 * total)

@@ -200,7 +200,7 @@ impl MetricsByPeer {
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let new = |label| Arc::new(PeerMetrics::new(&self.metrics, &hex(self.member_id), &hex(label)));
         if peers.len() >= PEERS_MAX && !peers.contains_key(&id) {
-            // Only the counters may be shared, not the state of the connection or the member's report.
+            // Peers beyond the limit share their counters, but each has its own connection state and report.
             return new(0);
         }
         peers.entry(id).or_insert_with(|| new(id)).clone()

@@ -26,8 +26,7 @@ impl Watches {
         self.hubs[caller.runtime_number().saturating_sub(1)].open(caller.owner.clone(), may_read).await
     }
 
-    /// Returns the watchers that have been behind for the longest time, each with its prefix. Of those with the same owner and
-    /// prefix, returns only the first.
+    /// Returns the watchers that have been behind longest, with their prefixes: at most one per owner and prefix.
     pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch::SlowWatcher, String)> {
         let mut found: Vec<_> = self.hubs.iter().flat_map(|hub| hub.lag().to_vec()).collect();
         found.sort_by_key(|watcher| watcher.since);

@@ -232,7 +232,7 @@ fn explain_by_processes(merged: &mut Vec<Merged>) {
     merged.append(&mut outages);
 }
 
-/// Nobody can record that all members are down, but afterwards each one knows when it was.
+/// Finds the times at which all members were down, from the downtime that each one records after its restart.
 fn find_total_outages(merged: &[Merged], members: usize) -> Vec<Merged> {
     let is_down = |record: &&Record| record.kind == Kind::Process && ["stopped", "crashed"].contains(&&*record.id);
     let outages = || merged.iter().map(|merged| &merged.record).filter(is_down);
