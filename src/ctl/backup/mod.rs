@@ -237,7 +237,9 @@ pub(crate) fn blocking<T>(run: impl FnOnce() -> T) -> T {
 
 /// Asks a member for the revision at `second`, and for the URL of its backup.
 pub(crate) async fn ask_member(call: &Call, target: &connect::Target, second: u64) -> Result<RevisionAt, Exit> {
-    parse_json(&get(call.flags.dial_timeout.if_positive(), target, None, &format!("/revision?at={second}")).await?)
+    // A member waits up to 1.5 s before it answers about a second that has just ended.
+    let timeout = call.flags.dial_timeout.if_positive().map(|dial| dial + Duration::from_millis(1500));
+    parse_json(&get(timeout, target, None, &format!("/revision?at={second}")).await?)
 }
 
 async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
