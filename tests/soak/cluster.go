@@ -177,7 +177,7 @@ func (m *member) startWith(flags ...string) {
 		"--listen-peer-urls=" + m.peerURL(), "--initial-advertise-peer-urls=" + m.peerURL(),
 		"--cert-file=" + m.name + ".crt", "--key-file=" + m.name + ".key", "--auth-root-password-file=password",
 		"--peer-cert-file=" + m.name + ".crt", "--peer-key-file=" + m.name + ".key", "--peer-trusted-ca-file=ca.crt", "--peer-client-cert-auth",
-		"--backup-url=" + backupURL, "--backup-keep=every 1s for 5m", "--replace-after=" + replaceAfter.String(),
+		"--backup-url=" + backupURL, "--backup-keep=every 1s for 5m, every 2m for 10m", "--replace-after=" + replaceAfter.String(),
 		// These make rare things frequent.
 		"--auto-compaction-retention=30s", "--snapshot-count=2000", "--snapshot-catchup-entries=500", "--max-wals=2",
 	}

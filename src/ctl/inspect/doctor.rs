@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_with_a_lost_quorum_or_a_slow_disk_stands_below_it() {
+    fn what_comes_with_a_lost_quorum_a_slow_disk_or_a_full_store_stands_below_it() {
         use actd_client::admin::problems::{DISK_SLOW, SLOW_REQUESTS};
         let heads = |problems: &[(&ProblemKind, Option<Cause>)]| {
             let mut found = Findings::default();
@@ -627,6 +627,8 @@ mod tests {
         let slow = [Cause::Unknown, Cause::Member, Cause::Writer].map(|cause| (&SLOW_REQUESTS, Some(cause)));
         let expected = "warning: Requests are slow: 2|warning: The disk is slow: 3";
         assert_eq!(heads(&[&slow[..], &[(&DISK_SLOW, Some(Cause::Log))]].concat()), (expected.to_owned(), 2));
+        let full = [&STORE_FILLS, &STORE_FULL, &STORE_FULL].map(|kind| (kind, None));
+        assert_eq!(heads(&full).0, format!("critical: {}: 1", STORE_FULL.title));
     }
 
     #[test]
