@@ -22,6 +22,7 @@ use actd_client::{
     },
 };
 use common::{Server, eventually, eventually_async, repeat_while_refused, start_cluster};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     task::JoinHandle,
     time::{MissedTickBehavior, timeout},
@@ -286,6 +287,50 @@ fn a_new_member_is_started_when_all_members_list_it() {
     tool.kill().expect("stop the tool");
     tool.wait().expect("the tool ends");
     assert!(is_listed, "the new member could not start now");
+}
+
+/// Lets only `root` use the cluster, with the password `secret`.
+fn enable_logins(server: &Server) {
+    for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        let output = actdctl(server).args(command.split(' ')).output().expect("run the tool");
+        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+#[test]
+fn a_migration_waits_for_a_member_that_cannot_take_a_login_yet() {
+    // A new member of etcd can vote some seconds before it serves clients.
+    let servers = start_cluster(&common::server_under_test(), MEMBERS);
+    enable_logins(&servers[0]);
+    let (pid, logins) = (Pid::from_raw(servers[2].pid() as i32).expect("a process"), || {
+        let name = "grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Authenticate\",\
+                    grpc_service=\"etcdserverpb.Auth\",grpc_type=\"unary\"}";
+        servers[..2].iter().filter_map(|server| server.metric(name)).sum::<f64>()
+    });
+    kill_process(pid, Signal::STOP).expect("freeze the member");
+    let members = servers.iter().enumerate().map(|(i, server)| format!("n{i}=http://127.0.0.1:{}", server.peer_port));
+    let mut tool = actdctl(&servers[0]);
+    tool.args(["--user=root:secret", "--command-timeout=2s", "cluster", "migrate"]).args(members);
+    let mut tool = tool.spawn().expect("run the tool");
+    // One attempt logs in at most three times before it gets to the frozen member.
+    eventually("a second attempt", || logins() > 3.0 || tool.try_wait().expect("the tool's state").is_some());
+    kill_process(pid, Signal::CONT).expect("let the member go on");
+    assert!(tool.wait().expect("the tool ends").success());
+}
+
+/// etcd 3.7 tells its status only to users. Older releases tell it to everybody.
+#[test]
+#[ignore = "needs etcd"]
+fn doctor_logs_in_at_a_member_that_runs_etcd() {
+    let servers = start_cluster(&common::tool("etcd"), 1);
+    enable_logins(&servers[0]);
+    let doctor = |flags: &[&str]| {
+        let output = actdctl(&servers[0]).arg("doctor").args(flags).output().expect("run the tool");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let (as_root, anonymous) = (doctor(&["--user=root:secret"]), doctor(&[]));
+    assert!(as_root.contains("1 of 1 members checked"), "{as_root}");
+    assert!(anonymous.contains("1 of 1 members checked") || anonymous.contains("without a login"), "{anonymous}");
 }
 
 trait NormalExit {

@@ -184,16 +184,16 @@ fn print_line(text: String) -> Result<(), Exit> {
 }
 
 impl Migration {
-    async fn client_of(&self, members: &[&Member]) -> Result<Client, Exit> {
+    /// The client logs in with its first request, so that a step is retried if a member cannot take the login yet.
+    fn client_of(&self, members: &[&Member]) -> Result<Client, Exit> {
         let endpoints = members.iter().flat_map(|member| member.client_urls.clone()).collect();
-        let client = self.call.client_of(Target { endpoints, ..self.target.clone() }).await?;
-        Ok(client.with_timeout(self.call.timeout()))
+        Ok(self.call.lazy_client(Target { endpoints, ..self.target.clone() })?.with_timeout(self.call.timeout()))
     }
 
     /// Executes the next step. Returns true if no step is left. Each step is chosen from the current member list. So a
     /// failed step can be retried, even if the cluster has executed it and only the response was lost.
     async fn step(&mut self) -> Result<bool, Failure> {
-        let client = self.call.client_of(self.target.clone()).await?.with_timeout(self.call.timeout());
+        let client = self.call.lazy_client(self.target.clone())?.with_timeout(self.call.timeout());
         let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
         // The next steps connect only to the current voting members, because removed members do not respond.
         let voters: Vec<&Member> = members.iter().filter(|member| !member.is_learner).collect();
@@ -264,7 +264,7 @@ impl Migration {
     /// list of the first member that answers, and exits if it is missing there.
     async fn wait_until_listed(&self, members: &[Member], id: u64) -> Result<(), Failure> {
         for voter in members.iter().filter(|member| !member.is_learner) {
-            let list = self.client_of(&[voter]).await?.member_list(MemberListRequest { linearizable: false }).await?;
+            let list = self.client_of(&[voter])?.member_list(MemberListRequest { linearizable: false }).await?;
             if !list.members.iter().any(|member| member.id == id) {
                 return Err(Status::unavailable(format!("{} has not applied the last change yet", voter.name)).into());
             }
@@ -297,7 +297,7 @@ impl Migration {
             |member: &&&Member| member.id != leader && self.wanted_cluster.name_of(&member.peer_urls).is_some();
         let old = voters.iter().filter(|member| member.id == leader).copied().collect::<Vec<_>>();
         if let Some(new) = voters.iter().find(is_new) {
-            self.client_of(&old).await?.move_leader(MoveLeaderRequest { target_id: new.id }).await?;
+            self.client_of(&old)?.move_leader(MoveLeaderRequest { target_id: new.id }).await?;
             print_line(format!("{} is the new leader.", new.name))?;
         }
         Ok(())
@@ -309,7 +309,7 @@ impl Migration {
         loop {
             let (mut revision, mut hashes) = (0, Vec::new());
             for member in voters {
-                let client = self.client_of(&[member]).await?;
+                let client = self.client_of(&[member])?;
                 if let Err(status) = client.status(StatusRequest {}).await {
                     return Err(
                         Status::unavailable(format!("{} does not answer: {}", member.name, status.message())).into()

@@ -10,6 +10,7 @@ use actd_cli::{
     http::{NO_SUCH_PAGE, get, parse_json, request},
 };
 use actd_client::{
+    Client,
     admin::{
         ClusterStatus, MemberStatus,
         problems::{
@@ -61,6 +62,7 @@ const WARNINGS: u8 = 1;
 /// Timeout of each request. The first line of the output must appear within two seconds.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+const NO_USER: &str = "etcdserver: user name is empty";
 
 const fn kind(
     id: &'static str,
@@ -106,6 +108,13 @@ static CERTIFICATE_NEEDED: ProblemKind = kind(
     "Cannot check a member without a client certificate that it accepts",
     "The member runs, and may be healthy. Clients with a valid certificate are not affected.",
     "Run this command with --cert and --key. The member's --trusted-ca-file must have signed the certificate.",
+);
+static LOGIN_NEEDED: ProblemKind = kind(
+    "login_needed",
+    Warning,
+    "Cannot check a member that runs etcd without a login",
+    "The member runs, and may be healthy.",
+    "Run this command with --user and the right password.",
 );
 static TLS_FLAGS_WRONG: ProblemKind = kind(
     "tls_flags_wrong",
@@ -282,17 +291,15 @@ struct Prober {
 }
 
 impl Prober {
-    fn target_for(&self, endpoint: &str) -> Target {
-        Target { user: None, ..self.target.at(endpoint) }
-    }
-
     async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
         // Looking up a name can take longer than the timeouts of the request.
         let answer = match get(Some(TIMEOUT), &self.target.at(endpoint), None, "/cluster").await {
             Ok(body) => {
                 parse_json(&body).map(|status: ClusterStatus| Answer::Cluster(status.members)).map_err(|exit| exit.text)
             }
-            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.etcd_status(endpoint).await.map(Answer::Etcd),
+            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => {
+                self.ask_etcd(endpoint).await.map(|(_, status)| Answer::Etcd(status))
+            }
             Err(exit) => Err(exit.text.replace("/cluster: ", ": ")),
         };
         match answer {
@@ -301,14 +308,24 @@ impl Prober {
         }
     }
 
-    async fn etcd_status(&self, endpoint: &str) -> Result<StatusResponse, String> {
-        let client = self.call.lazy_client(self.target_for(endpoint)).map_err(|exit| exit.text)?;
-        client.with_timeout(Some(TIMEOUT)).status(StatusRequest {}).await.map_err(|status| status.message().to_owned())
+    /// Returns a client for an etcd member, and its status. Logs in only if the member demands it: that needs a quorum.
+    async fn ask_etcd(&self, endpoint: &str) -> Result<(Client, StatusResponse), String> {
+        let ask = async |user| {
+            let client =
+                self.call.lazy_client(Target { user, ..self.target.at(endpoint) }).map_err(|exit| exit.text)?;
+            let client = client.with_timeout(Some(TIMEOUT));
+            let status = client.status(StatusRequest {}).await.map_err(|status| status.message().to_owned())?;
+            Ok((client, status))
+        };
+        match ask(None).await {
+            Err(error) if error == NO_USER => ask(self.target.user.clone()).await,
+            answer => answer,
+        }
     }
 
     /// Looks for an actd member in the cluster of an etcd member, because only actd can describe the whole cluster.
     async fn find_actd_member(&self, etcd: &str) -> Option<(String, Answer)> {
-        let client = self.call.lazy_client(self.target_for(etcd)).ok()?.with_timeout(Some(TIMEOUT));
+        let (client, _) = self.ask_etcd(etcd).await.ok()?;
         let members = client.member_list(MemberListRequest { linearizable: false }).await.ok()?.members;
         let urls: Vec<String> = members.into_iter().flat_map(|member| member.client_urls).collect();
         let answers = join_all(urls.iter().map(|url| self.ask(url))).await;
@@ -410,6 +427,8 @@ fn problem_of_running_member(error: &str) -> Option<&'static ProblemKind> {
     let mismatches = ["signed by unknown authority", "requires TLS", "does not look like a TLS handshake"];
     if error.contains(NOT_SERVING) {
         Some(&MEMBER_WAITS)
+    } else if error.contains(NO_USER) || error.contains("etcdserver: authentication failed") {
+        Some(&LOGIN_NEEDED)
     } else if error.split_once("remote error: tls: ").is_some_and(|(_, alert)| alert.contains("certificate")) {
         Some(&CERTIFICATE_NEEDED)
     } else {
