@@ -422,7 +422,7 @@ mod tests {
             (&*text, &*budget.unwrap()),
             ("the writes of b are 100 % of the applier's work", "owner b requests_per_second=1")
         );
-        // Its lists return next to nothing, so only the rows show what they cost.
+        // Owner `a` reads many rows but receives no bytes. It is still named.
         assert!(greedy_reader(&reports_under_load).unwrap().text.starts_with("a reads 500000 keys"));
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(heavy_reads(&reports_under_load, true), expected);

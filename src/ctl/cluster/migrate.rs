@@ -184,7 +184,7 @@ fn print_line(text: String) -> Result<(), Exit> {
 }
 
 impl Migration {
-    /// The client logs in with its first request, so that a step is retried if a member cannot take the login yet.
+    /// The client logs in with its first request. So if a login times out, the step is retried.
     fn client_of(&self, members: &[&Member]) -> Result<Client, Exit> {
         let endpoints = members.iter().flat_map(|member| member.client_urls.clone()).collect();
         Ok(self.call.lazy_client(Target { endpoints, ..self.target.clone() })?.with_timeout(self.call.timeout()))

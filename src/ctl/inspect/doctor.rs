@@ -308,7 +308,7 @@ impl Prober {
         }
     }
 
-    /// Returns a client for an etcd member, and its status. Logs in only if the member demands it: that needs a quorum.
+    /// Returns a client for an etcd member, and its status. Tries without a login first, because a login needs a quorum.
     async fn ask_etcd(&self, endpoint: &str) -> Result<(Client, StatusResponse), String> {
         let ask = async |user| {
             let client =
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_with_a_lost_quorum_a_slow_disk_or_a_full_store_stands_below_it() {
+    fn consequences_are_listed_below_their_cause() {
         use actd_client::admin::problems::{DISK_SLOW, SLOW_REQUESTS};
         let heads = |problems: &[(&ProblemKind, Option<Cause>)]| {
             let mut found = Findings::default();
