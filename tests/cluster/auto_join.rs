@@ -289,6 +289,11 @@ fn after_leaving_only_a_new_pod_joins_again() {
         servers[2].add_flags(&["--pod-uid=third"]);
         servers[2].restart();
         wait_for_voters(&all, &names).await;
+        // A store that still runs would miss its files, and end the process.
+        let log = servers[2].log();
+        let (before_move, _) = log.rsplit_once("moved its data to").expect("the old data is moved");
+        let (_, same_process) = before_move.rsplit_once("starting actd").expect("the start is logged");
+        assert!(same_process.contains(r#""msg":"stopped""#), "the data was moved while it was in use: {same_process}");
     });
 }
 

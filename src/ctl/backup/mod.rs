@@ -238,7 +238,8 @@ pub(crate) fn blocking<T>(run: impl FnOnce() -> T) -> T {
 /// Asks a member for the revision at `second`, and for the URL of its backup.
 pub(crate) async fn ask_member(call: &Call, target: &connect::Target, second: u64) -> Result<RevisionAt, Exit> {
     // If `second` is very recent, the member waits up to 1.5 s to confirm it.
-    let timeout = call.flags.dial_timeout.if_positive().map(|dial| dial + Duration::from_millis(1500));
+    let wait = Duration::from_millis(if second == 0 { 0 } else { 1500 });
+    let timeout = call.flags.dial_timeout.if_positive().map(|dial| dial + wait);
     parse_json(&get(timeout, target, None, &format!("/revision?at={second}")).await?)
 }
 

@@ -181,49 +181,45 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
 
     let membership =
         RunningMembership::start(threads, config, (&actors.handles, node), actors.for_membership, root.clone());
-    tokio::select! {
+    let is_removed = tokio::select! {
         joined = async {
             startup::publish_name_and_urls(node, config).await?;
             node.replica.accounts().use_cluster_limits().await;
             root_user::enable_authentication(node, root.as_ref()).await;
             created_alone::listen(config, has_created_alone, &membership).await;
             auto_join::record_pod(config);
-            anyhow::Ok(())
+            anyhow::Ok(false)
         } => joined?,
         // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
         // never finish.
         end = membership.end() => match end {
-            End::Removed => match after_removal(config, node, &actors.transport, &membership).await? {
-                // A pod that may join again does not wait for the kubelet, which delays the restart of a container.
-                End::Removed if config.joins_by_itself() && (config.discovery_kubernetes || auto_join::is_new_pod(config)) => {
-                    set_data_aside(config)?;
-                    bail!(End::Restart)
-                }
-                end => bail!(end),
-            },
+            End::Removed => true,
             End::Restart => {
                 actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
                 bail!(end)
             }
         },
+    };
+    let mut backup = None;
+    if !is_removed {
+        if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
+            verifier::check_at_start(node).await?;
+        }
+        membership.on_joined();
+        verifier::start(threads, config, node);
+        backup = backup::start(threads, config, &node.replica, prepared.backup)?;
+        tracing::info!(
+            member_id = format!("{:x}", ids.member),
+            cluster_id = format!("{:x}", ids.cluster),
+            took = ?began.elapsed(),
+            "ready to serve client requests"
+        );
+        // Nothing else sets this value.
+        let _ = node.has_joined.set(());
+        ports::log_addresses(&client_urls);
     }
-    if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
-        verifier::check_at_start(node).await?;
-    }
-    membership.on_joined();
-    verifier::start(threads, config, node);
-    let backup = backup::start(threads, config, &node.replica, prepared.backup)?;
-    tracing::info!(
-        member_id = format!("{:x}", ids.member),
-        cluster_id = format!("{:x}", ids.cluster),
-        took = ?began.elapsed(),
-        "ready to serve client requests"
-    );
-    // Nothing else sets this value.
-    let _ = node.has_joined.set(());
-    ports::log_addresses(&client_urls);
     let Actors { node, actor_threads, wal, monitor, transport, peer_port, .. } = actors;
-    Ok(RunningMember {
+    let member = RunningMember {
         node,
         runtimes,
         actor_threads,
@@ -235,7 +231,20 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         peer_port,
         backup,
         membership,
-    })
+    };
+    if !is_removed {
+        return Ok(member);
+    }
+    let end = member.end(config).await?;
+    // IMPORTANT: stop before the data is moved aside. A checkpoint that misses its files would end the process.
+    member.stop().await;
+    // A pod that may join again does not wait for the kubelet, which delays the restart of a container.
+    if end == End::Removed && config.joins_by_itself() && (config.discovery_kubernetes || auto_join::is_new_pod(config))
+    {
+        set_data_aside(config)?;
+        bail!(End::Restart)
+    }
+    bail!(end)
 }
 
 /// What a member needs until its data is open.
@@ -388,26 +397,6 @@ async fn open_data(
     data::open(config, store_options, starting).await
 }
 
-/// Finds out whether an operator has removed this member, or whether the cluster has replaced it.
-async fn after_removal(
-    config: &Config,
-    node: &Node,
-    transport: &Transport,
-    membership: &RunningMembership,
-) -> anyhow::Result<End> {
-    let (replica, members) = (&node.replica, node.replica.view().load().members.clone());
-    let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
-    standby::after_removal(
-        config,
-        replica.peer_client(),
-        ids,
-        &members,
-        transport.known_urls(),
-        membership.has_followed_recovery(),
-    )
-    .await
-}
-
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -438,9 +427,13 @@ impl RunningMember {
             return Ok(End::Restart);
         }
         // No further entry arrives here, so requests would wait in vain, and watchers would miss events.
-        self.node.replica.fail_requests();
+        let replica = &self.node.replica;
+        replica.fail_requests();
+        let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
+        let (members, peer_urls) = (replica.view().load().members.clone(), self.transport.known_urls());
+        let by_recovery = self.membership.has_followed_recovery();
         let (end, ..) = tokio::join!(
-            after_removal(config, &self.node, &self.transport, &self.membership),
+            standby::after_removal(config, replica.peer_client(), ids, &members, peer_urls, by_recovery),
             self.clients.drain(STOP_TIMEOUT, || false),
             async { self.node.watches.hubs.iter().for_each(|hub| hub.end_streams(to_status(request::Error::Stopped))) },
             // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
