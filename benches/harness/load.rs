@@ -16,9 +16,6 @@ use super::{Call, Cluster, Connections, Latencies, Options, Pace, Probe, Stop, T
 /// sends every request before it repeats one.
 const STRIDE: usize = 7_919;
 
-/// The longest latency in an open loop, about 4.3 s. An overloaded server rejects requests, and they count with it.
-const LATENCY_MAX: Duration = Duration::from_nanos(u32::MAX as u64);
-
 /// The results of one server, for one or more rounds.
 #[derive(Default)]
 pub struct Measurement {
@@ -119,7 +116,8 @@ pub fn closed_loop(connections: &Connections, clients: usize, calls: &Arc<[Call]
     run_clients(clients, start, work)
 }
 
-/// Sends `rate` requests per second. Latencies count from the scheduled time of a request.
+/// Sends `rate` requests per second. Latencies count from the scheduled time of a request. A request that fails has an
+/// infinite latency.
 pub fn open_loop(connections: &Connections, rate: usize, calls: &Arc<[Call]>, period: Duration) -> Latencies {
     let start = Instant::now();
     let count = (rate as f64 * period.as_secs_f64()) as usize;
@@ -127,7 +125,7 @@ pub fn open_loop(connections: &Connections, rate: usize, calls: &Arc<[Call]>, pe
         let (call, scheduled) = (call.clone(), start + Duration::from_secs_f64(i as f64 / rate as f64));
         sleep(scheduled.saturating_duration_since(Instant::now()));
         connections.spawn(i, move |mut client| async move {
-            client.send(&call).await.map_or(LATENCY_MAX, |()| scheduled.elapsed().min(LATENCY_MAX)).as_secs_f64()
+            client.send(&call).await.map_or(f64::INFINITY, |()| scheduled.elapsed().as_secs_f64())
         })
     };
     Latencies::from_seconds(join(stride(calls, 0).take(count).enumerate().map(send).collect()))

@@ -30,6 +30,10 @@ fn main() {
     let options = Options::parse();
     assert!(!options.has("--update-readme") || !options.has("--rows"), "--update-readme needs all rows; remove --rows");
     let mut report = Report::begin(&options);
+    // The plot comes first, because some rows write and delete gigabytes, which can keep the disk busy after their end.
+    if options.selects(PLOT) {
+        report.latencies = requests::latencies_over_load(&options);
+    }
     let selected = |section: &&Section| section.rows.iter().any(|row| options.selects(row.name));
     let sections: Vec<&Section> = SECTIONS.iter().filter(selected).collect();
     // The short check needs no meaningful numbers, so it measures several sections at the same time.
@@ -47,9 +51,6 @@ fn main() {
                 }
             }
         });
-    }
-    if options.selects(PLOT) {
-        report.latencies = requests::latencies_over_load(&options);
     }
     report.save(&options);
 }

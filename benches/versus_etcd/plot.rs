@@ -4,15 +4,15 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-const WIDTH: f64 = 760.0;
+const WIDTH: f64 = 800.0;
 const HEIGHT: f64 = 460.0;
 const LEFT: f64 = 80.0;
 const RIGHT: f64 = 620.0;
 const TOP: f64 = 50.0;
 const BOTTOM: f64 = 390.0;
-const SERVERS: [(&str, &str); 3] = [("actd", "#0969da"), ("etcd", "#d1600a"), ("release", "#1a7f37")];
+const SERVERS: [(&str, &str); 3] = [("actd", "#0969da"), ("etcd", "#d1600a"), ("actd (cargo)", "#1a7f37")];
 
-/// Latency of puts at one offered load, in milliseconds.
+/// Latency of puts at one offered load, in milliseconds. A percentile is infinite if too many puts have failed.
 pub struct Point {
     /// Puts per second.
     pub rate: usize,
@@ -47,8 +47,9 @@ pub fn svg(latencies: &[Vec<Point>]) -> String {
     let (min_rate, max_rate) = (rates().fold(f64::MAX, f64::min), rates().fold(0.0, f64::max));
     // Add a margin at both ends. Without it, the axis would have no length if there is only one rate.
     let x = Axis { min: min_rate / 1.2, max: max_rate * 1.2, start: LEFT, end: RIGHT };
-    let min_power = points().map(|point| point.p50).fold(f64::MAX, f64::min).log10().floor() as i32;
-    let max_power = points().map(|point| point.p99).fold(0.0, f64::max).log10().ceil() as i32;
+    let finite = || points().flat_map(|point| [point.p50, point.p99]).filter(|latency| latency.is_finite());
+    let min_power = finite().fold(f64::MAX, f64::min).log10().floor() as i32;
+    let max_power = finite().fold(0.0, f64::max).log10().ceil() as i32;
     let y = Axis { min: 10f64.powi(min_power), max: 10f64.powi(max_power.max(min_power + 1)), start: BOTTOM, end: TOP };
 
     let mut svg = format!(
@@ -58,6 +59,7 @@ pub fn svg(latencies: &[Vec<Point>]) -> String {
     let center_x = (LEFT + RIGHT) / 2.0;
     text(&mut svg, center_x, 28.0, "middle", "Latency of puts over offered load");
     text(&mut svg, center_x, BOTTOM + 45.0, "middle", "offered load, put/s");
+    text(&mut svg, center_x, BOTTOM + 63.0, "middle", "A line ends where the server is overloaded.");
     let center_y = (TOP + BOTTOM) / 2.0;
     let rotation = format!("<g transform=\"rotate(-90 22 {center_y})\">");
     svg.push_str(&rotation);
@@ -85,8 +87,9 @@ pub fn svg(latencies: &[Vec<Point>]) -> String {
             [("p50", "", (|point| point.p50) as fn(&Point) -> f64), ("p99", "6 4", |point| point.p99)]
         {
             let position = |point: &Point| (x.position(point.rate as f64), y.position(latency(point)));
-            line(&mut svg, points.iter().map(position), color, dashes);
-            for (x, y) in points.iter().map(position) {
+            let positions = || points.iter().take_while(|point| latency(point).is_finite()).map(position);
+            line(&mut svg, positions(), color, dashes);
+            for (x, y) in positions() {
                 _ = writeln!(svg, "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\"/>");
             }
             line(&mut svg, [(RIGHT + 15.0, legend_y), (RIGHT + 50.0, legend_y)], color, dashes);
