@@ -9,6 +9,8 @@ use common::{Server, eventually_async};
 use serde_json::Value;
 
 pub const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+pub const STARTED_TRANSACTIONS: &str =
+    r#"grpc_server_started_total{grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
 
 pub fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)

@@ -3,6 +3,7 @@
 
 mod logins;
 mod memory;
+mod overload;
 mod peer_port;
 mod scene;
 mod transactions;

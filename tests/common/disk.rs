@@ -20,8 +20,16 @@ impl SmallFileSystem {
     }
 
     pub fn grow(&self, megabytes: u32) {
-        let size = format!("remount,size={megabytes}m");
-        let done = Command::new("mount").args(["-o", &size]).arg(self.0.path()).status().expect("mount runs");
+        self.remount(&format!("size={megabytes}m"));
+    }
+
+    pub fn limit_inodes(&self, count: u32) {
+        self.remount(&format!("nr_inodes={count}"));
+    }
+
+    fn remount(&self, option: &str) {
+        let options = format!("remount,{option}");
+        let done = Command::new("mount").args(["-o", &options]).arg(self.0.path()).status().expect("mount runs");
         assert!(done.success());
     }
 }

@@ -6,3 +6,4 @@ mod changes;
 mod knobs;
 mod load;
 mod owners;
+mod writes;

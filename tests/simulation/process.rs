@@ -251,7 +251,7 @@ impl Machine for CurrentMachine {
         let free_bytes = current.and_then(|shared| {
             lock(&shared.disk_faults).free_bytes.inspect(|_| shared.had_disk_error.store(true, Relaxed))
         });
-        Space { total_bytes: DISK_BYTES, free_bytes: free_bytes.unwrap_or(DISK_BYTES / 2) }
+        Space { total_bytes: DISK_BYTES, free_bytes: free_bytes.unwrap_or(DISK_BYTES / 2), free_inodes: None }
     }
 
     fn constant(&self, name: &str) -> Option<u64> {

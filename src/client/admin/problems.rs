@@ -151,10 +151,10 @@ problems! {
     DISK_FULL, Critical, "disk_full", "actdDiskFull",
         "The disk is almost full",
         "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work.",
-        "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete keys and run `actdctl compaction now`. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
+        "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
         "The disks of too many members are almost full",
-        "Puts fail on all members. Reads and deletions work as long as these disks have room for the log.",
+        "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log.",
         "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         "The disk does not respond",

@@ -10,17 +10,43 @@ use actd_client::{
     admin::limits::Kind,
     pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op},
 };
-use actd_kit::actor::tuning::{OwnerBudget, PrefixBudget, Setting, UNLIMITED};
-use actd_store::mvcc::{self, prefix_sizes::prefix_summary, txn};
+use actd_kit::actor::{
+    Gate, Permit,
+    gate::Reservations,
+    tuning::{OwnerBudget, PrefixBudget, Setting, UNLIMITED},
+};
+use actd_store::{
+    apply::ViewCell,
+    mvcc::{self, cost, prefix_sizes::prefix_summary, txn},
+};
 use arc_swap::ArcSwap;
 
 use super::limits::Limits;
 
 /// The budgets that are in force on this member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct Budgets {
     pub owners: BTreeMap<String, OwnerBudget>,
     pub prefixes: BTreeMap<String, PrefixBudget>,
+    /// For each prefix with a budget of keys or bytes.
+    in_progress: BTreeMap<String, WritesInProgress>,
+}
+
+/// The writes below a prefix that this member has admitted, but not applied yet.
+#[derive(Clone, Debug)]
+struct WritesInProgress {
+    keys: Reservations,
+    bytes: Reservations,
+    /// Limits the puts with `ignore_value`. Their value can grow before they are applied, so their reservation can be too low.
+    /// Each of them counts as the largest possible value here, and the gate has half of the budget.
+    copies: Gate,
+}
+
+impl Default for WritesInProgress {
+    fn default() -> Self {
+        let copies = Gate::new("copies", usize::MAX, usize::MAX);
+        Self { keys: Reservations::default(), bytes: Reservations::default(), copies }
+    }
 }
 
 /// What the actor publishes about limits and budgets.
@@ -32,7 +58,8 @@ pub struct PublishedBudgets {
 }
 
 impl Budgets {
-    fn of(limits: &Limits) -> Self {
+    /// The writes in progress carry over from `previous`.
+    fn of(limits: &Limits, previous: &Self) -> Self {
         let mut budgets = Self::default();
         for (Setting { kind, name, key }, value) in limits.values() {
             match (kind, key.as_str(), value) {
@@ -57,22 +84,50 @@ impl Budgets {
                 }
             }
         }
+        for (prefix, budget) in budgets.prefixes.iter().filter(|(_, budget)| budget.bytes.or(budget.keys).is_some()) {
+            let writes = previous.in_progress.get(prefix).cloned().unwrap_or_default();
+            writes.copies.resize(usize::MAX, budget.bytes.map_or(usize::MAX, |bytes| (bytes / 2) as usize));
+            budgets.in_progress.insert(prefix.clone(), writes);
+        }
         budgets
+    }
+
+    /// Returns whether any prefix has a budget of keys or bytes.
+    pub fn limits_sizes(&self) -> bool {
+        !self.in_progress.is_empty()
+    }
+
+    /// Returns each prefix with its gate for puts with `ignore_value`. Callers must enter the gates in this order.
+    pub fn copy_gates(&self) -> Vec<(&str, &Gate)> {
+        self.in_progress.iter().map(|(prefix, writes)| (prefix.as_str(), &writes.copies)).collect()
     }
 
     /// Returns a prefix whose budget a request would exceed. `growth` returns what the request adds to a prefix.
     pub fn exceeded_prefix(&self, view: &mvcc::View, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Option<&str> {
-        let is_exceeded = |prefix: &[u8], budget: &PrefixBudget| {
-            let growth = growth(view, prefix);
-            if growth.bytes == 0 {
-                return false;
-            }
-            let sum = prefix_summary(&view.index, prefix);
-            budget.bytes.is_some_and(|bytes| sum.stored_bytes() + growth.bytes > bytes)
-                || budget.keys.is_some_and(|keys| growth.keys > 0 && sum.live_keys as u64 + growth.keys > keys)
+        let is_exceeded = |(prefix, budget): &(&String, &PrefixBudget)| {
+            growth(view, prefix.as_bytes()).exceeds(Growth::default(), view, prefix, budget)
         };
-        let found = self.prefixes.iter().find(|(prefix, budget)| is_exceeded(prefix.as_bytes(), budget));
-        found.map(|(prefix, _)| prefix.as_str())
+        self.prefixes.iter().find(is_exceeded).map(|(prefix, _)| prefix.as_str())
+    }
+
+    /// Reserves the growth of a request until the permits are dropped. Fails with a prefix whose budget it would exceed, together
+    /// with the other requests in progress.
+    pub fn reserve(&self, view: &ViewCell, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Result<Vec<Permit>, &str> {
+        let mut permits = Vec::new();
+        for (prefix, writes) in &self.in_progress {
+            let growth = growth(&view.load().kv, prefix.as_bytes());
+            if growth.bytes == 0 {
+                continue;
+            }
+            let (keys_permit, keys) = writes.keys.reserve(growth.keys);
+            let (bytes_permit, bytes) = writes.bytes.reserve(growth.bytes);
+            permits.extend([keys_permit, bytes_permit]);
+            let others = Growth { keys, bytes, ..Growth::default() };
+            if growth.exceeds(others, &view.load().kv, prefix, &self.prefixes[prefix]) {
+                return Err(prefix);
+            }
+        }
+        Ok(permits)
     }
 }
 
@@ -86,7 +141,7 @@ impl PublishedBudgets {
     }
 
     pub(super) fn publish(&self, limits: Limits) {
-        self.current.store(Budgets::of(&limits).into());
+        self.current.store(Budgets::of(&limits, &self.current()).into());
         self.limits.store(limits.into());
     }
 
@@ -101,14 +156,40 @@ impl PublishedBudgets {
 pub struct Growth {
     keys: u64,
     bytes: u64,
+    /// The number of puts with `ignore_value`.
+    pub copied_values: u64,
 }
 
 impl Growth {
+    /// Returns whether the prefix would exceed its budget with this growth and that of `others`.
+    fn exceeds(self, others: Self, view: &mvcc::View, prefix: &str, budget: &PrefixBudget) -> bool {
+        if self.bytes == 0 {
+            return false;
+        }
+        let stored = prefix_summary(&view.index, prefix.as_bytes());
+        let total = self.combine(others, u64::saturating_add);
+        budget.bytes.is_some_and(|bytes| stored.stored_bytes() + total.bytes > bytes)
+            || budget.keys.is_some_and(|keys| self.keys > 0 && stored.live_keys as u64 + total.keys > keys)
+    }
+
+    fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        Self {
+            keys: combine(self.keys, other.keys),
+            bytes: combine(self.bytes, other.bytes),
+            copied_values: combine(self.copied_values, other.copied_values),
+        }
+    }
+
     pub fn of_put(view: &mvcc::View, prefix: &[u8], put: &PutRequest) -> Self {
         if !put.key.starts_with(prefix) {
             return Self::default();
         }
-        Self { keys: view.index.get(&put.key, view.revision).is_none().into(), bytes: txn::put_cost(put) }
+        let stored_bytes = cost::row_bytes(view, &put.key);
+        Self {
+            keys: (stored_bytes == 0).into(),
+            bytes: txn::put_cost(put) + if put.ignore_value { stored_bytes } else { 0 },
+            copied_values: put.ignore_value.into(),
+        }
     }
 
     /// Adds up the puts of each branch, and returns the larger sums.
@@ -118,8 +199,8 @@ impl Growth {
             Some(request_op::Request::RequestTxn(txn)) => Self::of_txn(view, prefix, txn),
             _ => Self::default(),
         };
-        let add = |a: Self, b: Self| Self { keys: a.keys + b.keys, bytes: a.bytes + b.bytes };
+        let add = |a: Self, b: Self| a.combine(b, u64::saturating_add);
         let [a, b] = [&txn.success, &txn.failure].map(|ops| ops.iter().map(of_op).fold(Self::default(), add));
-        Self { keys: a.keys.max(b.keys), bytes: a.bytes.max(b.bytes) }
+        a.combine(b, u64::max)
     }
 }

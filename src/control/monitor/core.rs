@@ -62,6 +62,8 @@ pub struct Monitor {
     certificates: Vec<(String, Duration)>,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
     others_have_space: bool,
+    /// Whether the store waits for room for a large checkpoint. The disk then counts as full, even if its reserve is free.
+    is_store_overflowing: bool,
 }
 
 #[derive(PartialEq, Eq)]
@@ -195,6 +197,7 @@ impl Monitor {
             search_at: None,
             certificates: Vec::new(),
             others_have_space: true,
+            is_store_overflowing: false,
         };
         monitor.protect_disks(disks);
         monitor
@@ -240,6 +243,7 @@ impl Monitor {
             std::mem::replace(&mut health.problems, problems)
         });
         self.others_have_space = now.others_have_space();
+        self.is_store_overflowing = now.store_overflow_bytes.is_some();
         if now.is_disk_full
             && self.wiring.raft_status.read().is_leader
             && let Some((to, false)) = now.successor
@@ -350,7 +354,7 @@ impl Monitor {
     /// needs it, and only as many as fit. It still votes.
     fn protect_disks(&mut self, disks: Vec<DiskObservation>) {
         let was_full = self.health.is_disk_full;
-        let is_full = disks.iter().any(|disk| disk.is_full(was_full));
+        let is_full = self.is_store_overflowing || disks.iter().any(|disk| disk.is_full(was_full));
         self.update(|health| (health.disks, health.is_disk_full) = (disks, is_full));
         // Entries that are not applied yet will need more of the space that is free now.
         let is_applying = self.wiring.view.load().applied_index < self.wiring.raft_status.read().commit;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use actd_client::tls::certificate_ends;
-use actd_kit::disk::{RealDisk, Space, replace_file, space};
+use actd_kit::disk::{RealDisk, replace_file, space};
 
 use super::{incidents::Log, problems::DiskObservation};
 use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
@@ -46,14 +46,11 @@ impl WatchedFiles {
         /// Holds what must still be written when writes stop: a segment of the log, and the store's changes in memory.
         const RESERVE_BYTES_MIN: u64 = 128 << 20;
         const RESERVE_BYTES_MAX: u64 = 256 << 20;
-        let Space { total_bytes, free_bytes } = space(Path::new(dir)).ok()?;
+        let space = space(Path::new(dir)).ok()?;
+        let total_bytes = space.total_bytes;
         // A tiny disk must still accept some writes.
         let default = || (total_bytes / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(total_bytes / 3);
-        Some(DiskObservation {
-            path: dir.to_owned(),
-            free_bytes,
-            reserve_bytes: self.reserve_bytes.unwrap_or_else(default),
-        })
+        Some(DiskObservation { path: dir.to_owned(), space, reserve_bytes: self.reserve_bytes.unwrap_or_else(default) })
     }
 }
 

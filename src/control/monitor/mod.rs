@@ -69,7 +69,7 @@ pub struct Health {
     pub problems: Vec<Problem>,
     /// Whether requests or syncs were slow in the last second.
     pub is_slow: bool,
-    /// The disks that could be read.
+    /// The disks that could be read: that of the data, then that of the log.
     pub disks: Vec<DiskObservation>,
     /// Whether so little disk space is left that this member accepts no writes.
     pub is_disk_full: bool,
@@ -90,12 +90,12 @@ impl Health {
 
     /// Returns whether a disk could fill up within a second.
     pub fn is_space_short(&self) -> bool {
-        self.disks.iter().any(|disk| disk.free_bytes / SHORT_SPACE_RESERVES < disk.reserve_bytes)
+        self.disks.iter().any(|disk| disk.space.usable_bytes() / SHORT_SPACE_RESERVES < disk.reserve_bytes)
     }
 
     /// Returns the free space of the fullest disk. `None` if no disk could be read.
     pub fn disk_free_bytes(&self) -> Option<u64> {
-        self.disks.iter().map(|disk| disk.free_bytes).min()
+        self.disks.iter().map(|disk| disk.space.free_bytes).min()
     }
 
     /// Returns the ids of the problems that this member tells the others.

@@ -32,7 +32,8 @@ struct World {
 
 impl World {
     fn disks(&self) -> Vec<DiskObservation> {
-        vec![DiskObservation { path: "data".to_owned(), free_bytes: self.free_bytes, reserve_bytes: RESERVE }]
+        let space = actd_kit::disk::Space { free_bytes: self.free_bytes, ..Default::default() };
+        vec![DiskObservation { path: "data".to_owned(), space, reserve_bytes: RESERVE }]
     }
 
     fn observe(&self) -> Observation {

@@ -110,6 +110,10 @@ pub struct Permit {
 }
 
 impl Permit {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Reduces the permit to `bytes` bytes and releases the rest. Does nothing if the permit has fewer bytes.
     pub fn shrink_to(&mut self, bytes: usize) {
         if let Some(rest) = self.bytes.checked_sub(bytes).filter(|rest| *rest > 0) {
@@ -124,6 +128,27 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.gate.release(self.bytes);
         self.gate.admit_waiting();
+    }
+}
+
+/// Counts what the requests in progress will use of a resource whose limit the caller checks, such as disk space.
+#[derive(Clone, Debug)]
+pub struct Reservations(Gate);
+
+impl Default for Reservations {
+    fn default() -> Self {
+        Self(Gate::new("reservations", usize::MAX, usize::MAX))
+    }
+}
+
+impl Reservations {
+    /// Reserves `amount` until the permit is dropped. Also returns how much others have reserved. Read the current use of the
+    /// resource after this call. Otherwise a request that ends in between is missing in both numbers.
+    pub fn reserve(&self, amount: u64) -> (Permit, u64) {
+        let Self(gate) = self;
+        gate.0.slots.used.fetch_add(1, SeqCst);
+        let by_others = gate.0.bytes.used.fetch_add(amount as usize, SeqCst);
+        (Permit { gate: gate.clone(), bytes: amount as usize }, by_others as u64)
     }
 }
 

@@ -94,6 +94,12 @@ pub const KNOBS: &[KnobInfo] = &[
     },
     gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. Usually queue_delay of raft admits fewer."),
     gate("proposals", "bytes", (1 << 10, BYTES_MAX), "The memory for writes in progress."),
+    gate(
+        "long_writes",
+        "bytes",
+        (1 << 10, BYTES_MAX),
+        "The rows that long transactions and deletions in progress visit.",
+    ),
     gate("lists", "slots", (1, COUNT_MAX), "Long lists in progress. Lower: short requests get more CPU time."),
     gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for long responses that are sent in one piece."),
     gate("passwords", "slots", (1, 256), "Threads that check passwords. Lower: other requests get more CPU time."),

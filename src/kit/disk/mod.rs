@@ -81,9 +81,24 @@ pub trait File: Send {
 }
 
 /// The size of a file system.
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Space {
     pub total_bytes: u64,
     pub free_bytes: u64,
+    /// `None` if the file system does not count its inodes.
+    pub free_inodes: Option<u64>,
+}
+
+impl Space {
+    /// Returns how much can be written to new files. This is less than the free space if inodes are short.
+    pub fn usable_bytes(&self) -> u64 {
+        /// A checkpoint creates this many small files, whatever its size.
+        const SPARE_INODES: u64 = 16;
+        /// A piece of the store has 8 MiB, and comes with a manifest.
+        const BYTES_PER_INODE: u64 = 4 << 20;
+        let in_files = |inodes: u64| inodes.saturating_sub(SPARE_INODES).saturating_mul(BYTES_PER_INODE);
+        self.free_inodes.map_or(u64::MAX, in_files).min(self.free_bytes)
+    }
 }
 
 /// Measures the file system that has `path`.
@@ -92,7 +107,11 @@ pub fn space(path: &Path) -> io::Result<Space> {
         return Ok(machine.disk_space());
     }
     let disk = rustix::fs::statvfs(path)?;
-    Ok(Space { total_bytes: disk.f_blocks * disk.f_frsize, free_bytes: disk.f_bavail * disk.f_frsize })
+    Ok(Space {
+        total_bytes: disk.f_blocks * disk.f_frsize,
+        free_bytes: disk.f_bavail * disk.f_frsize,
+        free_inodes: (disk.f_files > 0).then_some(disk.f_favail),
+    })
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -100,7 +119,7 @@ pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> u64 {
-        space(dir).map_or(u64::MAX, |space| space.free_bytes)
+        space(dir).map_or(u64::MAX, |space| space.usable_bytes())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

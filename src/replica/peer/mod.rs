@@ -139,6 +139,8 @@ pub struct MemberReport {
     pub is_standby: bool,
     /// Whether the member accepts no writes, because its disk is almost full.
     pub is_disk_full: bool,
+    /// `None` if the member cannot read its disk, or runs release 0.1.0.
+    pub disk_room: Option<DiskRoom>,
     /// Whether the member stops or leaves the cluster, so that it should not become the leader.
     pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `admin::problems`.
@@ -161,6 +163,15 @@ pub struct MemberReport {
     /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
+}
+
+/// How many bytes of new rows the disk of a member can take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskRoom {
+    pub free_bytes: u64,
+    /// The size of the member's rows at the time of the report. It shows others how much was written since.
+    pub used_bytes: u64,
 }
 
 /// The delays that a member measures, so that a slow leader can find a faster one. `None` if a delay is unknown.

@@ -129,7 +129,7 @@ impl Checkpoints {
         let is_due = match self.wiring.storage.backlog() {
             // Somebody else has written a checkpoint, which only has to be recorded.
             Backlog::None => self.stored.is_none_or(|(index, _)| index < applied),
-            Backlog::Due | Backlog::Full => true,
+            Backlog::Due | Backlog::Full | Backlog::Overflow => true,
             Backlog::Large if is_idle => true,
             _ if has_many_entries && self.wiring.entries_per_checkpoint < SNAPSHOT_COUNT_DEFAULT => true,
             _ => has_many_bytes || self.stored.is_none_or(|(_, time)| now - time >= CHECKPOINT_AGE_MAX),
@@ -158,14 +158,11 @@ impl Checkpoints {
         let result = self.wiring.storage.sync();
         match &result {
             Ok(()) => self.wiring.metrics.store_sync_times.record(began.elapsed()),
-            // Requests would wait without an end.
-            Err(Error::Refused(e)) if self.wiring.storage.backlog() == Backlog::Full => panic!(
-                "cannot write a checkpoint: {e}. Free some space and restart: all acknowledged writes are in the \
-                 write-ahead log"
-            ),
             Err(Error::Refused(_)) if self.lacks_room => {}
             Err(Error::Refused(e)) => {
-                tracing::warn!("cannot write a checkpoint: {e}; free some disk space before the store's memory is full")
+                tracing::warn!(
+                    "cannot write a checkpoint: {e}; the changes stay in memory and in the log until there is space"
+                )
             }
             Err(e) => panic!("cannot sync the store: {e}"),
         }

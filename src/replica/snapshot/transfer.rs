@@ -320,7 +320,7 @@ impl StoreTransfers {
 
     /// Fails if the disk has no room for `bytes` more bytes and [`FREE_SPACE_MIN`].
     fn check_free_space(&self, bytes: u64) -> anyhow::Result<()> {
-        let free = disk::space(&self.incoming_file.with_file_name("."))?.free_bytes;
+        let free = disk::space(&self.incoming_file.with_file_name("."))?.usable_bytes();
         let needed = bytes.saturating_add(FREE_SPACE_MIN);
         ensure!(free >= needed, "{NO_ROOM}: {needed} bytes needed, {free} free");
         Ok(())

@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Instant};
 
 use actd_client::pb::etcdserverpb::{
-    PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse, request_op,
-    response_op,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
+    TxnRequest, TxnResponse, request_op, response_op,
 };
 use actd_control::accounts::prefixes::Count;
 use actd_kit::actor::LARGE_BYTES;
 use actd_store::{
     apply::View,
     auth::Access,
-    mvcc::{self, range, txn},
+    mvcc::{self, cost::Cost, range, txn},
     request::{self, durations::RequestKind},
 };
 use prost::Message;
@@ -35,7 +35,25 @@ const LIST_ROWS_MIN: usize = 100;
 impl Handler {
     pub(super) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let caller = self.caller(&request);
-        Ok(Response::new(self.node.keys.put(&caller, request.into_inner()).await?))
+        let request = request.into_inner();
+        if request.prev_kv {
+            // One previous row is no long response, so there is no permit.
+            let cost = Cost::of_put(&self.node.replica.view().load().kv, &request);
+            self.reserve_response(&caller, &request, cost, |access| access.check_put(&request)).await?;
+        }
+        Ok(Response::new(self.node.keys.put(&caller, request).await?))
+    }
+
+    pub(super) async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let caller = self.caller(&request);
+        let request = request.into_inner();
+        let cost = Cost::of_delete(&self.node.replica.view().load().kv, &request);
+        let memory = self.reserve_response(&caller, &request, cost, |access| access.check_delete(&request)).await?;
+        let response = self.node.keys.delete_range(&caller, request).await?;
+        self.send_response(response, memory).await
     }
 
     pub(super) async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
@@ -58,7 +76,10 @@ impl Handler {
         if txn::is_read_only(&request) {
             return read_only_txn(self, &caller, request).await;
         }
-        Ok(Response::new(self.node.keys.write_txn(&caller, request).await?))
+        let cost = Cost::of_txn(&self.node.replica.view().load().kv, &request);
+        let memory = self.reserve_response(&caller, &request, cost, |access| access.check_txn(&request)).await?;
+        let response = self.node.keys.write_txn(&caller, request).await?;
+        self.send_response(response, memory).await
     }
 
     fn range_caller(&self, request: &Request<RangeRequest>) -> Caller {

@@ -184,15 +184,7 @@ pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static
     let list_permit = enter_lists(replica, caller, rows, 0).await?;
     let (bytes, _) = run_with_permit(list_permit, move || Ok(estimate(&view_to_estimate))).await?;
     caller.count_rows(rows);
-    let timeout = replica.settings().request_timeout;
-    // Twice the estimated size: the rows and their encoded form are in memory at the same time.
-    let memory = replica.limits().whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
-    let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
-        Status::resource_exhausted(format!(
-            "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"
-        ))
-    })?;
-    let permit = permit.map_err(request::Error::from).map_err(to_status)?;
+    let permit = reserve_whole(replica, caller, bytes).await?;
     let (replica_clone, list_permit) = (replica.clone(), enter_lists(replica, caller, rows, bytes).await?);
     let read = move || {
         let _list_permit = list_permit;
@@ -202,9 +194,37 @@ pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static
         Ok((encode_message(&response)?.freeze(), extra))
     };
     let ((message, extra), permit) = run_with_permit(permit, read).await?;
+    Ok((send_encoded(replica, message, permit), extra))
+}
+
+/// Waits for the memory for a whole response of about `bytes` bytes.
+pub(super) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Permit, Status> {
+    let timeout = replica.settings().request_timeout;
+    // Twice the estimated size: the rows and their encoded form are in memory at the same time.
+    let memory = replica.limits().whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
+    let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
+        Status::resource_exhausted(format!(
+            "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"
+        ))
+    })?;
+    permit.map_err(request::Error::from).map_err(to_status)
+}
+
+/// Sends a whole response whose rows are already read. `permit` stands for its memory.
+pub(super) async fn encode_and_send<T: Message + Default + 'static>(
+    replica: &Replica,
+    response: T,
+    permit: Permit,
+) -> Result<Response<T>, Status> {
+    let (message, mut permit) = run_with_permit(permit, move || encode_message(&response)).await?;
+    permit.shrink_to(message.len());
+    Ok(send_encoded(replica, message.freeze(), permit))
+}
+
+fn send_encoded<T: Default>(replica: &Replica, message: Bytes, permit: Permit) -> Response<T> {
     let (slices, receiver) = mpsc::channel(1);
     tokio::spawn(send_slices(message, permit, replica.limits().whole_answers.clone(), slices));
-    Ok((response_with_body(T::default(), ReceiverStream::new(receiver)), extra))
+    response_with_body(T::default(), ReceiverStream::new(receiver))
 }
 
 /// Runs `read` on a reader thread. The permit is held until `read` has ended, even if the request is canceled, because

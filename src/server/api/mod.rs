@@ -17,6 +17,7 @@ mod services;
 pub(crate) mod status;
 mod unary;
 pub(crate) mod watch;
+mod write_response;
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},

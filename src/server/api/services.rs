@@ -35,7 +35,7 @@ pub(super) fn dispatch<'a>(
             "RangeStream" => call.server_stream(|request| handler.range_stream(request)),
             "Put" => call.unary(|request| handler.put(request)),
             "Txn" => call.unary(|request| handler.txn(request)),
-            "DeleteRange" => forward!(keys.delete_range),
+            "DeleteRange" => call.unary(|request| handler.delete_range(request)),
             "Compact" => forward!(keys.compact),
             _ => call.unknown_method(),
         },

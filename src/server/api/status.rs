@@ -57,7 +57,7 @@ impl From<node::Error> for Status {
             // etcd does not assign a code to this error (G-2).
             NotEnoughStarted => Code::Unknown,
             NotPrimaryLessor => return Status::unknown(e.to_string()),
-            TooManyKeys { .. } => return Status::resource_exhausted(e.to_string()),
+            TooManyKeys { .. } | NoRoomForDeletion { .. } => return Status::resource_exhausted(e.to_string()),
         };
         etcd_status(code, &e.to_string())
     }

@@ -1,7 +1,7 @@
 //! Starts the actor `monitor`, and carries out its effects. The design is in [`actd_control::monitor`].
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -34,7 +34,12 @@ use actd_kit::{
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
-use actd_store::{mvcc::growth, request::stages::Class, watch::HubClient};
+use actd_store::{
+    mvcc::growth,
+    request::stages::Class,
+    storage::{Backlog, Storage},
+    watch::HubClient,
+};
 
 use super::security::self_signed_dir;
 use crate::node::{Caller, Handles, Limits, Node};
@@ -219,7 +224,8 @@ impl Environment<Monitor> for Effects {
 }
 
 fn sample_load(node: &Node) -> Sample {
-    node.replica.limits().proposal_window.adapt();
+    let uncommitted = node.replica.raft_status().proposals_pending.load(Relaxed);
+    node.replica.limits().proposal_window.adapt(uncommitted as usize);
     let actors = node.registry.actors();
     Sample {
         is_gate_full: node.registry.gates().iter().any(|gate| gate.waiting() > 0),
@@ -336,12 +342,15 @@ fn observe(node: &Node) -> Observation {
     };
     let syncs = &replica.metrics().wal_sync_times.with(&[]);
     let owners = replica.accounts().owners.reports(now);
+    let store = replica.storage().load();
     let shows_keys = !view.auth.is_enabled();
     Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
         successor: replica.successor(|_| ()),
-        store_damage: replica.storage().load().damage(),
+        store_damage: store.damage(),
+        store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
+        deletable_keys: replica.deletable_keys(),
         rewrite_failure: node.maintenance.defragmenter.failure(),
         snapshot_refusal: node.snapshotter.refusal(now),
         counters: slowness_counters(node, now),

@@ -222,6 +222,7 @@ pub(crate) fn transport(
         incoming_file: config.member_path().join("incoming.db"),
     };
     let monitor = handles.monitor.clone();
+    let storage = handles.storage.clone();
     let (backup, view) = (handles.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
     let learners_max = Some(config.learners_max());
@@ -229,9 +230,10 @@ pub(crate) fn transport(
         own_report: Box::new(move || {
             let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
             let report = MemberReport::new(health.is_disk_full, health.reported_problems());
-            let report = MemberReport { learners_max, snapshot_bytes, ..report };
-            let is_stopping = is_stopping.load(Ordering::Relaxed);
             let current = view.load();
+            let disk_room = crate::node::deletions::own_room(&health, &storage, &current.kv);
+            let report = MemberReport { learners_max, snapshot_bytes, disk_room, ..report };
+            let is_stopping = is_stopping.load(Ordering::Relaxed);
             let (revisions, limits) =
                 (view.revisions.newest(current.applied_index), (current.applied_index, current.limits.version));
             let (status, backup_settings) = (backup.status.load(), Some(backup.settings));

@@ -18,6 +18,11 @@ pub enum Error {
         "the comparisons and operations of the transaction visit more than {limit} keys; use smaller ranges, or raise --max-txn-keys"
     )]
     TooManyKeys { limit: u64 },
+    #[error(
+        "cannot delete {keys} keys: a deletion needs disk space until the next compaction, and there is room for about \
+         {keys_max} keys; delete a smaller range, run `actdctl compaction now`, and repeat both"
+    )]
+    NoRoomForDeletion { keys: u64, keys_max: u64 },
     /// This prefix has reached its budget. Clients get etcd's error for a full store.
     #[error("{}", request::Error::NoSpace)]
     PrefixFull { prefix: String },

@@ -83,7 +83,7 @@ impl Keys {
 
     /// Returns a prefix whose budget a request would exceed.
     fn full_prefix(&self, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Option<String> {
-        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| !budgets.prefixes.is_empty())?;
+        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| budgets.limits_sizes())?;
         budgets.exceeded_prefix(&self.replica.view.load().kv, growth).map(str::to_owned)
     }
 

@@ -2,9 +2,9 @@
 
 use std::thread;
 
-use actd_kit::actor::{Gate, Registry, Stats};
+use actd_kit::actor::{Gate, Registry, Stats, gate::Reservations};
 
-use super::proposal_window::ProposalWindow;
+use super::{admission::LongWrites, proposal_window::ProposalWindow};
 
 /// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
 /// twice as high, so that new entries can still be written to the log in that case.
@@ -12,6 +12,8 @@ pub(crate) const PROPOSALS_MAX: usize = 10_000;
 /// Limit on the total size of unfinished proposals. It allows about 40 requests of the maximum size, or 10,000 requests
 /// of 6 KiB.
 pub(crate) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
+/// Limit on the work of long writes in progress. It stands for about 100,000 small rows, or a tenth of a second.
+const LONG_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
 /// The limit is high, because each read needs little memory.
 pub(crate) const READS_MAX: usize = 20_000;
@@ -37,6 +39,9 @@ pub struct Limits {
     /// Limits unfinished proposals.
     pub proposals: Gate,
     pub proposal_window: ProposalWindow,
+    pub(super) long_writes: LongWrites,
+    /// The disk space for large deletions in progress.
+    pub(super) tombstones: Reservations,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
     /// Limits the memory for responses that are sent in pieces.
@@ -76,6 +81,8 @@ impl Limits {
         Self {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
+            long_writes: LongWrites::new(gate("long_writes", UNLIMITED, LONG_WRITE_BYTES_MAX)),
+            tombstones: Reservations::default(),
             reads: gate("reads", READS_MAX, UNLIMITED),
             answer_pieces: gate("answer_pieces", UNLIMITED, ANSWER_PIECES_BYTES_MAX),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),

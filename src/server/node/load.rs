@@ -23,7 +23,7 @@ use actd_kit::{
 };
 use actd_store::{
     auth::{self, Access},
-    mvcc::range,
+    mvcc::{cost, range},
 };
 use futures_util::future::BoxFuture;
 use tokio::time::Sleep;
@@ -39,6 +39,8 @@ pub(crate) struct KeyUse<'a> {
     pub key: &'a [u8],
     pub kind: Count,
     written_bytes: usize,
+    /// Whether it writes the stored value again, which `written_bytes` does not include.
+    copies_value: bool,
 }
 
 /// Waits for rate limits, or refuses the request.
@@ -50,15 +52,20 @@ type LimitedUse<'a> = (Arc<Prefix>, &'a [u8], usize);
 impl<'a> KeyUse<'a> {
     pub(crate) fn range(range: &'a RangeRequest) -> Self {
         let kind = if range.range_end.is_empty() { Count::Reads } else { Count::Lists };
-        Self { key: &range.key, kind, written_bytes: 0 }
+        Self { key: &range.key, kind, written_bytes: 0, copies_value: false }
     }
 
     pub(crate) fn put(put: &'a PutRequest) -> Self {
-        Self { key: &put.key, kind: Count::Writes, written_bytes: put.key.len() + put.value.len() }
+        Self {
+            key: &put.key,
+            kind: Count::Writes,
+            written_bytes: put.key.len() + put.value.len(),
+            copies_value: put.ignore_value,
+        }
     }
 
     pub(crate) fn delete(key: &'a [u8]) -> Self {
-        Self { key, kind: Count::Deletes, written_bytes: 0 }
+        Self { key, kind: Count::Deletes, written_bytes: 0, copies_value: false }
     }
 
     /// Visits the operations of a transaction before it is known which branch runs. Visits the failure branch only if
@@ -87,8 +94,16 @@ impl Replica {
     }
 
     /// Counts an operation whose response is small.
-    pub(crate) fn count_use(&self, caller: &Caller, KeyUse { key, kind, written_bytes }: KeyUse<'_>) {
-        self.accounts.prefixes.count(caller.runtime_number(), key, [(kind, 1), (Count::WrittenBytes, written_bytes)]);
+    pub(crate) fn count_use(&self, caller: &Caller, operation: KeyUse<'_>) {
+        let counts = [(operation.kind, 1), (Count::WrittenBytes, self.written_bytes(operation))];
+        self.accounts.prefixes.count(caller.runtime_number(), operation.key, counts);
+    }
+
+    fn written_bytes(&self, operation: KeyUse<'_>) -> usize {
+        match operation.copies_value {
+            true => cost::row_bytes(&self.view.load().kv, operation.key) as usize,
+            false => operation.written_bytes,
+        }
     }
 
     /// Counts a read that has returned rows of `bytes` bytes.
@@ -115,7 +130,9 @@ impl Replica {
         let prefixes = &self.accounts.prefixes;
         let owner = caller.limited_owner().filter(|_| prefixes.has_rate_limits() && !caller.is_member)?;
         let mut limited: Vec<LimitedUse<'a>> = Vec::new();
-        uses(&mut |KeyUse { key, written_bytes, .. }| {
+        uses(&mut |operation| {
+            let key = operation.key;
+            let written_bytes = self.written_bytes(operation);
             prefixes.for_each_limited(key, |prefix| {
                 match limited.iter_mut().find(|(known, ..)| Arc::ptr_eq(known, prefix)) {
                     Some((.., bytes)) => *bytes += written_bytes,
@@ -231,10 +248,15 @@ impl Replica {
         if self.check_permission(caller, is_allowed).await.is_err() {
             return Ok(());
         }
+        Err(self.full_prefix_error(caller, prefix))
+    }
+
+    /// Counts and logs the refusal of a write below a full prefix.
+    pub(super) fn full_prefix_error(&self, caller: &Caller, prefix: &str) -> Error {
         self.accounts.add_refusal(prefix, caller.owner.as_ref());
         self.accounts.prefixes.count(caller.runtime_number(), prefix.as_bytes(), [(Count::Refusals, 1)]);
         log_refusal(&format!("the prefix {prefix} is full"), caller.owner.as_ref());
-        Err(Error::PrefixFull { prefix: prefix.to_owned() })
+        Error::PrefixFull { prefix: prefix.to_owned() }
     }
 }
 

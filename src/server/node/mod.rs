@@ -10,9 +10,11 @@
 //! The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
 //! `lifecycle`.
 
+mod admission;
 mod audit;
 pub(crate) mod blame;
 mod caller;
+pub(crate) mod deletions;
 mod error;
 mod health;
 mod key_sizes;

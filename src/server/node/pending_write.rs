@@ -1,7 +1,7 @@
 //! Notes who has made a write, for `actdctl blame` and the audit log.
 //!
 //! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in place
-//! of the caller. Otherwise a client could hide its writes by canceling them.
+//! of the caller. Otherwise a client could hide its writes, or exceed its budgets, by canceling them.
 
 use std::sync::{
     Arc,
@@ -13,13 +13,14 @@ use actd_kit::actor::Permit;
 use actd_store::request::{self, Outcome, ReplySender, Request, Response};
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::{Caller, Error, Replica, audit};
+use super::{Caller, Error, Replica, admission::Admission, audit};
 
 /// A write request that has not been answered yet.
 pub(super) struct PendingWrite<'a> {
     replica: &'a Replica,
     caller: &'a Caller,
     notes: Notes,
+    pub admission: Admission,
     /// Set while the request is proposed and not answered.
     answer: Option<oneshot::Receiver<Outcome>>,
 }
@@ -44,7 +45,13 @@ impl<'a> PendingWrite<'a> {
     pub(crate) fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
         let event = replica.accounts.has_audit_log().then(event).flatten();
         let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
-        Self { replica, caller, notes: Notes { event, revokes_keys: None }, answer: None }
+        Self {
+            replica,
+            caller,
+            notes: Notes { event, revokes_keys: None },
+            admission: Admission::default(),
+            answer: None,
+        }
     }
 
     /// Creates the channel for the answer to the request.
@@ -72,9 +79,11 @@ impl Drop for PendingWrite<'_> {
         let Ok(runtime) = Handle::try_current() else { return };
         let accounts = self.replica.accounts.clone();
         let (notes, caller) = (std::mem::take(&mut self.notes), self.caller.as_member());
+        let admission = std::mem::take(&mut self.admission);
         // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
         runtime.spawn(async move {
             let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
+            drop(admission);
             notes.record(&accounts, &caller, &mut outcome);
         });
     }

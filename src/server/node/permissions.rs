@@ -72,7 +72,7 @@ impl Replica {
 
     /// Checks a permission with the newest view of this member. Reads use [`Self::checked_view`] instead, so that they
     /// read from the same view in which their permission was checked.
-    pub(super) async fn check_permission(
+    pub(crate) async fn check_permission(
         &self,
         caller: &Caller,
         check: impl FnOnce(Access) -> Result<(), auth::Error>,

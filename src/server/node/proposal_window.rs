@@ -33,7 +33,7 @@ const ALONE_BYTES_PER_SLOT: usize = 8 << 10;
 const SHARED_BYTES: usize = 2 << 20;
 /// The member counts as shared for this number of samples after it has seen several owners.
 const SHARED_SAMPLES: u32 = 50;
-/// After this number of samples without an answer, the proposals in flight may be lost, for example with their leader.
+/// After this number of samples without an answer, uncommitted proposals may be lost, for example with their leader.
 /// They keep their permits until their timeout, so they get additional room for [`OVERDUE_SAMPLES`] samples.
 const STALLED_SAMPLES: u32 = 3;
 const OVERDUE_SAMPLES: u32 = 100;
@@ -73,15 +73,18 @@ impl ProposalWindow {
         }
     }
 
-    /// Waits for a permit. A request that gets none is not proposed and has no effect (D-16).
+    /// Waits for a permit of `proposals`, or of a gate before it. A request that gets none is not proposed and has no effect (D-16).
     pub(crate) async fn enter(
         &self,
+        gate: &Gate,
         caller: &Caller,
         kind: RequestKind,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Permit, Error> {
-        if let Some(permit) = self.gate.try_enter(bytes) {
+        // A change of limits must reach the other members even if this member's applier keeps the window full.
+        let is_urgent = kind == RequestKind::LimitChange;
+        if let Some(permit) = if is_urgent { gate.try_enter_ahead_of_queue(bytes) } else { gate.try_enter(bytes) } {
             return Ok(permit);
         }
         let (began, timeout) = (Instant::now(), Duration::from_micros(self.gate_timeout.value()));
@@ -89,7 +92,7 @@ impl ProposalWindow {
         let may_refuse = !caller.is_member && !kind.is_administration() && kind != RequestKind::LeaseRevoke;
         let is_limited = may_refuse && timeout < deadline.saturating_duration_since(began);
         let end = if is_limited { began + timeout } else { deadline };
-        let entered = tokio::time::timeout_at(end.into(), self.gate.enter_from(caller.source(), bytes)).await;
+        let entered = tokio::time::timeout_at(end.into(), gate.enter_from(caller.source(), bytes)).await;
         self.longest_wait_nanos.fetch_max(began.elapsed().as_nanos() as u64, Relaxed);
         match entered {
             Ok(permit) => Ok(permit?),
@@ -117,14 +120,16 @@ impl ProposalWindow {
         self.answered_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
     }
 
-    /// Adapts the window to the load. Must run about ten times a second while the member is busy.
-    pub(crate) fn adapt(&self) {
+    /// Adapts the window to the load. Must run about ten times a second while the member is busy. `uncommitted` is the number
+    /// of proposals that raft has not seen committed.
+    pub(crate) fn adapt(&self, uncommitted: usize) {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
         let sample = Sample {
             is_full: self.gate.waiting() > 0,
             // One change of the owner is not enough, because the previous owner may have stopped sending.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
             used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
+            uncommitted,
             delay_max: Some(self.queue_delay.value()).filter(|value| *value != AUTO).map(Duration::from_micros),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),
         };
@@ -138,13 +143,15 @@ impl ProposalWindow {
 }
 
 /// The measurements since the previous sample.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Sample {
     /// Whether proposals wait for admission.
     is_full: bool,
     has_several_owners: bool,
     /// Number and size of the proposals in flight.
     used: (usize, usize),
+    /// How many of them are not committed. The others wait for the applier, and cannot be lost.
+    uncommitted: usize,
     /// The average time from admission to answer. `None` if no proposal was answered.
     average_time: Option<Duration>,
     /// The value of `queue_delay`, unless it is `auto`.
@@ -195,7 +202,9 @@ impl Window {
             if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
         self.overdue_samples = self.overdue_samples.saturating_sub(1);
         if self.stalled_samples == STALLED_SAMPLES {
-            self.overdue = (sample.used.0.min(OVERDUE_SLOTS_MAX.max(self.slots)), sample.used.1);
+            let (used_slots, used_bytes) = sample.used;
+            let slots = sample.uncommitted.min(used_slots);
+            self.overdue = (slots.min(OVERDUE_SLOTS_MAX.max(self.slots)), used_bytes * slots / used_slots.max(1));
             (self.overdue_samples, self.stalled_samples) = (OVERDUE_SAMPLES, 0);
         } else if self.overdue_samples == 0 {
             self.overdue = (0, 0);
@@ -244,6 +253,7 @@ mod tests {
                 is_full: true,
                 has_several_owners,
                 used: (0, 0),
+                uncommitted: 0,
                 average_time: Some(time),
                 delay_max,
             });
@@ -269,7 +279,7 @@ mod tests {
         storm(&mut window, false, 500, 100);
         for (has_several_owners, millis, expected) in [(false, 2, 16..50), (true, 100, 600..1_400)] {
             let delay_max = Some(Duration::from_millis(millis));
-            window.update(Sample { is_full: true, has_several_owners, used: (0, 0), average_time: None, delay_max });
+            window.update(Sample { is_full: true, has_several_owners, delay_max, ..Sample::default() });
             let (min, max) = storm(&mut window, has_several_owners, 500, 100);
             assert!(expected.contains(&min) && expected.contains(&max), "{min} to {max}");
         }
@@ -286,7 +296,7 @@ mod tests {
                 (caller.owner, caller.prefix) = (Some(owners.by_name(owner)), prefix);
                 window.note_request(&caller);
             }
-            window.adapt();
+            window.adapt(0);
             gate.window().0
         };
         assert_eq!(slots_after([("a", 1), ("a", 2)]), ALONE_SLOTS_MIN);
@@ -311,12 +321,23 @@ mod tests {
         let mut next = std::pin::pin!(gate.enter(1 << 20));
         for _ in 0..STALLED_SAMPLES {
             assert!(next.as_mut().now_or_never().is_none());
-            window.adapt();
+            window.adapt(lost.len());
         }
         assert!(next.now_or_never().is_some());
         drop(lost);
-        (0..OVERDUE_SAMPLES).for_each(|_| window.adapt());
+        (0..OVERDUE_SAMPLES).for_each(|_| window.adapt(0));
         assert_eq!(gate.window(), usual);
+    }
+
+    #[test]
+    fn proposals_that_wait_for_a_busy_applier_get_no_additional_room() {
+        let mut window = Window::default();
+        for uncommitted in [0, 4] {
+            for _ in 0..600 {
+                window.update(Sample { is_full: true, used: (256, 25_600), uncommitted, ..Sample::default() });
+            }
+            assert_eq!(window.overdue, (uncommitted, uncommitted * 100));
+        }
     }
 
     #[test]
@@ -328,6 +349,7 @@ mod tests {
                 is_full: true,
                 has_several_owners: false,
                 used,
+                uncommitted: used.0,
                 average_time: None,
                 delay_max: None,
             });

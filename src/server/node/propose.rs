@@ -191,11 +191,7 @@ impl Replica {
             true => &caller.ahead_of_clients(),
             false => caller,
         };
-        self.limits.proposal_window.note_request(caller);
-        if let Some(delay) = self.take_budget(caller, data.len())? {
-            delay.await;
-        }
-        let permit = self.limits.proposal_window.enter(caller, kind, data.len(), deadline).await?;
+        let permit = self.admit(caller, request.as_deref(), data.len(), deadline, &mut write.admission).await?;
         let admitted_at = Instant::now();
         timer.stages.end(Stage::Gate, admitted_at);
         let (mut reply, answer) = write.reply_channel(permit);

@@ -69,6 +69,9 @@ pub struct Wiring {
 /// Interval at which the applier checks whether the store has room for changes again.
 const FULL_STORE_POLL: Duration = Duration::from_millis(2);
 
+/// After this much work, a batch is committed although more entries wait, so that its answers do not wait for them.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(20);
+
 /// The computation of a hash checks the knob `compaction_percent` after this much work.
 const HASH_STEP: Duration = Duration::from_millis(1);
 /// After this time, a compaction ignores `compaction_percent`. Its hash must be complete before the next compaction,
@@ -211,6 +214,8 @@ pub struct ApplyActor {
     /// Whether the store has room again since the last turn.
     has_resumed: bool,
     entry_timer: EntryTimer,
+    /// The time that the entries since the last commit have taken.
+    batch_time: Duration,
     apply_times: RequestDurations,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
     end_signal: Option<StopSignal>,
@@ -264,6 +269,7 @@ impl ApplyActor {
             store_full_at: None,
             has_resumed: false,
             entry_timer: EntryTimer(Instant::now()),
+            batch_time: Duration::ZERO,
             end_signal: None,
         }
     }
@@ -312,6 +318,7 @@ impl ApplyActor {
 
     /// Commits the current batch. Then publishes the new view, answers the callers and notifies other actors.
     fn commit(&mut self) {
+        self.batch_time = Duration::ZERO;
         let began = Instant::now();
         let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
             Ok(Some(mut effects)) => {
@@ -438,6 +445,10 @@ impl Actor for ApplyActor {
         self.entry_timer.begin_entry(turn.now);
         self.is_busy = true;
         for mut entry in committed.entries {
+            if self.batch_time >= BATCH_TIME_MAX {
+                self.commit();
+                self.entry_timer.begin_entry(Instant::now());
+            }
             let (index, bytes) = (entry.index, entry.data.len());
             let reply = entry.ticket.as_mut().map(|ticket| &mut ticket.reply);
             let (owner, has_changed_keys) = reply.map_or((None, None), |r| (r.owner.take(), r.has_changed_keys.take()));
@@ -448,6 +459,7 @@ impl Actor for ApplyActor {
                 has_changed_keys.store(self.core.revision() > revision, Ordering::Relaxed);
             }
             let took = self.entry_timer.end_entry(Instant::now());
+            self.batch_time += took;
             if let Some(owner) = owner {
                 owner.usage.add_write(bytes, took);
             }

@@ -227,7 +227,8 @@ impl Core {
             _ => self.epochs.add(&entry, is_new_term, &mut self.batch),
         }
         let (kind, is_physical) = (logged.request.kind(), is_physical_compaction(&logged.request));
-        let outcome = self.execute(logged, entry.index, caller.is_some());
+        // A caller that has gone never waits again, so no client gets a response whose reads were skipped.
+        let outcome = self.execute(logged, entry.index, caller.as_ref().is_some_and(ReplySender::is_awaited));
         let succeeded = outcome.is_ok();
         if let Some(reply) = caller {
             if is_physical && matches!(outcome, Ok(_) | Err(Error::Compacted)) {

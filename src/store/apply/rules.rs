@@ -1,9 +1,10 @@
 //! Rules for each kind of request: which permission and how much space it needs, and which alarms forbid it.
 
+use super::View;
 use crate::{
     auth::{self, Access},
     mvcc::txn::{LEASE_GRANT_COST, put_cost, txn_cost},
-    request::Request,
+    request::{LoggedRequest, Request},
 };
 
 /// The conditions under which a request may be executed.
@@ -14,6 +15,13 @@ pub(crate) struct Needs {
     pub bytes: u64,
     /// Whether the request is refused while a CORRUPT alarm is active. This applies to all changes of keys and leases.
     pub intact_data: bool,
+}
+
+impl View {
+    /// Returns whether the user of a request has the permission for it now.
+    pub fn is_permitted(&self, logged: &LoggedRequest) -> bool {
+        needs(&logged.request, &self.auth.access_for_entry(&logged.header, &self.leases)).permission.is_ok()
+    }
 }
 
 pub(crate) fn needs(request: &Request, access: &Access) -> Needs {

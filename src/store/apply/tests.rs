@@ -8,7 +8,7 @@ use actd_client::pb::{
     etcdserverpb::{
         AlarmRequest, AlarmType, AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest,
         DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
-        RequestHeader, alarm_request::AlarmAction, compare::TargetUnion,
+        RequestHeader, alarm_request::AlarmAction, compare::TargetUnion, response_op::Response::ResponseRange,
     },
     membershippb::ClusterVersionSetRequest,
 };
@@ -55,11 +55,10 @@ fn entry(index: u64, request: &Request) -> CommittedEntry {
 
 /// Like [`entry`], with a caller on this member that waits for the response.
 fn entry_with_caller(index: u64, request: &Request) -> CommittedEntry {
-    let ticket = Ticket {
-        request: Some(Box::new(logged(request))),
-        reply: ReplySender::new(0, actd_kit::actor::Gate::new("test", 1, 100).try_enter(1).unwrap()).0,
-        deadline: std::time::Instant::now(),
-    };
+    let (reply, answer) = ReplySender::new(0, actd_kit::actor::Gate::new("test", 1, 100).try_enter(1).unwrap());
+    // Keeps the channel open.
+    std::mem::forget(answer);
+    let ticket = Ticket { request: Some(Box::new(logged(request))), reply, deadline: std::time::Instant::now() };
     CommittedEntry { ticket: Some(ticket), ..entry(index, request) }
 }
 
@@ -427,6 +426,23 @@ fn failed_read_ends_the_process_and_a_restart_applies_the_entry() {
         core.commit().unwrap();
         assert_eq!(core.view().kv.revision, 3, "request {n}");
     }
+}
+
+#[test]
+fn a_transaction_whose_caller_has_gone_compares_and_writes_but_lists_nothing() {
+    let mut core = open_core(&Arc::new(MemStorage::new()));
+    core.apply(entry(1, &put_request("a", 0)));
+    let is_changed = test_support::compare("a", "", 0, TargetUnion::Value("other".into()));
+    let operations =
+        vec![test_support::op(test_support::range("a", "z")), test_support::op(test_support::put("b", ""))];
+    let mut entry = entry_with_caller(2, &test_support::txn(vec![is_changed], vec![], operations).into());
+    let permit = actd_kit::actor::Gate::new("test", 1, 1).try_enter(1).unwrap();
+    (entry.ticket.as_mut().unwrap().reply, _) = ReplySender::new(0, permit);
+    core.apply(entry);
+    let effects = core.commit().unwrap().unwrap();
+    let [(_, Ok(Response::Txn(response)))] = &effects.answers[..] else { panic!("{:?}", effects.answers) };
+    assert_eq!(response.responses[0].response, Some(ResponseRange(Default::default())));
+    assert_eq!((response.succeeded, core.view().kv.revision), (false, 3));
 }
 
 #[test]

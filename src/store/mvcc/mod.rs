@@ -18,6 +18,7 @@
 
 pub mod auto_compaction;
 pub(crate) mod change;
+pub mod cost;
 pub(crate) mod error;
 pub mod growth;
 pub mod hash;

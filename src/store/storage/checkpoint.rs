@@ -205,9 +205,14 @@ impl Writer {
     }
 }
 
+/// Returns the free disk space that is required to write this many bytes of rows.
+fn required_room(bytes: u64) -> u64 {
+    bytes + bytes / 8 + SPARE_BYTES
+}
+
 /// Fails if the disk has no room for this many bytes of rows.
 pub(super) fn check_room(files: &dyn Files, bytes: u64) -> Result<(), Error> {
-    let (needed, free) = (bytes + bytes / 8 + SPARE_BYTES, files.free_bytes());
+    let (needed, free) = (required_room(bytes), files.free_bytes());
     match needed <= free {
         true => Ok(()),
         false => Err(Error::Refused(format!("No space left on the disk: {needed} bytes are needed, {free} are free"))),
@@ -215,16 +220,32 @@ pub(super) fn check_room(files: &dyn Files, bytes: u64) -> Result<(), Error> {
 }
 
 impl<F: Files> PieceStorage<F> {
+    /// Returns the free disk space that the changes in memory require.
+    pub fn checkpoint_bytes(&self) -> u64 {
+        let state = self.state.load();
+        required_room(state.new.disk_bytes() + state.writing.disk_bytes())
+    }
+
+    /// Returns how many bytes of further changes fit into `free_bytes` of disk space.
+    pub fn room_for_changes(&self, free_bytes: u64) -> u64 {
+        // `required_room` adds an eighth.
+        free_bytes.saturating_sub(self.checkpoint_bytes()) / 9 * 8
+    }
+
     /// Writes all changes that were committed before this call. After an error, they stay in memory for the next call.
     pub(super) fn checkpoint(&self) -> Result<(), Error> {
         let mut writer = self.lock_writer()?;
         self.write_changes(&mut writer)?;
         // Without room, the changes stay in `new`. There, a compaction can still delete rows, so that the rest fits.
-        check_room(&*self.files, self.state.load().new.disk_bytes())?;
+        if let Err(e) = check_room(&*self.files, self.state.load().new.disk_bytes()) {
+            self.state.rcu(|state| State { lacks_room: true, ..State::clone(state) });
+            return Err(e);
+        }
         self.state.rcu(|state| State {
             new: Changes::default(),
             writing: Arc::new(state.new.clone()),
             stored: state.stored.clone(),
+            lacks_room: false,
         });
         self.write_changes(&mut writer)
     }
@@ -252,7 +273,7 @@ impl<F: Files> PieceStorage<F> {
         writer.write_manifest(&*self.files, (&old, &new), &changes.others)?;
         self.files.cache(rows);
         let stored = Arc::new(new);
-        self.state.rcu(|state| State { new: state.new.clone(), writing: Arc::default(), stored: stored.clone() });
+        self.state.rcu(|state| State { writing: Arc::default(), stored: stored.clone(), ..State::clone(state) });
         Ok(())
     }
 

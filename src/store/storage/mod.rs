@@ -23,7 +23,7 @@
 //! | failure | result |
 //! |---|---|
 //! | crash or power loss | The newest manifest counts. The first rewrite deletes the files that it does not list. |
-//! | no room for a checkpoint | It is tried again. When the memory is full, too, the process ends. |
+//! | no room for a checkpoint | It is tried again. When the memory is full, too, the member refuses new data ([`Backlog::Overflow`]). |
 //! | another error in a checkpoint | The process ends. |
 //! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
 //! | a file is missing, or older than `APPLIED` | The member does not start. The error names the file and the remedy. |
@@ -58,7 +58,7 @@ pub use self::{
     mem::MemStorage,
     pieces::{Files, PieceStorage, Space},
     rewrite::Threshold,
-    state::Snapshot,
+    state::{CHANGE_OVERHEAD_BYTES, Snapshot},
 };
 
 /// The advice for the operator if a store is damaged.
@@ -189,6 +189,9 @@ pub enum Backlog {
     Due,
     /// The memory for changes is used up.
     Full,
+    /// Like `Full`, but the disk has no room for the checkpoint. The applier goes on, because only a compaction can free the
+    /// store's space, and linearizable reads, logins and leases need new entries. The monitor stops new data instead.
+    Overflow,
 }
 
 /// A list of writes that are committed together. After a crash, either all or none of them exist.

@@ -154,9 +154,11 @@ impl<F: Files> Storage for PieceStorage<F> {
     fn backlog(&self) -> Backlog {
         let state = self.state.load();
         let (new, piece_bytes) = (&state.new, self.options.piece_bytes_for(&state.stored));
+        let memory_max = self.options.memory_bytes.max(4 * piece_bytes);
         match new.memory_bytes + state.writing.memory_bytes {
             0 => Backlog::None,
-            bytes if bytes >= self.options.memory_bytes.max(4 * piece_bytes) => Backlog::Full,
+            bytes if bytes >= memory_max && state.lacks_room => Backlog::Overflow,
+            bytes if bytes >= memory_max => Backlog::Full,
             _ if new.memory_bytes >= piece_bytes || new.deleted_bytes >= 8 * piece_bytes => Backlog::Due,
             bytes if bytes + new.deleted_bytes >= piece_bytes / 32 => Backlog::Large,
             _ => Backlog::Small,

@@ -11,8 +11,8 @@ use roaring::RoaringTreemap;
 
 use super::{Bucket, Error, Files, RowVisitor, Space, WriteBatch, fjall::Key};
 
-/// Estimated memory of a change, in addition to its value.
-const CHANGE_OVERHEAD_BYTES: u64 = 96;
+/// Estimated memory of a change, in addition to its value. A checkpoint requires as much disk space.
+pub const CHANGE_OVERHEAD_BYTES: u64 = 96;
 
 #[derive(Clone, Default)]
 pub(super) struct State {
@@ -21,6 +21,8 @@ pub(super) struct State {
     /// The changes that a checkpoint is writing.
     pub writing: Arc<Changes>,
     pub stored: Arc<Stored>,
+    /// Whether the last checkpoint was refused, because the disk had no room.
+    pub lacks_room: bool,
 }
 
 #[derive(Clone, Default)]

@@ -12,6 +12,7 @@ use actd_client::admin::{
     problems as kinds,
     problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
+use actd_kit::disk::Space;
 use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
@@ -112,6 +113,10 @@ pub struct Observation {
     pub disks: Vec<DiskObservation>,
     /// Whether this member accepts no writes, because one of the disks is almost full.
     pub is_disk_full: bool,
+    /// The disk space that the store waits for, if its changes exceed the memory for them.
+    pub store_overflow_bytes: Option<u64>,
+    /// How many keys one request may delete. `None` if the disks have room to delete all.
+    pub deletable_keys: Option<u64>,
     /// Number of log syncs since the start, and their total time.
     pub log_syncs: (u64, Duration),
     /// Time since the current write of the log began. Zero if there is none.
@@ -169,7 +174,7 @@ pub struct MemberObservation {
 #[derive(Clone, Debug, Default)]
 pub struct DiskObservation {
     pub path: String,
-    pub free_bytes: u64,
+    pub space: Space,
     /// The member accepts no writes while less than this is free.
     pub reserve_bytes: u64,
 }
@@ -178,20 +183,33 @@ impl DiskObservation {
     /// Returns whether the member must accept no writes. `was_full` is the previous result: the member continues only if
     /// there is some more space, so that it does not stop again at once.
     pub fn is_full(&self, was_full: bool) -> bool {
-        self.free_bytes < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
+        self.space.usable_bytes() < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
+    }
+
+    /// Returns the space that deletions may use. It includes a part of the reserve.
+    pub fn spare_bytes(&self) -> u64 {
+        /// Stays free for the next segment of the log and the next piece of the store.
+        const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
+        self.space.usable_bytes().saturating_sub(UNTOUCHED_BYTES_MAX.min(self.reserve_bytes / 2))
     }
 
     /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
     pub(crate) fn room_for_entries(&self) -> usize {
-        /// Stays free for the next segment of the log and the next piece of the store.
-        const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
         /// An entry is written to the log and to a piece, which may be rewritten. The rest is a margin.
         const COPIES: u64 = 4;
         /// Enough for deletions and membership changes, but not for the batches with which a member catches up.
         const SMALL_ENTRIES_BYTES: u64 = 4 << 10;
-        let usable = self.free_bytes.saturating_sub(UNTOUCHED_BYTES_MAX.min(self.reserve_bytes / 2));
-        let small = if self.free_bytes >= 1 << 20 { SMALL_ENTRIES_BYTES } else { 0 };
-        usize::try_from((usable / COPIES).max(small)).unwrap_or(usize::MAX)
+        let small = if self.space.free_bytes >= 1 << 20 { SMALL_ENTRIES_BYTES } else { 0 };
+        usize::try_from((self.spare_bytes() / COPIES).max(small)).unwrap_or(usize::MAX)
+    }
+
+    fn describe(&self) -> String {
+        let Self { path, space, reserve_bytes } = self;
+        let free = format_bytes(space.free_bytes);
+        match space.free_inodes.filter(|_| space.usable_bytes() < space.free_bytes) {
+            Some(inodes) => format!("{path} has {free} free, but only {inodes} inodes"),
+            None => format!("{path} has {free} free, and the reserve is {}", format_bytes(*reserve_bytes)),
+        }
     }
 }
 
@@ -410,16 +428,18 @@ impl Detector {
             found.push((&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s")));
         }
         // Nothing is known about the disks if they do not respond.
-        let Some(fullest) = now.disks.iter().min_by_key(|disk| disk.free_bytes.saturating_sub(disk.reserve_bytes))
-        else {
-            return;
-        };
-        let (free, reserve) = (fullest.free_bytes, fullest.reserve_bytes);
-        let details =
-            format!("{} has {} free, and the reserve is {}", fullest.path, format_bytes(free), format_bytes(reserve));
+        let above_reserve = |disk: &&DiskObservation| disk.space.usable_bytes().saturating_sub(disk.reserve_bytes);
+        let Some(fullest) = now.disks.iter().min_by_key(above_reserve) else { return };
+        let mut details = fullest.describe();
+        if let Some(bytes) = now.store_overflow_bytes {
+            details += &format!("; changes wait in memory until {} are free for a checkpoint", format_bytes(bytes));
+        }
+        if let Some(keys) = now.deletable_keys {
+            details += &format!("; there is room to delete about {keys} keys before the next compaction");
+        }
         if now.is_disk_full {
             found.push((&kinds::DISK_FULL, details));
-        } else if free < 2 * reserve {
+        } else if above_reserve(&fullest) < fullest.reserve_bytes {
             found.push((&kinds::DISK_FILLS, details));
         }
     }

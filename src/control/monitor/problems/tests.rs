@@ -141,7 +141,8 @@ fn the_disk() {
     check(&["disk_hangs"], |now| now.log_write_time = Duration::from_secs(3));
     check(&["disk_hangs"], |now| now.store_sync_time = Duration::from_secs(11));
     let disk = |free_mib: u64| {
-        vec![DiskObservation { path: "/data".to_owned(), free_bytes: free_mib << 20, reserve_bytes: 256 << 20 }]
+        let space = actd_kit::disk::Space { free_bytes: free_mib << 20, ..Default::default() };
+        vec![DiskObservation { path: "/data".to_owned(), space, reserve_bytes: 256 << 20 }]
     };
     let text = check(&["disk_full"], |now| (now.disks, now.is_disk_full) = (disk(200), true));
     assert_eq!(text, "The disk is almost full: /data has 200 MiB free, and the reserve is 256 MiB");

@@ -1,0 +1,207 @@
+//! Admits writes by what they cause ([`Cost`]), before they are proposed. The applier cannot do this: its results must not
+//! depend on this member's disk, memory or budgets.
+//!
+//! | a write that | waits at | is refused if |
+//! |---|---|---|
+//! | keeps the applier busy | the gate `long_writes` | others wait, too, and it would miss its deadline |
+//! | has `ignore_value` | the gate of each prefix with a budget of bytes | |
+//! | adds keys or bytes | | they exceed the budget of a prefix |
+//! | deletes many keys | | no quorum has the disk space for their tombstones (`deletions.rs`) |
+//!
+//! The writes in progress count, too. Each holds its [`Admission`] until raft or the applier has answered, even if its client
+//! has gone. The memory for a long response is needed only while the client is there, so `api::write_response` reserves it.
+//!
+//! The applier works in the order of the log, so nothing can overtake a long write after its admission. `long_writes` keeps
+//! this queue short. That is why short writes, linearizable reads, logins and changes of limits go on during an overload.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_control::accounts::budgets::Growth;
+use actd_kit::actor::{Gate, LARGE_BYTES, Permit};
+use actd_store::{
+    mvcc::{self, cost::Cost},
+    request::{self, LoggedRequest, Request, durations::RequestKind},
+};
+
+use super::{Caller, Error, Replica};
+
+/// At the gate `long_writes`, a visited key and a row that is read or deleted count as this many bytes. The applier then needs
+/// a few milliseconds for each MiB.
+const KEY_COST: u64 = 32;
+const ROW_COST: u64 = 640;
+/// A write is long if its keys and rows count as more than this,
+const SHORT_COST_MAX: u64 = 256 << 10;
+/// or if the rows that it reads are larger than this. The update of a single large value is not long.
+const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
+/// A long write that has this much time left is never refused, even after a stall.
+const EXPECTED_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The permits that a write holds besides the one of the gate `proposals`.
+#[derive(Default)]
+pub(super) struct Admission {
+    permits: Vec<Permit>,
+    timer: Option<LongWriteTimer>,
+}
+
+/// Limits the work of long writes that is queued for the applier.
+pub(super) struct LongWrites {
+    gate: Gate,
+    /// The longest time that a recent write has taken after its admission.
+    recent_micros: Arc<AtomicU64>,
+}
+
+impl LongWrites {
+    pub(super) fn new(gate: Gate) -> Self {
+        Self { gate, recent_micros: Arc::default() }
+    }
+
+    /// Fails if the write would miss its deadline while others wait. In an overload, the first in the queue has waited longest.
+    /// Without this check, the applier would work only for clients that are about to time out.
+    fn begin(&self, deadline: Instant) -> Result<LongWriteTimer, request::Error> {
+        let began = Instant::now();
+        let expected = Duration::from_micros(self.recent_micros.load(Relaxed) / 2 * 3).min(EXPECTED_TIME_MAX);
+        if self.gate.waiting() > 0 && began + expected > deadline {
+            return Err(request::Error::TooManyRequests);
+        }
+        Ok(LongWriteTimer { began, recent_micros: self.recent_micros.clone() })
+    }
+}
+
+struct LongWriteTimer {
+    began: Instant,
+    recent_micros: Arc<AtomicU64>,
+}
+
+impl Drop for LongWriteTimer {
+    fn drop(&mut self) {
+        let micros = self.began.elapsed().as_micros() as u64;
+        let _ = self.recent_micros.fetch_update(Relaxed, Relaxed, |recent| Some(micros.max(recent / 8 * 7)));
+    }
+}
+
+/// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
+fn long_write_bytes(cost: &Cost) -> Option<usize> {
+    let bytes = cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST;
+    (bytes > SHORT_COST_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX).then_some((bytes + cost.read_bytes) as usize)
+}
+
+fn growth(request: &Request, view: &mvcc::View, prefix: &[u8]) -> Growth {
+    match request {
+        Request::Put(put) => Growth::of_put(view, prefix, put),
+        Request::Txn(txn) => Growth::of_txn(view, prefix, txn),
+        _ => Growth::default(),
+    }
+}
+
+impl Replica {
+    /// Waits for the budget of the owner and for all gates. Returns the permit of the gate `proposals`, and adds the others to
+    /// `admission`. `logged` is `None` for a membership change.
+    pub(super) async fn admit(
+        &self,
+        caller: &Caller,
+        logged: Option<&LoggedRequest>,
+        entry_bytes: usize,
+        deadline: Instant,
+        admission: &mut Admission,
+    ) -> Result<Permit, Error> {
+        let window = &self.limits.proposal_window;
+        window.note_request(caller);
+        let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
+        let Some((logged, cost)) = logged.and_then(|logged| Some((logged, self.cost_of(logged)?))) else {
+            if let Some(delay) = self.take_budget(caller, entry_bytes)? {
+                delay.await;
+            }
+            return Ok(window.enter(&self.limits.proposals, caller, kind, entry_bytes, deadline).await?);
+        };
+        // Boxed, so that the future of a plain write stays small.
+        Box::pin(self.admit_by_cost(caller, &logged.request, cost, entry_bytes, deadline, admission)).await
+    }
+
+    /// Returns `None` if the size of its entry is all that matters about a request.
+    fn cost_of(&self, logged: &LoggedRequest) -> Option<Cost> {
+        let view = self.view.load();
+        let cost = match &logged.request {
+            Request::Put(put) => Cost::of_put(&view.kv, put),
+            Request::DeleteRange(delete) => Cost::of_delete(&view.kv, delete),
+            Request::Txn(txn) => Cost::of_txn(&view.kv, txn),
+            _ => return None,
+        };
+        let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64;
+        let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(&cost).is_none();
+        if is_plain && !self.accounts.budgets.current().limits_sizes() {
+            return None;
+        }
+        // The applier refuses a request without permission at once. Its caller must learn nothing about the keys.
+        view.is_permitted(logged).then_some(cost)
+    }
+
+    async fn admit_by_cost(
+        &self,
+        caller: &Caller,
+        request: &Request,
+        cost: Cost,
+        entry_bytes: usize,
+        deadline: Instant,
+        admission: &mut Admission,
+    ) -> Result<Permit, Error> {
+        let stored_bytes = entry_bytes + cost.copied_bytes as usize;
+        if let Some(delay) = self.take_budget(caller, stored_bytes)? {
+            delay.await;
+        }
+        let enter = |gate, bytes| self.limits.proposal_window.enter(gate, caller, request.kind(), bytes, deadline);
+        let value_bytes_max = self.settings.max_request_bytes;
+        let budgets = Arc::clone(&self.accounts.budgets.current());
+        if cost.copied_values > 0 {
+            for (prefix, gate) in budgets.copy_gates() {
+                let values = growth(request, &self.view.load().kv, prefix.as_bytes()).copied_values as usize;
+                if values > 0 {
+                    admission.permits.push(enter(gate, values.saturating_mul(value_bytes_max)).await?);
+                }
+            }
+        }
+        if let Some(bytes) = long_write_bytes(&cost) {
+            admission.permits.push(enter(&self.limits.long_writes.gate, bytes).await?);
+            admission.timer = Some(self.limits.long_writes.begin(deadline)?);
+        }
+        // A long response has its memory from another gate.
+        let response_bytes = Some(cost.response_bytes as usize).filter(|bytes| !self.is_long_response(*bytes));
+        let permit = enter(&self.limits.proposals, stored_bytes.max(response_bytes.unwrap_or(0))).await?;
+        // Reserve space last, so that writes that still wait cannot cause the refusal of others.
+        let reserved = budgets.reserve(&self.view, |view, prefix| growth(request, view, prefix));
+        admission.permits.extend(reserved.map_err(|prefix| self.full_prefix_error(caller, prefix))?);
+        admission.permits.extend(self.reserve_tombstones(&cost)?);
+        Ok(permit)
+    }
+
+    /// Returns whether the response to a write is longer than a single row can make it.
+    pub(crate) fn is_long_response(&self, bytes: usize) -> bool {
+        bytes > self.settings.max_request_bytes.saturating_add(LARGE_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_long_write_that_would_miss_its_deadline_gives_way_only_if_others_wait() {
+        let writes = LongWrites::new(Gate::new("test", 1, 1));
+        let begins_with = |millis_left| {
+            writes.recent_micros.store(1_000_000, Relaxed);
+            writes.begin(Instant::now() + Duration::from_millis(millis_left)).is_ok()
+        };
+        let _permit = writes.gate.try_enter(1);
+        assert!(begins_with(500));
+        let mut other = std::pin::pin!(writes.gate.enter(1));
+        assert!(other.as_mut().now_or_never().is_none());
+        assert_eq!([500, 60_000].map(begins_with), [false, true]);
+    }
+}

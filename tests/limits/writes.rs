@@ -1,0 +1,150 @@
+//! Tests that small writes are admitted by what they cause: the values that they store again, and their responses.
+
+use actd_client::pb::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, TxnRequest,
+    compare::{CompareResult, TargetUnion},
+};
+use common::{
+    Client, Server,
+    calls::{Op, block_on, compare, conditional_txn, delete_range, etcd_error, get, put, refusal, unconditional_txn},
+    eventually, eventually_async,
+    frames::{Connection, DATA, END_HEADERS, END_STREAM, HEADERS, encode_call, encode_frame, resident_bytes},
+};
+use futures_util::future::join_all;
+use prost::Message;
+use tokio::task::JoinSet;
+use tonic::Code;
+
+use crate::support::{STARTED_TRANSACTIONS, get_json, run_successfully, start, wait_for_proposals};
+
+const MIB: usize = 1 << 20;
+
+fn store_again(key: String) -> PutRequest {
+    PutRequest { ignore_value: true, ..put(key, "") }
+}
+
+fn used(server: &Server, amount: &str) -> usize {
+    get_json(server, "/budgets")["prefixes"]["/p/"]["used"][amount].as_u64().expect("a number") as usize
+}
+
+/// Sends transactions while the applier is paused, so that all of them are in progress at once. Returns how many succeed.
+async fn send_at_once(server: &Server, transactions: Vec<TxnRequest>) -> usize {
+    let (client, mut calls) = (Client::connect(server).await, JoinSet::new());
+    run_successfully(server, "limit actor apply state=paused");
+    for transaction in transactions {
+        let mut client = client.clone();
+        calls.spawn(async move { client.txn(transaction).await });
+    }
+    eventually_async(async || server.metric(STARTED_TRANSACTIONS) == Some(calls.len() as f64)).await;
+    run_successfully(server, "limit actor apply state=running");
+    let (successes, failures): (Vec<_>, _) = calls.join_all().await.into_iter().partition(Result::is_ok);
+    for failure in failures {
+        assert_eq!(refusal(failure), etcd_error(Code::ResourceExhausted, "mvcc: database space exceeded"));
+    }
+    successes.len()
+}
+
+/// Starts a server whose requests time out only after 45 s.
+fn start_with_budget(budget: &str) -> Server {
+    let server = start(&["--election-timeout=20000"]);
+    run_successfully(&server, &format!("limit prefix /p/ {budget}"));
+    server
+}
+
+#[test]
+fn values_that_are_stored_again_count_towards_the_budget() {
+    let server = start_with_budget("bytes=10MiB");
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let keys = || (0..4).map(|n| format!("/p/{n}"));
+        for key in keys() {
+            client.set(key, vec![b'v'; MIB]).await;
+        }
+        let transaction = unconditional_txn(Vec::from_iter(keys().map(|key| store_again(key).op())));
+        assert_eq!(send_at_once(&server, vec![transaction; 150]).await, 1);
+    });
+    assert_eq!(used(&server, "bytes") / MIB, 8);
+}
+
+#[test]
+fn a_value_that_grows_before_it_is_stored_again_cannot_fill_the_store() {
+    let server = start_with_budget("bytes=10MiB");
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        client.set("/p/a", "").await;
+        run_successfully(&server, "limit actor apply state=paused");
+        tokio::spawn(async move { client.set("/p/a", vec![b'v'; MIB]).await });
+        wait_for_proposals(&server, "slots_used", 1).await;
+        send_at_once(&server, vec![unconditional_txn([store_again("/p/a".into()).op()]); 100]).await;
+    });
+    assert!(used(&server, "bytes") < 15 * MIB, "{}", used(&server, "bytes"));
+}
+
+#[test]
+fn new_keys_in_progress_count_towards_the_budget() {
+    let server = start_with_budget("keys=10");
+    let transactions = (0..100).map(|n| unconditional_txn([put(format!("/p/{n}"), "").op()]));
+    block_on(send_at_once(&server, transactions.collect()));
+    assert_eq!(used(&server, "keys"), 10);
+}
+
+#[test]
+fn values_that_are_stored_again_count_towards_rates() {
+    for limited in ["prefix /p/", "owner 127.0.0.1"] {
+        let server = start(&[]);
+        block_on(async {
+            let mut client = Client::connect(&server).await;
+            client.set("/p/a", vec![b'v'; MIB]).await;
+            run_successfully(&server, &format!("limit {limited} bytes_per_second=1000"));
+            client.put(store_again("/p/a".into())).await.expect("the first large write passes");
+            let second = client.put(store_again("/p/a".into())).await;
+            assert_eq!(refusal(second), etcd_error(Code::Unknown, "too many requests"), "{limited}");
+        });
+    }
+}
+
+/// Sends a call on a connection that never reads.
+fn send_unread(server: &Server, method: &str, request: &impl Message) -> Connection {
+    let message = [&[0][..], &(request.encoded_len() as u32).to_be_bytes(), &request.encode_to_vec()].concat();
+    let headers = encode_frame(HEADERS, END_HEADERS, 1, &encode_call(&format!("/etcdserverpb.KV/{method}")));
+    let mut connection = Connection::open(server.client_port);
+    connection.send(&[headers, encode_frame(DATA, END_STREAM, 1, &message)].concat()).expect("a new connection");
+    connection
+}
+
+fn waiting_responses(server: &Server) -> u64 {
+    get_json(server, "/gates/answers_whole")["waiting"].as_u64().expect("a number")
+}
+
+#[test]
+fn writes_with_long_responses_wait_for_memory_and_updates_do_not() {
+    let server = start(&[&format!("--max-client-memory-bytes={}", 128 * MIB), "--election-timeout=20000"]);
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        for key in ["large", "old1", "old2"] {
+            client.set(key, vec![b'v'; MIB]).await;
+        }
+        let (revision, memory_before) = (client.revision().await, resident_bytes(server.pid()));
+        let long = unconditional_txn([vec![put("a", "").op()], vec![get("large").op(); 60]].concat());
+        let mut unread = Vec::from_iter((0..30).map(|_| send_unread(&server, "Txn", &long)));
+        eventually("the transactions arrive", || server.metric(STARTED_TRANSACTIONS) == Some(30.0));
+        let deletion = DeleteRangeRequest { prev_kv: true, ..delete_range("old", "ole") };
+        unread.push(send_unread(&server, "DeleteRange", &deletion));
+        eventually_async(async || client.revision().await >= revision + 3).await;
+        let grown = resident_bytes(server.pid()).saturating_sub(memory_before) as usize;
+        assert!(waiting_responses(&server) > 0 && grown < 256 * MIB, "grown by {} MiB", grown / MIB);
+        assert!(client.record("old1").await.is_some(), "the deletion waits");
+
+        // As Kubernetes updates an object.
+        let is_unchanged = compare("large", CompareResult::Equal, TargetUnion::ModRevision(1));
+        let update = conditional_txn([is_unchanged], [put("large", "").op()], [get("large").op()]);
+        assert!(client.txn(update).await.expect("an update passes").encoded_len() > MIB);
+        assert!(waiting_responses(&server) > 0, "the update has waited for all others");
+
+        drop(unread);
+        let readable = unconditional_txn([vec![put("a", "").op()], vec![get("large").op(); 3]].concat());
+        for response in join_all((0..20).map(async |_| client.clone().txn(readable.clone()).await)).await {
+            assert_eq!(response.expect("clients that read get their responses").encoded_len() / MIB, 3);
+        }
+    });
+}
