@@ -146,8 +146,9 @@ impl Status {
         self.leader.store(state.leader, Release);
         self.is_electing.store(state.is_electing, Release);
         self.is_leader.store(state.is_leader, Relaxed);
-        self.only_member_since_index.store(state.only_member_since_index, Relaxed);
-        self.is_only_member.store(state.is_only_member, Relaxed);
+        // A reader that sees the flag must also see its index. With an older one, it would skip its read round too early.
+        self.only_member_since_index.store(state.only_member_since_index, Release);
+        self.is_only_member.store(state.is_only_member, Release);
         self.is_leadership_transferred.store(state.is_leadership_transferred, Relaxed);
         self.lost_by_cluster.store(state.lost_by_cluster.unwrap_or(0), Relaxed);
         self.term.store(state.term, Release);
@@ -169,8 +170,8 @@ impl Status {
             last_term: self.last_term.load(Relaxed),
             is_leader: self.is_leader.load(Relaxed),
             is_learner: self.is_learner.load(Relaxed),
-            is_only_member: self.is_only_member.load(Relaxed),
-            only_member_since_index: self.only_member_since_index.load(Relaxed),
+            is_only_member: self.is_only_member.load(Acquire),
+            only_member_since_index: self.only_member_since_index.load(Acquire),
             is_leadership_transferred: self.is_leadership_transferred.load(Relaxed),
             lost_by_cluster: Some(self.lost_by_cluster.load(Relaxed)).filter(|index| *index > 0),
         }
@@ -183,14 +184,14 @@ impl Status {
     /// Returns the current term if this member is the leader and the only member.
     pub fn term_if_only_member(&self) -> Option<u64> {
         let term = self.term.load(Acquire);
-        (self.is_leader.load(Relaxed) && self.is_only_member.load(Relaxed)).then_some(term)
+        (self.is_leader.load(Relaxed) && self.is_only_member.load(Acquire)).then_some(term)
     }
 
     /// Whether a linearizable read may use the view with this applied term and index without a read round. The
     /// conditions: this member is the leader and the only member, it has applied an entry of its own term, and it has
     /// applied all writes whose success a removed member may have reported to a client.
     pub fn can_skip_read_round(&self, applied_term: u64, applied_index: u64) -> bool {
-        self.term_if_only_member() == Some(applied_term) && applied_index >= self.only_member_since_index.load(Relaxed)
+        self.term_if_only_member() == Some(applied_term) && applied_index >= self.only_member_since_index.load(Acquire)
     }
 
     /// Returns the term in which this member leads, if it has applied all entries of earlier terms.
