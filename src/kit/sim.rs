@@ -151,6 +151,8 @@ pub enum Bug {
     HubIgnoresDroppedViews,
     /// A start does not complete the installation of a snapshot.
     StartForgetsSnapshot,
+    /// The transfer of a snapshot goes on beside a newer one, and its failure counts as that of the newer one.
+    TransfersCancelEachOther,
     /// A member without data takes its initial id in a restored cluster.
     EmptyMemberJoinsRestore,
     /// A member without data takes its initial id if a member says that it has never run.

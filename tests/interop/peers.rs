@@ -63,7 +63,7 @@ impl PeerEvents for Learner {
 
     fn on_unreachable(&self, _: u64) {}
 
-    fn on_snapshot_sent(&self, _: u64, _: bool) {}
+    fn on_snapshot_sent(&self, _: actd_replica::raft::SnapshotRequest, _: bool) {}
 
     fn is_listed(&self, _: u64) -> bool {
         false

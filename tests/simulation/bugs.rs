@@ -40,6 +40,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (InstallKeepsOldStore, Snapshots, &["cannot read its keys"]),
     (SnapshotLacksCompaction, Snapshots, &["has wrong revisions", "goes back"]),
     (StartForgetsSnapshot, Snapshots, &["the store is older than its log"]),
+    (TransfersCancelEachOther, Snapshots, &["no slow transfer ends"]),
     (ProgressOvertakesEvents, Watches, &["reported before event"]),
     (HintOvertakesEvents, Watches, &["reported before event", "before the start", "reported after events"]),
     (EarlyProgress, Watches, &["before the start"]),

@@ -331,6 +331,30 @@ impl World {
         }
     }
 
+    /// A follower gets a snapshot that takes long. Meanwhile its leader loses the quorum, and is often elected again.
+    pub fn elect_during_slow_transfer(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let follower = (leader + 1) % self.machines.len();
+        let applied = |machine: &Machine| machine.node().map(|node| node.replica.view().load().applied_index);
+        self.kill(follower);
+        self.run_for(secs(4));
+        let missed = applied(&self.machines[leader]);
+        network().snapshot_time = Some(secs(10));
+        self.start(follower);
+        self.run_for(secs(1));
+
+        note(format!("m{leader} loses its quorum during a transfer to m{follower}"));
+        let rival = (leader + 2) % self.machines.len();
+        self.machines[rival].frozen_until = now() + secs(7);
+        self.set_links(leader, Some(Link::Cut));
+        self.run_for(secs(4));
+        self.set_links(leader, None);
+        let has_caught_up = self.run_until(secs(60), |world| applied(&world.machines[follower]) >= missed);
+        assert!(has_caught_up, "no slow transfer ends, so m{follower} does not catch up");
+        network().snapshot_time = None;
+        self.expect_health();
+    }
+
     pub fn crash(&mut self, machine: usize, loses_power: bool, end: Duration) {
         self.kill(machine);
         let own = &mut self.machines[machine];

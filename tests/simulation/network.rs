@@ -27,6 +27,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     refused: BTreeSet::new(),
     delay: Duration::ZERO,
     snapshot_resets: None,
+    snapshot_time: None,
 });
 
 pub fn network() -> MutexGuard<'static, Network> {
@@ -49,6 +50,8 @@ pub struct Network {
     pub delay: Duration,
     /// If set, chooses which connections with a snapshot break, and where. Other faults rarely hit such a short transfer.
     pub snapshot_resets: Option<StdRng>,
+    /// If set, the last bytes of each snapshot arrive so much later, as with a large store.
+    pub snapshot_time: Option<Duration>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -118,6 +121,14 @@ impl Network {
     /// Sends what a process has written, unless the connection breaks in the middle of it.
     fn write(&mut self, index: usize, bytes: &[u8]) {
         let is_snapshot = bytes.starts_with(b"POST /raft/snapshot/records");
+        if let Some(time) = self.snapshot_time.filter(|_| is_snapshot) {
+            let (first, last) = bytes.split_at(bytes.len() - 100);
+            [first, last].into_iter().for_each(|part| self.send(index, Bytes::copy_from_slice(part)));
+            if let Some((arrival, _)) = self.pipes[index].in_flight.back_mut() {
+                *arrival += time;
+            }
+            return;
+        }
         let rng = self.snapshot_resets.as_mut().filter(|_| is_snapshot);
         // A small snapshot is written at once. Its last kilobytes are the data, after the raft message.
         let lost_bytes = rng.and_then(|rng| rng.random_ratio(2, 3).then(|| rng.random_range(1..bytes.len().min(3000))));

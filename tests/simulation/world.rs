@@ -110,6 +110,9 @@ impl World {
             (0..self.rng.random_range(1..=2)).for_each(|_| _ = self.add_standby());
             self.expect_health();
         }
+        if focus == Focus::Snapshots && self.chance(50) {
+            self.elect_during_slow_transfer();
+        }
         (network().delay, network().snapshot_resets) = (self.mix.network_delay, Some(StdRng::seed_from_u64(seed)));
         (delays().settings, self.tick) = (self.mix.delays, TICK / 2);
         self.start_clients();

@@ -12,13 +12,19 @@ use std::{
 };
 
 use actd_client::pb::raftpb::{Message, MessageType};
-use actd_kit::actor::{
-    Actor, NoEffect, Sender, Stats, Turn,
-    shell::{Flow, exit_on_panic},
-    stats::Refusal,
+use actd_kit::{
+    actor::{
+        Actor, NoEffect, Sender, Stats, Turn,
+        shell::{Flow, exit_on_panic},
+        stats::Refusal,
+    },
+    sim::{self, Bug},
 };
-use actd_store::watch::hints::{Hint, PrefixId};
-use tokio::task::JoinSet;
+use actd_store::{
+    cluster::ids::hex,
+    watch::hints::{Hint, PrefixId},
+};
+use tokio::task::{AbortHandle, JoinSet};
 
 use super::{
     codec::StreamKind,
@@ -32,6 +38,7 @@ use super::{
     stream::StreamQueue,
     wire::TransportState,
 };
+use crate::raft::SnapshotRequest;
 
 /// Changes of the watched prefixes are collected for this long. An API server that starts creates many watchers in a row.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(50);
@@ -117,6 +124,8 @@ pub(crate) struct PeerActor {
     /// The tasks that read the member's streams, probe the member, and send databases to it. Dropping the set aborts
     /// them.
     tasks: JoinSet<()>,
+    /// The task of the newest snapshot.
+    transfer: Option<AbortHandle>,
 }
 
 impl PeerActor {
@@ -152,6 +161,7 @@ impl PeerActor {
             is_announcement_due: false,
             hints: Vec::new(),
             tasks,
+            transfer: None,
         }
     }
 
@@ -168,11 +178,18 @@ impl PeerActor {
         }
     }
 
-    fn send_snapshot(&mut self, request: Message) {
+    /// Ends an older transfer, because a member receives only one snapshot at a time.
+    fn send_snapshot(&mut self, request: SnapshotRequest, message: Message) {
+        if let Some(older) = self.transfer.take().filter(|older| !older.is_finished())
+            && !sim::has(Bug::TransfersCancelEachOther)
+        {
+            tracing::info!(peer = hex(self.id), "replacing a database snapshot by a newer one");
+            older.abort();
+        }
         // Remove finished tasks from the set.
         while self.tasks.try_join_next().is_some() {}
-        let transfer = self.target.clone().send_snapshot(request);
-        self.tasks.spawn_on(exit_on_panic("peer snapshot", transfer), &self.shared.background_runtime);
+        let transfer = exit_on_panic("peer snapshot", self.target.clone().send_snapshot(request, message));
+        self.transfer = Some(self.tasks.spawn_on(transfer, &self.shared.background_runtime));
     }
 
     fn announce_soon(&mut self, turn: &mut Turn<Self>) {
@@ -231,8 +248,8 @@ impl Actor for PeerActor {
             self.is_announcement_due = false;
             return self.announce(turn);
         };
-        if message.r#type() == MessageType::MsgSnap {
-            self.send_snapshot(message);
+        if let Some(request) = SnapshotRequest::of(&message) {
+            self.send_snapshot(request, message);
         } else if !self.try_send(message) {
             self.record_dropped_message();
         }

@@ -17,7 +17,7 @@
 //!   [`errors`] lists the errors that they return.
 //!
 //! **Ownership.** A peer actor owns the outgoing queues to one other member. It starts seven tasks on raft's thread: four
-//! post messages, two dial and read the streams, and one probes. Each outgoing snapshot has a task on the main thread.
+//! post messages, two dial and read the streams, and one probes. The newest outgoing snapshot has a task on the main thread.
 //! Received messages go to raft without passing the actor. `raft` interprets the messages, and `snapshot` reads and writes
 //! the databases.
 //!
@@ -91,7 +91,10 @@ pub use probe::PeerClock;
 use serde::{Deserialize, Serialize};
 pub use transport::{Transport, Wiring};
 
-use crate::backup::settings::{BackupSettings, ShipperState};
+use crate::{
+    backup::settings::{BackupSettings, ShipperState},
+    raft::SnapshotRequest,
+};
 
 /// Name of the HTTP header that contains the cluster ID, in requests and responses between members.
 pub const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
@@ -104,8 +107,9 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_unreachable(&self, id: u64);
     /// The streams of the member `id` have closed, and its port refuses new ones. So its process has probably ended.
     fn on_connection_refused(&self, _id: u64) {}
-    /// The transfer of a database snapshot to the member `to` has ended. `delivered` is false if the transfer failed.
-    fn on_snapshot_sent(&self, to: u64, delivered: bool);
+    /// The transfer of a database snapshot has ended. `delivered` is false if it has failed. Called once for each request,
+    /// unless a newer one for the same member has replaced it.
+    fn on_snapshot_sent(&self, request: SnapshotRequest, delivered: bool);
     /// Returns true if the member `id` is in this member's list.
     fn is_listed(&self, id: u64) -> bool;
     /// Returns true if the member `id` was removed from the cluster. Requests of removed members are refused.

@@ -33,8 +33,13 @@ use super::{
     status::PeerUrls,
     wire::{STREAM_IO_TIMEOUT, TransportState},
 };
-use crate::snapshot::{Database, Format, transfer::NO_ROOM};
+use crate::{
+    raft::SnapshotRequest,
+    snapshot::{Database, Format, transfer::NO_ROOM},
+};
 
+/// Time between a snapshot that has failed and the next one.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time between two snapshots for a member that has no room for them.
 const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Limit on messages in the pipeline's queue.
@@ -206,15 +211,15 @@ impl PostTarget {
         }
     }
 
-    /// Sends a database snapshot to the other member, and then tells raft whether it was delivered. `request` is the
+    /// Sends a database snapshot to the other member, and then tells raft whether it was delivered. `message` is the
     /// `MsgSnap` that this member's raft wants to send.
-    pub(crate) async fn send_snapshot(self, request: Message) {
+    pub(crate) async fn send_snapshot(self, request: SnapshotRequest, message: Message) {
         let transfer = self.metrics.snapshots_sent.start();
         let peer = hex(self.id);
         let sent = async {
             let accepts_records = self.metrics.report.lock().unwrap_or_else(PoisonError::into_inner).runs_actd();
             let format = if accepts_records { Format::Records } else { Format::File };
-            let mut opening = self.shared.databases.open(request, format);
+            let mut opening = self.shared.databases.open(message, format);
             let (message, database) = loop {
                 // Opening the database counts as progress, because the receiver does not cause this delay.
                 self.metrics.snapshot_steps.fetch_add(1, Relaxed);
@@ -233,20 +238,18 @@ impl PostTarget {
                 true
             }
             Err(reason) => {
+                // The pause below does not count as a transfer in progress.
+                drop(transfer);
+                self.metrics.snapshot_failures.fetch_add(1, Relaxed);
                 self.record_failure(&reason, "snapshot");
                 tracing::warn!(peer, "cannot send a database snapshot: {reason}");
-                if reason.contains(NO_ROOM) {
-                    // Raft starts the next transfer as soon as it learns of the failure.
-                    sleep(NO_ROOM_RETRY_DELAY).await;
-                }
+                self.shared.events.on_unreachable(self.id);
+                // Raft starts the next transfer as soon as it learns of the failure.
+                sleep(if reason.contains(NO_ROOM) { NO_ROOM_RETRY_DELAY } else { RETRY_DELAY }).await;
                 false
             }
         };
-        if !delivered {
-            self.metrics.snapshot_failures.fetch_add(1, Relaxed);
-            self.shared.events.on_unreachable(self.id);
-        }
-        self.shared.events.on_snapshot_sent(self.id, delivered);
+        self.shared.events.on_snapshot_sent(request, delivered);
     }
 
     /// Returns the size of the database.

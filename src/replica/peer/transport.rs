@@ -35,7 +35,7 @@ use super::{
     status::PeerUrls,
     wire::{self, TransportState},
 };
-use crate::{metrics::Metrics, snapshot::DatabaseSnapshots};
+use crate::{metrics::Metrics, raft::SnapshotRequest, snapshot::DatabaseSnapshots};
 
 /// Limits for the inbox of one peer actor. The actor forwards messages at once, so its inbox is usually almost empty.
 const INBOX_MESSAGES_MAX: usize = 4096;
@@ -139,17 +139,23 @@ impl Transport {
             if superseded || to == 0 {
                 continue;
             }
-            let Some(peer) = peers.get(&to) else { continue };
-            let is_snapshot = message.r#type() == MessageType::MsgSnap;
+            let snapshot = SnapshotRequest::of(&message);
+            let fail_snapshot = || {
+                if let Some(request) = snapshot {
+                    self.shared.events.on_snapshot_sent(request, false);
+                }
+            };
+            let Some(peer) = peers.get(&to) else {
+                fail_snapshot();
+                continue;
+            };
             let is_accepted = match is_control(&message) {
                 true => peer.actor.control(Control::Send(Box::new(message))),
                 false => peer.actor.try_send(PeerMessage::Send(message)).is_ok(),
             };
             if !is_accepted {
                 peer.metrics.sent_failures.increment(1);
-                if is_snapshot {
-                    self.shared.events.on_snapshot_sent(to, false);
-                }
+                fail_snapshot();
                 if !unreachable.contains(&to) {
                     unreachable.push(to);
                 }

@@ -237,7 +237,7 @@ impl Actor for RaftActor {
                 let _ = accepted.send(self.core.has_accepted_snapshot());
             }
             Control::Unreachable(id) => self.core.on_unreachable(id),
-            Control::SnapshotSent { to, delivered } => self.core.on_snapshot_sent(to, delivered),
+            Control::SnapshotSent { request, delivered } => self.core.on_snapshot_sent(request, delivered),
             Control::StoreSynced(synced) => self.truncate_log(synced),
             Control::StoreIdle(synced) => {
                 if self.core.should_truncate_log_while_idle() {

@@ -28,7 +28,9 @@ use prost::Message as _;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
-use super::{Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, Recovered, tests::options};
+use super::{
+    Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, Recovered, SnapshotRequest, tests::options,
+};
 
 /// The response to each proposal in these tests.
 const DONE: Response = Response::ClusterVersionSet(());
@@ -243,14 +245,14 @@ impl Cluster {
         let (from, to) = (message.from.unwrap(), message.to.unwrap());
         if self.blocked_links.contains(&(from, to)) || !self.nodes.contains_key(&to) {
             // A snapshot is sent as an HTTP request, so its sender learns that the transfer has failed.
-            if message.r#type() == raftpb::MessageType::MsgSnap
+            if let Some(request) = SnapshotRequest::of(&message)
                 && let Some(sender) = self.nodes.get_mut(&from)
             {
-                sender.core.on_snapshot_sent(to, false);
+                sender.core.on_snapshot_sent(request, false);
             }
             return;
         }
-        if message.r#type() == raftpb::MessageType::MsgSnap {
+        if let Some(request) = SnapshotRequest::of(&message) {
             if self.are_snapshots_lost {
                 return;
             }
@@ -268,7 +270,7 @@ impl Cluster {
             if metadata.index > Some(node.applied_index) {
                 node.applied = state;
             }
-            self.node(from).core.on_snapshot_sent(to, true);
+            self.node(from).core.on_snapshot_sent(request, true);
         }
         message.reject_hint.take_if(|_| self.etcd_members.contains(&from) && message.reject.is_none());
         self.node(to).core.step(message).unwrap();

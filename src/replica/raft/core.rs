@@ -24,7 +24,7 @@ use super::{
     proposals::{Attempt, ProposalBatch, Proposals},
     reads::{PendingReads, ReadRequest},
     silence::Silence,
-    snapshots::OutgoingSnapshots,
+    snapshots::{self, OutgoingSnapshots, SnapshotRequest},
     transfer::{self, Transfer},
     writes::LogWrites,
 };
@@ -502,10 +502,13 @@ impl Core {
         }
     }
 
-    /// Called when the transfer of a snapshot to the member `to` has ended.
-    pub fn on_snapshot_sent(&mut self, to: u64, delivered: bool) {
-        self.snapshots.finish(to, self.ticks);
-        self.node.report_snapshot(to, if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+    /// Called when the transfer of a snapshot has ended.
+    pub fn on_snapshot_sent(&mut self, request: SnapshotRequest, delivered: bool) {
+        self.snapshots.finish(request, self.ticks);
+        if request.is_awaited(&self.node.raft) {
+            let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+            self.node.report_snapshot(request.to, status);
+        }
     }
 
     /// Called when the store has synced the effects of all entries up to `synced_index`. Returns a snapshot record for
@@ -593,7 +596,7 @@ impl Core {
             }
         } else if self.node.has_ready() {
             sim::count_branch("raft waited for the log writer");
-            self.node.raft.msgs.truncate(UNSENT_MESSAGES_MAX);
+            snapshots::truncate_messages(&mut self.node.raft.msgs, UNSENT_MESSAGES_MAX);
         }
         // After a transfer, the successor answers revocations without a delay. So an earlier round must not allow renewals.
         if !self.is_leader() || self.node.raft.lead_transferee.is_some() {
@@ -905,12 +908,10 @@ impl Core {
                     None => continue, // this read round was already answered
                 }
             }
-            if let Some(meta) = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref()) {
-                self.snapshots.start(message.to, meta.index);
-            }
             self.election.announce(&mut message);
             outgoing_messages.extend(convert::message_to_pb(message));
         }
+        outgoing_messages.iter().filter_map(SnapshotRequest::of).for_each(|request| self.snapshots.start(request));
         outgoing_messages
     }
 

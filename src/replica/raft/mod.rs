@@ -117,6 +117,7 @@ pub use clock::ClockSettings;
 pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};
 pub use inspection::{Inspection, Progress};
 pub use reads::ReadRequest;
+pub use snapshots::SnapshotRequest;
 pub use status::{CurrentState, Status};
 
 use crate::wal;
@@ -200,8 +201,8 @@ pub enum Control {
     StepSnapshot(Box<raftpb::Message>, tokio::sync::oneshot::Sender<bool>),
     /// Messages to the member with this id were lost.
     Unreachable(u64),
-    /// The transfer of a snapshot to the member `to` has ended.
-    SnapshotSent { to: u64, delivered: bool },
+    /// The transfer of a snapshot has ended.
+    SnapshotSent { request: SnapshotRequest, delivered: bool },
     /// The store has synced the effects of all entries up to this index, so these entries may be removed from the log.
     StoreSynced(u64),
     /// The store has synced the effects of all entries up to this index, and currently no entries are applied.

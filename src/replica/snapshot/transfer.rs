@@ -8,7 +8,7 @@
 //!    completes the installation.
 //! 4. The applier calls [`install`], which replaces the store.
 //!
-//! If only the connection breaks, the transfer continues (`peer::resume`). If a step fails, the leader's raft is notified and starts again.
+//! If only the connection breaks, the transfer continues (`peer::resume`). If a step fails, the leader's raft starts again after a pause.
 
 use std::{
     fs::File,

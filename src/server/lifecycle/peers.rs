@@ -99,8 +99,8 @@ impl PeerEvents for RaftForwarder {
         let _ = self.raft.send_unlimited(Input::ConnectionRefused(id));
     }
 
-    fn on_snapshot_sent(&self, to: u64, delivered: bool) {
-        self.raft.control(raft::Control::SnapshotSent { to, delivered });
+    fn on_snapshot_sent(&self, request: raft::SnapshotRequest, delivered: bool) {
+        self.raft.control(raft::Control::SnapshotSent { request, delivered });
     }
 
     fn is_listed(&self, id: u64) -> bool {

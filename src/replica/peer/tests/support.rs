@@ -23,6 +23,7 @@ use crate::{
     peer::{
         BoundSockets, CLUSTER_ID_HEADER, ListenerGuard, MemberReport, OtherPathHandler, PeerEvents, Transport, Wiring,
     },
+    raft::SnapshotRequest,
     snapshot::{Database, DatabaseSnapshots, Format},
 };
 
@@ -70,8 +71,8 @@ impl PeerEvents for RecordedEvents {
         self.unreachable.lock().unwrap().push(id);
     }
 
-    fn on_snapshot_sent(&self, to: u64, delivered: bool) {
-        self.snapshots_sent.lock().unwrap().push((to, delivered));
+    fn on_snapshot_sent(&self, request: SnapshotRequest, delivered: bool) {
+        self.snapshots_sent.lock().unwrap().push((request.to, delivered));
     }
 
     fn is_listed(&self, id: u64) -> bool {

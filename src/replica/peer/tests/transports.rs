@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::support::*;
-use crate::peer::{MemberConnections, wire::STREAM_IO_TIMEOUT};
+use crate::peer::{MemberConnections, post::RETRY_DELAY, wire::STREAM_IO_TIMEOUT};
 
 #[test]
 fn all_message_types_arrive_unchanged_and_in_order() {
@@ -376,11 +376,41 @@ fn records_are_not_posted_to_the_path_at_which_etcd_would_install_them() {
 }
 
 #[test]
-fn a_database_that_cannot_be_opened_is_reported() {
+fn a_newer_snapshot_replaces_the_older_one() {
+    run_test(async {
+        let (a, b) = connected_pair().await;
+        let receiving = || b.metric("etcd_network_snapshot_receive_inflights_total{From=\"1\"}");
+        b.events.pause_receiving.store(true, Relaxed);
+        for (chunks, transfers) in [(1_600, 1.0), (100, 2.0)] {
+            *a.events.database_to_send.lock().unwrap() = (chunks, 64 << 10);
+            a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
+            wait_until("the transfer has begun", || receiving() == transfers).await;
+        }
+        b.events.pause_receiving.store(false, Relaxed);
+        let results = || a.events.snapshots_sent.lock().unwrap().clone();
+        wait_until("both transfers have ended", || receiving() == 0.0 && !results().is_empty()).await;
+        assert_eq!(Vec::from_iter(b.events.databases.lock().unwrap().iter().map(|(bytes, ..)| *bytes)), [6_400 << 10]);
+        assert_eq!(results(), [(2, true)]);
+    });
+}
+
+#[test]
+fn a_snapshot_for_an_unknown_member_fails() {
+    run_test(async {
+        let a = TestNode::start(1).await;
+        a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
+        assert_eq!(*a.events.snapshots_sent.lock().unwrap(), [(2, false)]);
+    });
+}
+
+#[test]
+fn a_database_that_cannot_be_opened_is_reported_after_a_pause() {
     run_test(async {
         let (a, _b) = connected_pair().await;
+        let began = Instant::now();
         a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
         wait_until("the failure is reported", || *a.events.snapshots_sent.lock().unwrap() == [(2, false)]).await;
+        assert!(began.elapsed() >= RETRY_DELAY);
         assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=\"2\"}"), 1.0);
     });
 }

@@ -54,9 +54,8 @@ fn run_random_faults(seed: u64) {
                     }
                     if rng.random_bool(0.9) {
                         cluster.deliver(message);
-                    } else if message.r#type() == raftpb::MessageType::MsgSnap {
-                        let (from, to) = (message.from.unwrap(), message.to.unwrap());
-                        cluster.node(from).core.on_snapshot_sent(to, false);
+                    } else if let Some(request) = SnapshotRequest::of(&message) {
+                        cluster.node(message.from()).core.on_snapshot_sent(request, false);
                     }
                 }
             }

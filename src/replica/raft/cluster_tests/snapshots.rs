@@ -99,3 +99,31 @@ fn member_that_installs_a_snapshot_does_not_campaign() {
     let is_campaign = |m: &raftpb::Message| m.r#type() == raftpb::MessageType::MsgPreVote;
     assert!(node.output.messages.iter().any(is_campaign), "it campaigns once the snapshot is installed");
 }
+
+#[test]
+fn only_the_result_of_the_newest_transfer_counts() {
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let follower = find_other_member(&cluster, leader);
+    cluster.isolate(follower);
+    for i in 0..50 {
+        cluster.propose(leader, &format!("k{i}"));
+        cluster.run_until_idle();
+    }
+    let index = cluster.nodes[&leader].applied_index;
+    cluster.node(leader).core.compact_log(index);
+    cluster.blocked_links.clear();
+    cluster.are_snapshots_lost = true;
+    cluster.run_ticks(5);
+
+    let core = &mut cluster.node(leader).core;
+    let term = core.current_state().term;
+    let mut state_after = |term, index, delivered| {
+        core.on_snapshot_sent(SnapshotRequest { to: follower, term, index }, delivered);
+        core.inspect().progress.iter().find(|progress| progress.id == follower).unwrap().state
+    };
+    for delivered in [false, true] {
+        assert_eq!(state_after(term - 1, index, delivered), "StateSnapshot");
+        assert_eq!(state_after(term, index - 1, delivered), "StateSnapshot");
+    }
+    assert_eq!(state_after(term, index, false), "StateProbe");
+}
