@@ -4,5 +4,6 @@ mod damaged_data;
 mod deletions;
 mod kill;
 mod real_power_loss;
+mod restarts;
 mod space;
 mod store_files;

@@ -132,7 +132,7 @@ pub type StoreForIndex = Box<dyn Fn() -> Option<Arc<dyn Storage>> + Send>;
 pub struct SnapshotterActor {
     snapshotter: Snapshotter,
     view: ViewCell,
-    /// Bytes written to the log since the process started.
+    /// See [`checkpoints::Wiring::log_bytes`].
     log_bytes: Arc<AtomicU64>,
     checkpoint_schedule: checkpoints::Schedule,
     is_checkpoint_running: bool,

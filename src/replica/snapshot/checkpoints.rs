@@ -4,7 +4,7 @@
 //! writes pause, or for [`CHECKPOINT_AGE_MAX`]. In between, only the applied index is synced.
 //!
 //! After every `--snapshot-count` entries or 64 MiB of log, raft is told up to which index the store is durable. Raft then
-//! writes a snapshot record to the write-ahead log and truncates the log.
+//! writes a snapshot record to the write-ahead log and truncates the log. After a start, both are counted from the last record.
 
 use std::{
     sync::{
@@ -93,7 +93,9 @@ pub struct Wiring {
     /// Called with the progress of the store after each checkpoint.
     pub record_progress: Box<dyn Fn(Progress) + Send>,
     pub entries_per_checkpoint: u64,
-    /// Bytes written to the log since the process started.
+    /// The index of the log's last snapshot record when the process started.
+    pub snapshot_index: u64,
+    /// Bytes written to the log after that index, also by earlier processes.
     pub log_bytes: Arc<AtomicU64>,
     pub metrics: Metrics,
 }
@@ -104,7 +106,7 @@ pub struct Checkpoints {
     updated_index: u64,
     /// The applied index and the time of the last checkpoint.
     stored: Option<(u64, Instant)>,
-    /// The index and the value of [`Wiring::log_bytes`] at which the log was last truncated, or at startup.
+    /// The index and the value of [`Wiring::log_bytes`] at which the log was last truncated.
     truncated: (u64, u64),
     /// Whether raft was told that no entries were applied since the last update or checkpoint.
     has_reported_idle: bool,
@@ -113,7 +115,7 @@ pub struct Checkpoints {
 
 impl Checkpoints {
     pub fn new(wiring: Wiring) -> Self {
-        let truncated = ((wiring.progress)().applied_index, 0);
+        let truncated = (wiring.snapshot_index, 0);
         wiring.metrics.store_disk_bytes.set(wiring.storage.disk_bytes() as f64);
         Self { wiring, updated_index: 0, stored: None, truncated, has_reported_idle: false, lacks_room: false }
     }
@@ -202,6 +204,7 @@ mod tests {
             }),
             record_progress: Box::new(|_| ()),
             entries_per_checkpoint: 10_000,
+            snapshot_index: 0,
             log_bytes: Arc::default(),
             metrics: Metrics::default(),
         };

@@ -70,7 +70,9 @@ impl Pipeline {
         let peers = transport.clone();
         let admission =
             Arc::new(V2Admission::new(handles.view.clone(), ids.member, move |members| peers.set_members(members)));
-        let log_bytes = Arc::<AtomicU64>::default();
+        let (snapshot_index, _) = recovered.last_compacted;
+        let recovered_bytes = recovered.entries.iter().map(|entry| entry.data().len() as u64).sum();
+        let log_bytes = Arc::new(AtomicU64::new(recovered_bytes));
         let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
         // After a whole election timeout, raft would take the disk for stalled.
         let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
@@ -107,7 +109,7 @@ impl Pipeline {
             }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let checkpoints = wiring::checkpoints(config, handles, stores, log_bytes);
+        let checkpoints = wiring::checkpoints(config, handles, stores, snapshot_index, log_bytes);
         Ok(StartedPipeline { wal, apply, transport, admission, checkpoints })
     }
 }

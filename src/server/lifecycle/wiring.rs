@@ -314,6 +314,7 @@ pub(crate) fn checkpoints(
     config: &Config,
     handles: &Handles,
     stores: Arc<StoreDir>,
+    snapshot_index: u64,
     log_bytes: Arc<AtomicU64>,
 ) -> checkpoints::Wiring {
     let view = handles.view.clone();
@@ -327,6 +328,7 @@ pub(crate) fn checkpoints(
             }
         }),
         entries_per_checkpoint: config.snapshot_count,
+        snapshot_index,
         log_bytes,
         metrics: handles.metrics.replica.clone(),
     }
