@@ -14,7 +14,10 @@ use actd_store::{
     cluster::{bootstrap::InitialCluster, ids::hex},
     limits::Table,
     mvcc::{Revision, hash::LIMITS_KEY, store::SCHEDULED_COMPACT_KEY},
-    storage::{Bucket, layout::RESTORE_DIR},
+    storage::{
+        Bucket,
+        layout::{RESTORE_DIR, has_store},
+    },
 };
 use bytes::Bytes;
 use clap::Args;
@@ -124,10 +127,25 @@ pub(crate) fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
     }
 }
 
+/// Refuses the file `member/snap/db` of a member that has imported it, because actd never updates this file.
+fn check_is_not_outdated(path: &str) -> Result<(), Exit> {
+    let is_imported = |file: PathBuf| file.ends_with("snap/db") && file.ancestors().nth(2).is_some_and(has_store);
+    // A symbolic link may lead into the data directory, or out of it.
+    if [fs::canonicalize(path), std::path::absolute(path)].into_iter().flatten().any(is_imported) {
+        return Err(Exit::failed(format!(
+            "cannot restore {path}: it lacks all writes since actd first started on this data directory; they are in \
+             member/store. Get the current data with `actdctl snapshot save`, or with `actdctl export` if the member is \
+             stopped. If you want the old data, copy the file elsewhere: such a copy is accepted"
+        )));
+    }
+    Ok(())
+}
+
 async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
     let plan = plan(&given, &flags)?;
     let path = &plan.snapshot;
     fs::metadata(path).map_err(|e| Exit::failed(stat_error(path, &e)))?;
+    check_is_not_outdated(path)?;
     let file = files::open_database(path).map_err(|e| Exit::failed(format!("{path}: {e}")))?;
     if !flags.skip_hash_check {
         match download::verify_digest(&*file) {

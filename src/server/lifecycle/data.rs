@@ -78,6 +78,8 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     let mut options = wal::Options::new(config.wal_path());
     options.unsafe_no_fsync = config.unsafe_no_fsync;
     let log_exists = Wal::exists(&*options.disk, &options.dir)?;
+    // IMPORTANT: check this before the import, which would replace the store by etcd's old database.
+    stores.check_current_is_not_lost()?;
     etcd_files::import(Path::new(&config.data_dir), log_exists, &stores, &starting.waiting)?;
     let had_store = stores.current_name()?.is_some();
     let (peers_path, mut has_created_alone) = (config.member_path().join("first-peers.json"), false);

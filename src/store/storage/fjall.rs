@@ -106,9 +106,6 @@ impl FjallStorage {
         let path = dir.join(APPLIED_FILE);
         let applied_file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let applied_file = applied_file.map_err(|e| access_error(&path, e))?;
-        // Without this index, raft applies the entries again a little later.
-        let record = fs::read(&path).unwrap_or_default();
-        let applied = record.first_chunk().map(|index| u64::from_le_bytes(*index));
         let files = FjallFiles {
             dir: dir.to_owned(),
             id,
@@ -116,7 +113,8 @@ impl FjallStorage {
             keyspaces,
             values: value_cache(options.value_cache_bytes),
             applied_file,
-            applied: applied.filter(|index| record == encode_applied(*index)).unwrap_or(0).into(),
+            // Without this index, raft applies the entries again a little later.
+            applied: read_applied(dir).into(),
             index_lock: Mutex::default(),
             damage: ArcSwapOption::empty(),
         };
@@ -299,6 +297,13 @@ pub(super) fn open_saved_index(dir: &Path) -> Option<File> {
         return None;
     }
     Some(file)
+}
+
+/// Returns the index of the last entry that a member has applied to the store in `dir`. 0 if there is none, or it is unknown.
+pub(super) fn read_applied(dir: &Path) -> u64 {
+    let record = fs::read(dir.join(APPLIED_FILE)).unwrap_or_default();
+    let applied = record.first_chunk().map(|index| u64::from_le_bytes(*index));
+    applied.filter(|index| record == encode_applied(*index)).unwrap_or(0)
 }
 
 fn encode_applied(index: u64) -> [u8; 16] {

@@ -11,7 +11,7 @@
 //!
 //! To install a snapshot, build `<name>.new`, rename it to `<name>` and write the name into CURRENT. The next start of
 //! the member deletes all other stores. If there is a complete store but no file CURRENT, the start fails and deletes
-//! nothing.
+//! nothing. Only an import of etcd's database begins again, if no member has used its store yet.
 //!
 //! The file APPLIED shows the next start whether the store has lost data. It is written after a checkpoint, but
 //! is not synced itself. So after a power loss it may be old or incomplete, but is never ahead of the store.
@@ -31,7 +31,7 @@ use rustix::{
 
 use super::{
     Error, FjallStorage, Options, REMEDY, access_error,
-    fjall::{check_format, open_saved_index},
+    fjall::{check_format, open_saved_index, read_applied},
     sync_dir,
 };
 
@@ -50,6 +50,11 @@ const FIRST_STORE: &str = "0";
 pub struct Progress {
     pub applied_index: u64,
     pub revision: i64,
+}
+
+/// Returns whether the directory `member` has a store, or had one. The remains of an interrupted import do not count.
+pub fn has_store(member_dir: &Path) -> bool {
+    [CURRENT_FILE, APPLIED_FILE].iter().any(|file| member_dir.join("store").join(file).exists())
 }
 
 /// The directory that contains all stores of a member. This process holds the lock of the directory.
@@ -132,6 +137,28 @@ impl StoreDir {
         }
         self.delete_leftovers(&[&name])?;
         FjallStorage::open(&dir, options)
+    }
+
+    /// Fails if the file CURRENT is missing although a member has used a store here.
+    pub fn check_current_is_not_lost(&self) -> Result<(), Error> {
+        if self.current_name()?.is_some() {
+            return Ok(());
+        }
+        // Of several stores, the member has last used the one to which it has applied the newest entry.
+        let applied = |name: &String| read_applied(&self.path(name));
+        let last_used = self.list_complete_stores()?.into_iter().max_by_key(applied);
+        if !exists(&self.root.join(APPLIED_FILE))? && last_used.as_ref().is_none_or(|name| applied(name) == 0) {
+            return Ok(());
+        }
+        let current = self.root.join(CURRENT_FILE);
+        let current = current.display();
+        Err(Error::Refused(match last_used {
+            Some(name) => format!(
+                "{current} is missing, but this member has used the store {name} beside it. Write its name into CURRENT: \
+                 `echo {name} > {current}`"
+            ),
+            None => format!("{current} is missing, and so is the store that this member has used. {REMEDY}"),
+        }))
     }
 
     /// Returns whether the current store exists, and no other one that could replace it.
