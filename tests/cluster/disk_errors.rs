@@ -1,5 +1,5 @@
 //! Members that cannot read their store while they apply log entries. Such a member must end. If it went on, it would
-//! lack a write that the others have.
+//! lack a write that the others have. The same holds after a failed write whose retry could destroy the store.
 
 use std::{
     fs,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{
-    PutRequest,
+    DefragmentRequest, PutRequest,
     compare::{CompareResult, TargetUnion},
 };
 use common::{
@@ -30,8 +30,14 @@ const FAILING_READS: (&str, &str) = ("pread64", "error=EIO:when=1");
 pub struct DiskFault(Child);
 
 impl DiskFault {
-    pub fn start(strace: &Path, pid: u32, (call, effect): (&str, &str)) -> Self {
+    pub fn start(strace: &Path, pid: u32, fault: (&str, &str)) -> Self {
+        Self::of_file(strace, pid, None, fault)
+    }
+
+    /// With a `file`, changes only the calls for this file.
+    fn of_file(strace: &Path, pid: u32, file: Option<&Path>, (call, effect): (&str, &str)) -> Self {
         let child = Command::new(strace)
+            .args(file.iter().flat_map(|file| [Path::new("-P"), file]))
             .args(["-f", "-qq", "-e", &format!("trace={call}"), "-e", &format!("inject={call}:{effect}")])
             .args(["-o", "/dev/null"])
             .args(["-p", &pid.to_string()])
@@ -143,5 +149,40 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
         cluster.restart(failing);
         cluster.wait_until_equal().await;
         assert_eq!(client.record("k").await.expect("the key exists").value, "new");
+    });
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
+    let strace = common::tool("strace");
+    run(|| async {
+        // The engine syncs the directory before it renames the file `current`, and the file afterwards.
+        for (failing_file, must_end) in [("1", false), ("1/current", true)] {
+            let mut cluster = Cluster::start(1, &[]).await;
+            let mut client = cluster.members[0].client();
+            client.set("k", OLD_VALUE).await;
+            let revision = client.set("k", "new").await;
+            // The stop writes both rows to a piece. From then on, only a rewrite changes the list of pieces.
+            cluster.members[0].terminate().await;
+            cluster.restart(0);
+            cluster.wait_for_agreement().await;
+
+            let member = &mut cluster.members[0];
+            let file = member.data_dir().join("member/store/0/rows/keyspaces").join(failing_file);
+            let fault = DiskFault::of_file(&strace, member.pid(), Some(&file), ("fsync", "error=EIO"));
+            member.client().compact(revision, false).await.expect("the compaction succeeds");
+            let _ = member.client().maintenance.defragment(DefragmentRequest::default()).await;
+            let (retry, end) = ("cannot free the disk space", "a retry could destroy the store");
+            eventually("the rewrite fails", || [retry, end].iter().any(|text| member.log().contains(text)));
+            assert_eq!(member.log().contains(end), must_end, "{failing_file}");
+            drop(fault);
+            if must_end {
+                member.wait_until_ended().await;
+                cluster.restart(0);
+                cluster.wait_for_agreement().await;
+            }
+            assert_eq!(cluster.members[0].client().record("k").await.expect("the key exists").value, "new");
+        }
     });
 }

@@ -170,7 +170,9 @@ impl Environment<Core> for (Arc<CurrentStore>, Worker) {
             let _ = needs_checkpoint.then(|| store.sync());
             let is_behind = store.dead_bytes() > DEAD_BYTES_MAX + live_bytes / 4;
             let mut pacer = Pacer::new(if is_behind { Duration::ZERO } else { PAUSE }, PAUSE_TOTAL_MAX);
-            match store.free_space(threshold, || pacer.step(|| store.last_applied())) {
+            let result = store.free_space(threshold, || pacer.step(|| store.last_applied()));
+            store.exit_after_final_error();
+            match result {
                 Ok(true) => Message::Rewritten,
                 Ok(false) => Message::Finished,
                 Err(e) => Message::Failed(e.to_string()),

@@ -12,7 +12,8 @@
 //! never merges them.
 //!
 //! Only this much depends on the inside of fjall: `Keyspace::tree` lists and drops tables, [`check`] reads the lists of
-//! tables, and `retain` deletes the files of dropped tables, which the engine would keep until its next write.
+//! tables, `change_list` knows how they are numbered, and `retain` deletes the files of dropped tables, which the engine
+//! would keep until its next write.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +32,11 @@ use ::fjall::{
     AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, UserValue,
     config::{BlockSizePolicy, CompressionPolicy, FilterPolicy, PartitioningPolicy},
 };
-use actd_kit::disk::{Disk, RealDisk, Replacement, delete_slowly};
+use actd_kit::{
+    actor::shell,
+    disk::{Disk, RealDisk, Replacement, delete_slowly},
+    sim,
+};
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use paced_writer::PacedWriter;
@@ -73,6 +78,8 @@ pub struct FjallFiles {
     index_lock: Mutex<()>,
     /// The error of the last read that has found damaged data.
     damage: ArcSwapOption<String>,
+    /// The error after which this process must not write to the store again. See [`Self::change_list`].
+    final_error: ArcSwapOption<String>,
 }
 
 impl FjallStorage {
@@ -117,6 +124,7 @@ impl FjallStorage {
             applied: read_applied(dir).into(),
             index_lock: Mutex::default(),
             damage: ArcSwapOption::empty(),
+            final_error: ArcSwapOption::empty(),
         };
         Self::load(Arc::new(files), options)
     }
@@ -124,6 +132,18 @@ impl FjallStorage {
     /// Returns the error of a read that has found damaged data, if there was one.
     pub fn damage(&self) -> Option<String> {
         self.files.damage.load().as_deref().cloned()
+    }
+
+    /// Ends the process if a write has failed that must not be retried.
+    pub(super) fn exit_after_final_error(&self) {
+        let Some(error) = self.files.final_error.load_full() else { return };
+        // The exit must not interrupt the engine's worker while it writes a list. A simulated exit would poison the locks.
+        let lock_lists = || self.files.keyspaces.each_ref().map(|keyspace| keyspace.tree.get_version_history_lock());
+        let _locks = sim::machine().is_none().then(lock_lists);
+        tracing::error!(
+            "{error}; the process exits, because a retry could destroy the store; check the disk, and restart"
+        );
+        shell::exit()
     }
 
     pub fn value_cache_bytes(&self) -> u64 {
@@ -167,16 +187,30 @@ impl FjallFiles {
         }
     }
 
-    fn write_error(&self, space: Space, error: &::fjall::Error) -> Error {
-        Error::Fatal(format!("cannot write to {}: {error}", self.keyspace(space).path().display()))
+    /// Runs a step in which the engine writes a new list of tables, and then names it in the file `current`.
+    ///
+    /// If the step fails after that, the engine keeps the old list in memory. Its next step would use the same number
+    /// again, and so truncate the list that `current` names. All further steps are then refused.
+    fn change_list(&self, space: Space, step: impl FnOnce() -> ::fjall::Result<()>) -> Result<(), Error> {
+        if let Some(error) = self.final_error.load().as_deref() {
+            return Err(Error::Fatal(error.clone()));
+        }
+        // The engine's worker writes lists, too, and ends after an error. Only `persist` reports that.
+        let Err(error) = self.db.persist(PersistMode::Buffer).and_then(|()| step()) else { return Ok(()) };
+        let keyspace = self.keyspace(space);
+        let text = format!("cannot write to {}: {error}", keyspace.path().display());
+        // Read the disk first, so that a list that the worker writes meanwhile is known in memory.
+        let on_disk = check::read_current(keyspace.path());
+        if !on_disk.is_ok_and(|(number, _)| number <= keyspace.tree.current_version().id()) {
+            self.final_error.store(Some(Arc::new(text.clone())));
+        }
+        Err(Error::Fatal(text))
     }
 }
 
 impl Files for FjallFiles {
     fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error> {
-        let write = || {
-            // An error ends the engine's worker, which deletes old lists of tables. Only this call reports that.
-            self.db.persist(PersistMode::Buffer)?;
+        self.change_list(space, || {
             let mut table = self.keyspace(space).start_ingestion()?;
             let mut engine_key = number.to_be_bytes().to_vec();
             for (key, value) in rows {
@@ -185,8 +219,7 @@ impl Files for FjallFiles {
                 table.write(&engine_key[..], &value[..])?;
             }
             table.finish()
-        };
-        write().map_err(|e| self.write_error(space, &e))
+        })
     }
 
     fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
@@ -222,7 +255,7 @@ impl Files for FjallFiles {
         let runs = existing.chunk_by(|a, b| numbers.contains(a) == numbers.contains(b));
         for run in runs.filter(|run| !numbers.contains(&run[0])) {
             let range = run[0].to_be_bytes()..(run[run.len() - 1] + 1).to_be_bytes();
-            keyspace.tree.drop_range(range).map_err(|e| self.write_error(space, &e.into()))?;
+            self.change_list(space, || Ok(keyspace.tree.drop_range(range)?))?;
         }
         // After a failed write, the engine's lists in memory and on disk may differ. A file stays if one of them names it.
         let mut listed: BTreeSet<_> = self.tables(space).into_iter().map(|(_, path)| path).collect();

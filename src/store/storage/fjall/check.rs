@@ -60,13 +60,19 @@ fn has_checksum(path: &Path, checksum: u128) -> bool {
     hash().is_ok_and(|found| found == checksum)
 }
 
-/// Returns the path and checksum of each table in the newest list of the keyspace in `dir`.
-pub(super) fn list_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, Error> {
+/// Returns the number and checksum of the newest list of the keyspace in `dir`.
+pub(super) fn read_current(dir: &Path) -> Result<(u64, u128), Error> {
     let current = dir.join("current");
     let mut content = &fs::read(&current).map_err(error(&current))?[..];
-    let (Ok(number), Ok(checksum)) = (content.try_get_u64_le(), content.try_get_u128_le()) else {
-        return Err(damaged_error(&current, "the file is damaged"));
-    };
+    match (content.try_get_u64_le(), content.try_get_u128_le()) {
+        (Ok(number), Ok(checksum)) => Ok((number, checksum)),
+        _ => Err(damaged_error(&current, "the file is damaged")),
+    }
+}
+
+/// Returns the path and checksum of each table in the newest list of the keyspace in `dir`.
+pub(super) fn list_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, Error> {
+    let (number, checksum) = read_current(dir)?;
     let list = dir.join(format!("v{number}"));
     let content = fs::read(&list).map_err(error(&list))?;
     let tables = if xxh3_128(&content) == checksum { decode_list(&content) } else { None };

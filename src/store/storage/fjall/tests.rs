@@ -109,6 +109,23 @@ fn the_applied_index_survives_without_a_checkpoint_and_never_goes_back() {
 }
 
 #[test]
+fn a_failed_step_is_retried_only_if_the_file_current_is_unchanged() {
+    for (new_content, is_retried) in [(None, true), (Some(&[0xff; 25][..]), false), (Some(&[][..]), false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FjallStorage::create(dir.path(), &small_options()).unwrap();
+        let failing_step = || {
+            if let Some(content) = new_content {
+                fs::write(dir.path().join("rows/keyspaces/1/current"), content).unwrap();
+            }
+            Err(io::Error::other("the sync has failed").into())
+        };
+        store.files.change_list(Space::Pieces, failing_step).unwrap_err();
+        put_rows(&store, 0..10, 83);
+        assert_eq!(store.sync().is_ok(), is_retried, "{new_content:?}");
+    }
+}
+
+#[test]
 fn store_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().unwrap();
     let _store = filled_store(dir.path());
