@@ -8,12 +8,12 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{
-    DefragmentRequest, PutRequest,
+    DefragmentRequest, MoveLeaderRequest, PutRequest,
     compare::{CompareResult, TargetUnion},
 };
 use common::{
-    calls::{Op, compare, conditional_txn, put},
-    eventually,
+    calls::{Op, compare, conditional_txn, get, put},
+    eventually, eventually_async,
 };
 
 use crate::cluster::{
@@ -184,5 +184,27 @@ fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
             }
             assert_eq!(cluster.members[0].client().record("k").await.expect("the key exists").value, "new");
         }
+    });
+}
+
+#[test]
+fn a_leader_with_a_damaged_piece_hands_over() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &["--corrupt-check-time=1h"]).await;
+        let mut client = cluster.members[0].client();
+        client.set("k", OLD_VALUE).await;
+        // A start reads only the block with the newest row.
+        client.set("large", vec![b'x'; 100_000]).await;
+        client.set("newest", "").await;
+        cluster.members[0].terminate().await;
+        damage_old_value(&cluster.members[0]);
+        cluster.restart(0);
+        let (leader, _) = cluster.wait_for_agreement().await;
+        let request = MoveLeaderRequest { target_id: cluster.members[0].id };
+        cluster.members[leader].client().maintenance.move_leader(request).await.expect("the transfer succeeds");
+
+        cluster.members[0].client().range(get("k")).await.expect_err("the row is damaged");
+        eventually_async(async || cluster.members[0].log().contains("because this member's store is damaged")).await;
+        eventually_async(async || cluster.leader().await.is_some_and(|leader| leader != 0)).await;
     });
 }

@@ -234,6 +234,10 @@ impl Monitor {
         if let Some(to) = self.detector.slow_leader.update(&now) {
             self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::SlowLeader });
         }
+        if let Some(to) = self.detector.damaged_leader.update(&now) {
+            // The causes are part of the format of incidents, so this one has no name. The damage is an incident itself.
+            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Transfer });
+        }
         let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
         let is_slow = self.detector.is_slow(&now);
         let before = self.update(|health| {

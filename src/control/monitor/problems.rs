@@ -14,6 +14,7 @@
 //!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. The store
 //!   then frees their space, for which it may use the reserve. A write or sync that has failed ends the process.
 
+mod damaged_leader;
 mod detector;
 pub(crate) mod memory;
 pub(crate) mod silence;

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::ResponseHeader;
+use actd_client::{admin::problems::STORE_DAMAGED, pb::etcdserverpb::ResponseHeader};
 use actd_control::{accounts::Accounts, backup::BackupState, monitor};
 use actd_kit::actor::placement::stop_actor;
 use actd_replica::{
@@ -219,15 +219,17 @@ impl Replica {
     }
 
     /// Returns the member that should take over the leadership, and whether its disk is full. Prefers the voters with the
-    /// lowest `rank`, then those whose disk is not full, and of these the one that has been connected longest.
+    /// lowest `rank`, then those whose disk is not full, then those without damage, and of these the one that has been
+    /// connected longest.
     pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<(u64, bool)> {
         let view = self.view.load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
         let connected = voters.filter_map(|member| {
-            let is_disk_full = self.member_connections.report(member.id).is_disk_full;
-            Some((rank(member.id), is_disk_full, self.connected_since(member.id)?, member.id))
+            let report = self.member_connections.report(member.id);
+            let is_damaged = report.problems.iter().any(|id| id == STORE_DAMAGED.id);
+            Some((rank(member.id), report.is_disk_full, is_damaged, self.connected_since(member.id)?, member.id))
         });
-        connected.min().map(|(_, is_disk_full, _, id)| (id, is_disk_full))
+        connected.min().map(|(_, is_disk_full, .., id)| (id, is_disk_full))
     }
 
     /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries

@@ -17,7 +17,9 @@ use actd_replica::peer::Speed;
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    IndexHistory, LeaderChanges, format_time, silence,
+    IndexHistory, LeaderChanges,
+    damaged_leader::DamagedLeader,
+    format_time, silence,
     slow_leader::SlowLeader,
     slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
 };
@@ -228,6 +230,7 @@ pub struct Detector {
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
     pub(crate) slow_leader: SlowLeader,
+    pub(crate) damaged_leader: DamagedLeader,
     slowness: Slowness,
     /// The last finding about slow requests.
     finding: Option<Finding>,

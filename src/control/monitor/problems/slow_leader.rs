@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind, WRITES_PAUSED};
+use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind, STORE_DAMAGED, WRITES_PAUSED};
 use actd_replica::peer::Speed;
 
 use super::{MemberObservation, Observation, detector::STORE_SYNC_TIME_MAX};
@@ -18,7 +18,7 @@ use super::{MemberObservation, Observation, detector::STORE_SYNC_TIME_MAX};
 const SLOWER_TIMES: u64 = 4;
 /// Minimum time from one hand-over to the next, and from a failed attempt to the next.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(600);
-const ATTEMPT_PAUSE: Duration = Duration::from_secs(60);
+pub(super) const ATTEMPT_PAUSE: Duration = Duration::from_secs(60);
 /// How long a hand-over is shown as a problem.
 const SHOWN_TIME: Duration = Duration::from_secs(3600);
 
@@ -82,7 +82,8 @@ impl SlowLeader {
             let delays = other_voters(now).filter_map(|member| Some((member, (cause.delay_ms)(&member.speed)?)));
             let fast: Vec<_> = delays.filter(|(_, ms)| *ms <= own_ms / SLOWER_TIMES).collect();
             *count = if own_ms >= cause.delay_ms_min && fast.len() >= fast_min { *count + 1 } else { 0 };
-            let able = fast.into_iter().filter(|(member, _)| can_lead(member, commit));
+            let able =
+                fast.into_iter().filter(|(member, _)| can_lead(member, commit) && (hangs || !is_damaged(member)));
             if *count >= cause.observations
                 && let Some((best, best_ms)) = able.min_by_key(|(member, _)| total_ms(&member.speed))
                 && total_ms(&best.speed) < total_ms(&self.speed)
@@ -122,7 +123,7 @@ impl SlowLeader {
 }
 
 /// Returns the other voters that have answered their last probe.
-fn other_voters(now: &Observation) -> impl Iterator<Item = &MemberObservation> {
+pub(super) fn other_voters(now: &Observation) -> impl Iterator<Item = &MemberObservation> {
     let others = now.members.iter().filter(|member| member.id != now.own_id && !member.is_learner);
     others.filter(|member| member.is_connected && member.round_trip.is_some())
 }
@@ -132,8 +133,12 @@ fn quorum(now: &Observation) -> usize {
 }
 
 /// Whether the member has the log up to `commit`, and accepts writes.
-fn can_lead(member: &MemberObservation, commit: u64) -> bool {
+pub(super) fn can_lead(member: &MemberObservation, commit: u64) -> bool {
     member.matched >= Some(commit) && !member.is_disk_full && !member.problems.iter().any(|id| id == WRITES_PAUSED.id)
+}
+
+pub(super) fn is_damaged(member: &MemberObservation) -> bool {
+    member.problems.iter().any(|id| id == STORE_DAMAGED.id)
 }
 
 fn total_ms(speed: &Speed) -> u64 {
@@ -183,6 +188,7 @@ mod tests {
         assert_eq!(with_slow_log(|_, _| ()), [(6, 3)]);
         assert_eq!(with_slow_log(|now, _| now.members[2].matched = Some(8)), [(6, 2)]);
         assert_eq!(with_slow_log(|now, _| now.members[2].is_disk_full = true), [(6, 2)]);
+        assert_eq!(with_slow_log(|now, _| now.members[2].problems = vec![STORE_DAMAGED.id.to_owned()]), [(6, 2)]);
         assert_eq!(run(9, |now, second| now.apply_time = 1000 * second * MS).0, [(6, 3)]);
         assert_eq!(run(30, |now, _| now.members.iter_mut().for_each(|m| m.round_trip = Some(200 * MS))).0, [(10, 3)]);
     }
