@@ -6,5 +6,6 @@ mod imported;
 mod kill;
 mod real_power_loss;
 mod restarts;
+mod salvage;
 mod space;
 mod store_files;

@@ -10,14 +10,16 @@ use std::{
 use actd_cli::{Arguments, Command, Exit, Task, exit::write};
 use actd_client::pb::raftpb;
 use actd_replica::{
-    snapshot::{export::Export, restore::write_snap, v2_member_tree},
-    wal::{self, Wal},
+    snapshot::{export::Export, import, restore::write_snap, v2_member_tree},
+    wal::{self, ReadLog, Wal},
 };
 use actd_store::{
     request::{LoggedRequest, Request},
-    storage::{Options, StoreDir},
+    storage::{FjallStorage, Options, StoreDir, layout::has_store},
 };
 use clap::Args;
+
+use super::salvage;
 
 const HAS_V2_KEYS: &str = "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API \
      with `actdctl migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that \
@@ -34,6 +36,8 @@ pub(crate) static EXPORT: Command = Command::new(
 struct ExportFlags {
     /// data directory of the member
     data_dir: String,
+    /// only if no member is intact: leave out damaged rows, and make a new cluster for actd or etcd
+    skip_damaged: bool,
 }
 
 /// Suffix of the new directory's name until the directory is complete.
@@ -50,12 +54,21 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
         return Err(Exit::bad_args(format!("{target_dir} exists already")));
     }
     let incomplete_dir = format!("{target_dir}{INCOMPLETE_SUFFIX}");
-    let result = build_data_dir(Path::new(source_dir), Path::new(&incomplete_dir)).and_then(|index| {
+    let result = StoppedMember::open(Path::new(source_dir)).and_then(|source| {
+        let _ = fs::remove_dir_all(&incomplete_dir);
+        DirBuilder::new().recursive(true).mode(0o700).create(&incomplete_dir)?;
+        let text = if flags.skip_damaged {
+            let losses = salvage::build_data_dir(&source, Path::new(&incomplete_dir))?;
+            format!("Exported the intact data of {source_dir} to {target_dir}\n{losses}")
+        } else {
+            build_data_dir(&source, Path::new(source_dir), Path::new(&incomplete_dir))?;
+            format!("Exported {source_dir} up to log entry {} to {target_dir}\n", source.last_applied)
+        };
         fs::rename(&incomplete_dir, target_dir)?;
-        Ok(index)
+        Ok(text)
     });
     match result {
-        Ok(index) => write(format!("Exported {source_dir} up to log entry {index} to {target_dir}\n")),
+        Ok(text) => write(text),
         Err(e) => {
             let _ = fs::remove_dir_all(&incomplete_dir);
             Err(Exit::failed(format!("cannot export {source_dir}: {e:#}")))
@@ -63,18 +76,42 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
     }
 }
 
-/// Converts the data directory `source_dir` to the new directory `target_dir`. Returns the index of the last log entry
-/// that the member has applied.
-fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
-    anyhow::ensure!(source_dir.join("member/store/CURRENT").exists(), "it has no store of actd");
-    let stores = StoreDir::open(source_dir)?;
-    let _ = fs::remove_dir_all(target_dir);
+/// The store and the log of a member, which match each other.
+pub(super) struct StoppedMember {
+    pub store: FjallStorage,
+    pub log: ReadLog,
+    /// After a crash, the member may have applied entries that neither its last checkpoint nor its commit index covers.
+    last_applied: u64,
+    /// Holds the lock of the data directory.
+    _stores: StoreDir,
+}
+
+impl StoppedMember {
+    fn open(data_dir: &Path) -> anyhow::Result<Self> {
+        anyhow::ensure!(has_store(&data_dir.join("member")), "it has no store of actd");
+        let stores = StoreDir::open(data_dir)?;
+        stores.check_current_is_not_lost()?;
+        let log = ReadLog::new(wal::Options::new(data_dir.join("member/wal")))?;
+        let snapshot_index = log.recovered().snapshot.index();
+        // Opening the current store deletes all others, also one that the log already refers to.
+        import::finish_install(&stores, snapshot_index)?;
+        let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
+        let stored_index = Export::take(&store)?.index();
+        anyhow::ensure!(stored_index >= snapshot_index, "its store is older than its log");
+        let last_applied = store.last_applied().max(stored_index);
+        let last_index = log.recovered().entries.last().map_or(snapshot_index, raftpb::Entry::index);
+        anyhow::ensure!(last_applied <= last_index, "its log ends before entry {last_applied}, which it has applied");
+        Ok(Self { store, log, last_applied, _stores: stores })
+    }
+}
+
+/// Converts `source`, whose data directory is `source_dir`, to the new directory `target_dir`.
+fn build_data_dir(source: &StoppedMember, source_dir: &Path, target_dir: &Path) -> anyhow::Result<()> {
     let (snap_dir, log_dir) = (target_dir.join("member/snap"), target_dir.join("member/wal"));
     for dir in [&snap_dir, &log_dir] {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
-    let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
-    let export = Export::take(&store)?;
+    let export = Export::take(&source.store)?;
     write_database(&export, &snap_dir.join("db"))?;
 
     for segment in fs::read_dir(source_dir.join("member/wal"))? {
@@ -84,9 +121,7 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
         }
     }
     let (mut log, recovered) = Wal::open(wal::Options::new(&log_dir))?;
-    // After a crash, the member may have applied entries that neither its last checkpoint nor its commit index covers.
-    let last_applied = store.last_applied().max(export.index());
-    anyhow::ensure!(last_applied <= log.last_index(), "its log ends before entry {last_applied}, which it has applied");
+    let last_applied = source.last_applied;
     let mut newer = recovered.entries.iter().filter(|entry| entry.index() > export.index());
     let writes_v2_key = |entry: &raftpb::Entry| match LoggedRequest::decode(&entry.data.clone().unwrap_or_default()) {
         Ok(LoggedRequest { request: Request::V2(request), .. }) => !request.supported_by.is_empty(),
@@ -108,12 +143,17 @@ fn build_data_dir(source_dir: &Path, target_dir: &Path) -> anyhow::Result<u64> {
         let data = Some(v2_member_tree::encode(export.members()).into());
         write_snap(&snap_dir, &raftpb::Snapshot { data, metadata: Some(metadata) })?;
     }
-    Ok(last_applied)
+    Ok(())
 }
 
 /// Writes and syncs a database file for etcd.
 pub(crate) fn write_database(export: &Export, path: &Path) -> anyhow::Result<()> {
     anyhow::ensure!(!export.has_v2_keys()?, HAS_V2_KEYS);
+    write_any_database(export, path)
+}
+
+/// Like [`write_database`], but also with keys of the v2 API, which only actd reads.
+pub(super) fn write_any_database(export: &Export, path: &Path) -> anyhow::Result<()> {
     let mut database = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     // `measure` asks the callback whether the client is still connected. An export has no client, so the callback
     // always returns true.

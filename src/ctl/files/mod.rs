@@ -2,6 +2,7 @@
 
 pub(crate) mod export;
 pub(crate) mod restore;
+mod salvage;
 pub(crate) mod save;
 
 use std::{
@@ -30,7 +31,7 @@ use actd_store::{
     apply,
     cluster::version::ETCD_VERSION,
     mvcc::{Revision, hash},
-    storage::{Bucket, MemStorage},
+    storage::{Bucket, MemStorage, Storage},
 };
 use bytes::Bytes;
 use clap::Args;
@@ -204,6 +205,19 @@ async fn status(given: Arguments, format: FormatFlag) -> Result<(), Exit> {
     write(text)
 }
 
+/// Loads the state in a store, without the flags of its member.
+fn open_applier(storage: Arc<dyn Storage>) -> anyhow::Result<apply::Core> {
+    let settings = apply::Settings {
+        member_id: 1,
+        release: ETCD_VERSION.parse()?,
+        min_lease_ttl: 1,
+        max_learners: usize::MAX,
+        persist_lease_checkpoints: false,
+        quota_bytes: None,
+    };
+    Ok(apply::Core::open(storage, settings)?)
+}
+
 /// Handles `hashkv`. Imports the database into memory to compute the hash, so the file is not changed.
 async fn hash_kv(given: Arguments, flags: HashKvFlags) -> Result<(), Exit> {
     if given.args.len() != 1 {
@@ -214,15 +228,7 @@ async fn hash_kv(given: Arguments, flags: HashKvFlags) -> Result<(), Exit> {
     let failed = |e: &dyn std::fmt::Display| Exit::failed(format!("{path}: {e}"));
     let storage = Arc::new(MemStorage::new());
     import::fill_store(open_database(&path).map_err(|e| failed(&e))?, &*storage, None).map_err(|e| failed(&e))?;
-    let settings = apply::Settings {
-        member_id: 1,
-        release: ETCD_VERSION.parse().map_err(|_| Exit::failed("invalid version of this program"))?,
-        min_lease_ttl: 1,
-        max_learners: 1,
-        persist_lease_checkpoints: false,
-        quota_bytes: None,
-    };
-    let core = apply::Core::open(storage.clone(), settings).map_err(|e| failed(&e))?;
+    let core = open_applier(storage.clone()).map_err(|e| failed(&e))?;
     let found =
         hash::compute_hash_kv(&core.view().kv, &*storage, flags.rev).map_err(|e| Exit::failed(e.to_string()))?;
     let hash::HashKv { hash, hash_revision, compact_revision } = found;

@@ -228,20 +228,32 @@ pub(crate) fn keep_lasting_limits(row: &mut Bytes) -> anyhow::Result<String> {
 
 /// Returns a text with the restored limits.
 fn build(plan: &RestorePlan) -> anyhow::Result<String> {
-    let (mut changes, mut limits, meta) = (Changes::new(), String::new(), Bucket::Meta.name());
-    if let Some(mut row) = Reader::open(files::open_database(&plan.snapshot)?)?.get(meta.as_bytes(), LIMITS_KEY)? {
-        limits = keep_lasting_limits(&mut row)?;
-        changes.entry(meta).or_default().rows.insert(Bytes::from_static(LIMITS_KEY), Some(row));
-    }
+    let mut changes = Changes::new();
+    let limits = end_trials(&plan.snapshot, &mut changes)?;
     if plan.revision_bump > 0 {
-        // Raise the current revision by adding an empty row with the higher revision. Mark all older revisions as
-        // compacted, so that clients must discard their cached data.
-        let newest = Revision::new(read_status(&plan.snapshot)?.revision + plan.revision_bump, 0).to_row_key(false);
-        let meta = changes.entry(meta).or_default();
-        meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(Bytes::copy_from_slice(&newest)));
-        let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
-        changes.entry(Bucket::Key.name()).or_default().rows.insert(Bytes::copy_from_slice(&newest), Some(placeholder));
+        raise_revision(read_status(&plan.snapshot)?.revision + plan.revision_bump, &mut changes);
     }
     let member = (&plan.cluster.new_cluster(&plan.token), plan.name.as_str());
     build_member(&plan.snapshot, changes, member, &plan.data_dir, &plan.wal_dir).map(|()| limits)
+}
+
+/// Applies [`keep_lasting_limits`] to the database file `snapshot`, and returns its text.
+pub(super) fn end_trials(snapshot: &str, changes: &mut Changes) -> anyhow::Result<String> {
+    let meta = Bucket::Meta.name();
+    let Some(mut row) = Reader::open(files::open_database(snapshot)?)?.get(meta.as_bytes(), LIMITS_KEY)? else {
+        return Ok(String::new());
+    };
+    let limits = keep_lasting_limits(&mut row)?;
+    changes.entry(meta).or_default().rows.insert(Bytes::from_static(LIMITS_KEY), Some(row));
+    Ok(limits)
+}
+
+/// Raises the current revision by adding an empty row with the higher one. Marks all older revisions as compacted, so that
+/// clients must discard their cached data.
+pub(super) fn raise_revision(revision: i64, changes: &mut Changes) {
+    let newest = Bytes::from(Revision::new(revision, 0).to_row_key(false));
+    let meta = changes.entry(Bucket::Meta.name()).or_default();
+    meta.rows.insert(Bytes::from_static(SCHEDULED_COMPACT_KEY), Some(newest.clone()));
+    let placeholder = Bytes::from(KeyValue::default().encode_to_vec());
+    changes.entry(Bucket::Key.name()).or_default().rows.insert(newest, Some(placeholder));
 }

@@ -13,7 +13,7 @@
 //!
 //! Only this much depends on the inside of fjall: `Keyspace::tree` lists and drops tables, [`check`] reads the lists of
 //! tables, `change_list` knows how they are numbered, and `retain` deletes the files of dropped tables, which the engine
-//! would keep until its next write.
+//! would keep until its next write. [`salvage`] reads single tables.
 
 use std::{
     collections::BTreeSet,
@@ -49,6 +49,7 @@ use super::{
 
 mod check;
 mod paced_writer;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
@@ -181,6 +182,8 @@ impl FjallFiles {
         match error {
             ::fjall::Error::Storage(LsmError::Io(e)) if e.raw_os_error().is_some() => Error::Fatal(text),
             _ => {
+                let way_out = ". Without an intact member or a backup, see `actdctl export --skip-damaged`";
+                let text = if space == Space::Pieces { text + way_out } else { text };
                 self.damage.store(Some(Arc::new(text.clone())));
                 Error::Damaged(text)
             }

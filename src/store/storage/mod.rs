@@ -28,7 +28,7 @@
 //! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
 //! | a write fails, and the engine's file `current` has changed or cannot be read | The process ends, also in a rewrite. |
 //! | a file is missing, or older than `APPLIED` | The member does not start. The error names the file and the remedy. |
-//! | a piece is damaged | Reads of it fail, and so do the member's health checks. |
+//! | a piece is damaged | Reads of it fail, and so do the member's health checks. A leader hands over. |
 
 use std::{
     fs::File,
