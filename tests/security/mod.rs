@@ -4,5 +4,6 @@ mod advisories;
 mod audit;
 mod auth;
 mod authorities;
+mod chains;
 mod peer_port;
 mod tls;

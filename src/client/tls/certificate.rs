@@ -6,18 +6,14 @@ use std::{collections::BTreeSet, net::IpAddr};
 use x509_parser::{
     asn1_rs::{Any, FromDer, Tag},
     certificate::X509Certificate,
-    extensions::GeneralName,
+    extensions::{GeneralName, KeyUsage, ParsedExtension},
     num_bigint::BigUint,
-    oid_registry::{
-        OID_X509_EXT_BASIC_CONSTRAINTS, OID_X509_EXT_EXTENDED_KEY_USAGE, OID_X509_EXT_KEY_USAGE,
-        OID_X509_EXT_SUBJECT_ALT_NAME,
-    },
     revocation_list::CertificateRevocationList,
     x509::X509Version,
 };
 
 /// The side of a connection that presents a certificate.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
     Server,
     Client,
@@ -90,22 +86,27 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// Returns whether this is a CA certificate that may sign other certificates.
+    /// Returns whether this is a CA certificate that may sign other certificates. As in etcd, an empty key usage is like none.
     pub(crate) fn may_sign(&self) -> bool {
         let is_ca = self.parsed.version == X509Version::V1 || self.parsed.is_ca();
-        is_ca && self.parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+        let allows_signing = |usage: &KeyUsage| usage.flags == 0 || usage.key_cert_sign();
+        is_ca && self.parsed.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| allows_signing(usage.value)))
     }
 
-    /// Returns whether the certificate has a critical extension that this module does not check. Such a certificate must
+    /// Returns false if etcd cannot parse the certificate, because of a negative serial number or a repeated extension.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        let is_negative = self.parsed.raw_serial().first().is_some_and(|byte| *byte >= 0x80);
+        !is_negative && self.parsed.extensions_map().is_ok()
+    }
+
+    /// Returns whether the certificate has a critical extension that etcd does not understand. Such a certificate must
     /// be rejected.
     pub(crate) fn has_unknown_critical_extension(&self) -> bool {
-        let known = [
-            OID_X509_EXT_KEY_USAGE,
-            OID_X509_EXT_SUBJECT_ALT_NAME,
-            OID_X509_EXT_BASIC_CONSTRAINTS,
-            OID_X509_EXT_EXTENDED_KEY_USAGE,
-        ];
-        self.parsed.iter_extensions().any(|extension| extension.critical && !known.contains(&extension.oid))
+        self.parsed.iter_extensions().any(|extension| extension.critical && !is_known(extension.parsed_extension()))
+    }
+
+    pub(super) fn extensions(&self) -> impl Iterator<Item = &ParsedExtension<'a>> {
+        self.parsed.iter_extensions().map(|extension| extension.parsed_extension())
     }
 
     /// Returns the names in the certificate, or `None` if one of them is invalid.
@@ -124,6 +125,27 @@ impl<'a> Certificate<'a> {
             }
         }
         Some(identity)
+    }
+}
+
+fn is_known(extension: &ParsedExtension<'_>) -> bool {
+    use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
+    let is_known_name = |name: &GeneralName<'_>| matches!(name, DNSName(_) | IPAddress(_) | RFC822Name(_) | URI(_));
+    match extension {
+        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known_name),
+        ParsedExtension::NameConstraints(constraints) => {
+            let mut subtrees = constraints.permitted_subtrees.iter().chain(&constraints.excluded_subtrees).flatten();
+            subtrees.all(|subtree| is_known_name(&subtree.base))
+        }
+        ParsedExtension::KeyUsage(_)
+        | ParsedExtension::ExtendedKeyUsage(_)
+        | ParsedExtension::BasicConstraints(_)
+        | ParsedExtension::CRLDistributionPoints(_)
+        | ParsedExtension::CertificatePolicies(_)
+        | ParsedExtension::PolicyConstraints(_)
+        | ParsedExtension::PolicyMappings(_)
+        | ParsedExtension::InhibitAnyPolicy(_) => true,
+        _ => false,
     }
 }
 

@@ -10,6 +10,7 @@
 mod accept;
 mod address;
 mod certificate;
+mod chain;
 mod connect;
 mod files;
 mod settings;

@@ -3,29 +3,31 @@
 //! The library `rustls-webpki` verifies certificate chains. It rejects two kinds of certificates that work with etcd:
 //! CA certificates that a client or server presents as its own, and version 1 certificates of clients, which older
 //! OpenSSL versions create by default. [`TrustedCertificates`] also accepts such certificates if they are in the
-//! trusted CA file, or if a CA in that file has signed them directly.
+//! trusted CA file, or if a CA in that file has signed them directly. The library also accepts some chains that etcd
+//! rejects, see [`chain`].
 
 use std::{fmt, sync::Arc};
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, OtherError, PeerMisbehaved,
-    RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, ExtendedKeyPurpose, OtherError,
+    PeerMisbehaved, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+        verify_server_name,
     },
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key},
-    pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime},
+    pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime},
     server::{
-        ParsedCertificate, WebPkiClientVerifier,
+        ParsedCertificate,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use webpki::RawPublicKeyEntity;
+use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity, VerifiedPath};
 
 use super::{
     Error, Settings,
     certificate::{Certificate, Purpose, RevocationList},
+    chain,
     files::{self, FileBacked},
 };
 
@@ -36,17 +38,12 @@ pub(crate) type Authorities = Option<Vec<CertificateDer<'static>>>;
 #[derive(Debug)]
 struct TrustedCertificates {
     certificates: Vec<CertificateDer<'static>>,
-    /// The CA certificates in `certificates` that may sign certificates for the `purpose` given to [`Self::new`].
+    /// The CA certificates in `certificates` that may sign certificates for `purpose`.
     cas: Vec<CertificateDer<'static>>,
-    /// The content of `cas` in the format of `rustls`.
-    roots: Arc<RootCertStore>,
+    /// The content of `cas` in the format of `rustls-webpki`, in the same order.
+    anchors: Vec<TrustAnchor<'static>>,
+    purpose: Purpose,
     algorithms: WebPkiSupportedAlgorithms,
-}
-
-fn root_store<'a>(cas: impl Iterator<Item = &'a CertificateDer<'static>>) -> Arc<RootCertStore> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(cas.cloned());
-    Arc::new(roots)
 }
 
 impl TrustedCertificates {
@@ -55,50 +52,41 @@ impl TrustedCertificates {
         // IMPORTANT: use only CA certificates as roots, because `rustls-webpki` does not check this. If a client
         // certificate was a root, its owner could issue certificates for any user.
         let may_sign = |der: &&CertificateDer<'_>| {
-            Certificate::parse(der).is_some_and(|ca| ca.may_sign() && ca.allows_purpose(purpose))
+            Certificate::parse(der).is_some_and(|ca| ca.is_well_formed() && ca.may_sign() && ca.allows_purpose(purpose))
         };
-        let cas: Vec<_> = certificates.iter().filter(may_sign).cloned().collect();
-        let roots = root_store(cas.iter());
-        Ok(Self { certificates, cas, roots, algorithms: provider.signature_verification_algorithms })
+        let with_anchor =
+            |der: &CertificateDer<'static>| Some((der.clone(), webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
+        let (cas, anchors) = certificates.iter().filter(may_sign).filter_map(with_anchor).unzip();
+        Ok(Self { certificates, cas, anchors, purpose, algorithms: provider.signature_verification_algorithms })
     }
 
-    /// Returns the CAs that are valid at the time `now`. etcd rejects expired CAs, but `rustls-webpki` does not check
-    /// whether a trusted CA has expired.
-    fn roots_at(&self, now: UnixTime) -> Arc<RootCertStore> {
-        let is_valid =
-            |der: &&CertificateDer<'_>| Certificate::parse(der).is_some_and(|ca| ca.is_valid_at(now.as_secs()));
-        if self.cas.iter().all(|der| is_valid(&der)) {
-            return self.roots.clone();
-        }
-        root_store(self.cas.iter().filter(is_valid))
-    }
-
-    /// Verifies the certificate `der`. Certificates in the trusted CA file need no signature of a CA. All others are
-    /// verified by `verify_chain`, which must use `rustls-webpki` and the CAs that it receives. If that library does
-    /// not support the certificate, a trusted CA must have signed it directly.
-    fn verify(
-        &self,
-        der: &CertificateDer<'_>,
-        purpose: Purpose,
-        now: UnixTime,
-        verify_chain: impl Fn(&Arc<RootCertStore>) -> Result<(), TlsError>,
-    ) -> Result<(), TlsError> {
+    /// Verifies the certificate `der`, which was sent together with `others`. Certificates in the trusted CA file need no
+    /// signature of a CA.
+    fn verify(&self, der: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), TlsError> {
         let certificate = parse(der)?;
-        if !self.certificates.contains(der) {
-            let roots = self.roots_at(now);
-            match verify_chain(&roots) {
-                Err(e) if is_unsupported_certificate(&e) && self.is_signed_directly(&roots, &certificate) => {}
-                // The chain is valid only with a trusted CA that has expired.
-                Err(_) if !Arc::ptr_eq(&roots, &self.roots) && verify_chain(&self.roots).is_ok() => {
-                    return Err(CertificateError::Expired.into());
-                }
-                verified => return verified,
+        // IMPORTANT: `rustls-webpki` does not check the key usage of intermediates. Many certificates of clients have
+        // `CA:TRUE`, and only their key usage stops their owners from issuing certificates for any user.
+        let mut intermediates = Vec::new();
+        for other in others {
+            if parse(other)?.may_sign() {
+                intermediates.push(other.clone());
             }
+        }
+        if !self.certificates.contains(der) {
+            let verified = match self.verify_chain(der, &intermediates, now) {
+                Err(_) if self.anchors.is_empty() => Err(webpki::Error::UnknownIssuer),
+                Err(e @ (webpki::Error::CaUsedAsEndEntity | webpki::Error::UnsupportedCertVersion)) => {
+                    let issuer = self.anchors.iter().find(|anchor| self.has_signed_directly(anchor, &certificate));
+                    issuer.ok_or(e).and_then(|issuer| self.check_path(std::slice::from_ref(der), issuer, now))
+                }
+                verified => verified,
+            };
+            verified.map_err(certificate_error)?;
         }
         if !certificate.is_valid_at(now.as_secs()) {
             return Err(CertificateError::Expired.into());
         }
-        if !certificate.allows_purpose(purpose) {
+        if !certificate.allows_purpose(self.purpose) {
             return Err(CertificateError::InvalidPurpose.into());
         }
         if certificate.has_unknown_critical_extension() {
@@ -107,36 +95,94 @@ impl TrustedCertificates {
         Ok(())
     }
 
-    /// Returns whether a trusted CA has signed the certificate directly. Ignores CAs with name constraints, because
-    /// only `rustls-webpki` can check these.
-    fn is_signed_directly(&self, roots: &RootCertStore, certificate: &Certificate<'_>) -> bool {
-        let mut issuers = roots.roots.iter().filter(|root| root.subject.as_ref() == certificate.issuer);
-        issuers.any(|issuer| {
-            let key = webpki::spki_for_anchor(issuer);
-            let Ok(key) = RawPublicKeyEntity::try_from(&key) else { return false };
-            let mut algorithms = self
-                .algorithms
-                .all
-                .iter()
-                .filter(|algorithm| algorithm.signature_alg_id().as_ref() == certificate.signature_algorithm);
-            issuer.name_constraints.is_none()
-                && algorithms.any(|algorithm| {
-                    key.verify_signature(*algorithm, certificate.signed_part, certificate.signature()).is_ok()
-                })
+    /// Looks for a valid chain from `der` to a trusted CA.
+    fn verify_chain(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        let usage = match self.purpose {
+            Purpose::Server => KeyUsage::server_auth(),
+            Purpose::Client => KeyUsage::client_auth(),
+        };
+        let check_path = |path: &VerifiedPath<'_>| {
+            let mut signed = vec![path.end_entity().der()];
+            signed.extend(path.intermediate_certificates().map(|intermediate| intermediate.der()));
+            self.check_path(&signed, path.anchor(), now)
+        };
+        let certificate = EndEntityCert::try_from(der)?;
+        certificate.verify_for_usage(
+            self.algorithms.all,
+            &self.anchors,
+            intermediates,
+            now,
+            usage,
+            None,
+            Some(&check_path),
+        )?;
+        Ok(())
+    }
+
+    /// Checks the certificates `signed` together with the whole certificate of their trusted CA. There can be several with
+    /// the same name and key, for example after a renewal.
+    fn check_path(
+        &self,
+        signed: &[CertificateDer<'_>],
+        anchor: &TrustAnchor<'_>,
+        now: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        let check_with = |ca| {
+            let parsed = signed.iter().chain([ca]).map(|der| Certificate::parse(der));
+            let chain = parsed.collect::<Option<Vec<_>>>().ok_or(webpki::Error::BadDer)?;
+            if !chain.iter().all(|certificate| certificate.is_valid_at(now.as_secs())) {
+                return Err(webpki::Error::InvalidCertValidity);
+            }
+            chain::check(&chain)
+        };
+        let cas = self.cas.iter().zip(&self.anchors).filter(|(_, known)| *known == anchor);
+        cas.map(|(ca, _)| check_with(ca)).reduce(Result::or).unwrap_or(Err(webpki::Error::UnknownIssuer))
+    }
+
+    /// Returns false for CAs with name constraints, because only `rustls-webpki` can check these.
+    fn has_signed_directly(&self, ca: &TrustAnchor<'_>, certificate: &Certificate<'_>) -> bool {
+        if ca.subject.as_ref() != certificate.issuer || ca.name_constraints.is_some() {
+            return false;
+        }
+        let key = webpki::spki_for_anchor(ca);
+        let Ok(key) = RawPublicKeyEntity::try_from(&key) else { return false };
+        self.algorithms.all.iter().any(|algorithm| {
+            algorithm.signature_alg_id().as_ref() == certificate.signature_algorithm
+                && key.verify_signature(*algorithm, certificate.signed_part, certificate.signature()).is_ok()
         })
     }
 }
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<Certificate<'a>, TlsError> {
-    Certificate::parse(der).ok_or_else(|| CertificateError::BadEncoding.into())
+    Certificate::parse(der).filter(Certificate::is_well_formed).ok_or_else(|| CertificateError::BadEncoding.into())
 }
 
-fn is_unsupported_certificate(error: &TlsError) -> bool {
-    let TlsError::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error else { return false };
-    matches!(
-        cause.downcast_ref::<webpki::Error>(),
-        Some(webpki::Error::CaUsedAsEndEntity | webpki::Error::UnsupportedCertVersion)
-    )
+/// The result determines the text in the log, and the alert that the other side receives.
+fn certificate_error(error: webpki::Error) -> CertificateError {
+    use webpki::Error::*;
+    let purpose = |oid: Vec<usize>| match &oid[..] {
+        KeyUsage::CLIENT_AUTH_REPR => ExtendedKeyPurpose::ClientAuth,
+        KeyUsage::SERVER_AUTH_REPR => ExtendedKeyPurpose::ServerAuth,
+        _ => ExtendedKeyPurpose::Other(oid),
+    };
+    match error {
+        UnknownIssuer => CertificateError::UnknownIssuer,
+        BadDer | BadDerTime | TrailingData(_) => CertificateError::BadEncoding,
+        InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        InvalidCertValidity => CertificateError::Expired,
+        CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
+        CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
+        RequiredEkuNotFoundContext(usages) => CertificateError::InvalidPurposeContext {
+            required: purpose(usages.required.oid_values().collect()),
+            presented: usages.present.into_iter().map(purpose).collect(),
+        },
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    }
 }
 
 /// Verifies that the other side has the private key of its certificate. Replaces the function of `rustls`, which
@@ -215,9 +261,6 @@ pub(crate) const NAME_NOT_ALLOWED: TlsError = TlsError::InvalidCertificate(Certi
 /// Verifies certificates of clients.
 pub(crate) struct ClientVerifier {
     trust: TrustedCertificates,
-    /// Verifies certificate chains with all trusted CAs. `None` if there is no trusted CA.
-    chain_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    provider: Arc<CryptoProvider>,
     /// Names of the trusted CAs. They are sent to clients, which use them to choose a suitable certificate.
     ca_names: Vec<DistinguishedName>,
     allowed_names: AllowedNames,
@@ -229,30 +272,17 @@ impl ClientVerifier {
         settings: &Settings,
         authorities: Authorities,
         revocation_list: Option<Arc<FileBacked<RevocationList>>>,
-        provider: &Arc<CryptoProvider>,
+        provider: &CryptoProvider,
     ) -> Result<Self, Error> {
         let trust = TrustedCertificates::new(authorities, provider, Purpose::Client)?;
-        let chain_verifier = chain_verifier(&trust.roots, provider);
         let mut ca_names = Vec::new();
         // Send no names of the system's CAs, because there are too many.
         if !settings.trusted_ca_file.is_empty() {
             let certificates = trust.certificates.iter().filter_map(|der| Certificate::parse(der));
             ca_names.extend(certificates.map(|certificate| DistinguishedName::in_sequence(certificate.subject)));
         }
-        Ok(Self {
-            trust,
-            chain_verifier,
-            provider: provider.clone(),
-            ca_names,
-            allowed_names: AllowedNames::new(settings)?,
-            revocation_list,
-        })
+        Ok(Self { trust, ca_names, allowed_names: AllowedNames::new(settings)?, revocation_list })
     }
-}
-
-/// Creates a verifier for certificate chains. Returns `None` if there are no roots.
-fn chain_verifier(roots: &Arc<RootCertStore>, provider: &Arc<CryptoProvider>) -> Option<Arc<dyn ClientCertVerifier>> {
-    WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build().ok()
 }
 
 impl fmt::Debug for ClientVerifier {
@@ -272,13 +302,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        self.trust.verify(certificate, Purpose::Client, now, |roots| {
-            let has_all_roots = Arc::ptr_eq(roots, &self.trust.roots);
-            let chain_verifier =
-                if has_all_roots { self.chain_verifier.clone() } else { chain_verifier(roots, &self.provider) };
-            let chain_verifier = chain_verifier.ok_or(CertificateError::UnknownIssuer)?;
-            chain_verifier.verify_client_cert(certificate, intermediates, now).map(drop)
-        })?;
+        self.trust.verify(certificate, intermediates, now)?;
         self.allowed_names.check(certificate)?;
         if let Some(revocation_list) = &self.revocation_list {
             let revocation_list = revocation_list.get();
@@ -346,10 +370,7 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, TlsError> {
         if let Some(trust) = &self.trust {
             let parsed = ParsedCertificate::try_from(certificate)?;
-            trust.verify(certificate, Purpose::Server, now, |roots| {
-                let algorithms = trust.algorithms.all;
-                verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)
-            })?;
+            trust.verify(certificate, intermediates, now)?;
             verify_server_name(&parsed, name)?;
         }
         self.allowed_names.check(certificate)?;

@@ -224,3 +224,31 @@ async fn a_changed_revocation_list_applies_to_the_next_connection() {
         check_connection(handshake(&acceptor, &connector).await).await;
     }
 }
+
+#[tokio::test]
+async fn an_intermediate_needs_the_permission_to_sign() {
+    use BasicConstraints::{Constrained, Unconstrained};
+    use KeyUsagePurpose::{DigitalSignature, KeyCertSign};
+    for (path_length, key_usages, is_accepted) in [
+        (Unconstrained, vec![KeyCertSign], true),
+        (Unconstrained, vec![], true),
+        (Unconstrained, vec![DigitalSignature], false),
+        (Constrained(0), vec![KeyCertSign], false),
+    ] {
+        let mut ca = certificate_params("ca", &[]);
+        ca.is_ca = IsCa::Ca(path_length);
+        let ca = Ca::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+        let mut alice = certificate_params("alice", &[]);
+        alice.is_ca = IsCa::Ca(Unconstrained);
+        alice.key_usages = key_usages;
+        let alice = Ca::signed_by(alice, KeyPair::generate().unwrap(), &ca).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let root = certificate_params("root", &["localhost"]).signed_by(&key, &alice).unwrap();
+
+        let files = Files::new();
+        let with_chain = files.settings("root", &(root.pem() + &alice.pem()), &key.serialize_pem(), &ca.pem());
+        let other = files.signed("other", &ca, &certificate_params("other", &["localhost"]));
+        assert_eq!(handshake_with(&other, &with_chain).await.0.is_ok(), is_accepted, "as a client");
+        assert_eq!(handshake_with(&with_chain, &other).await.1.is_ok(), is_accepted, "as a server");
+    }
+}
