@@ -91,8 +91,7 @@ fn actors_and_gates_are_shown() {
     // The metrics port returns the same content, but refuses changes.
     let (status, shown) = send(metrics_port, "GET", "/actors", "", "");
     assert_eq!((status, &shown["may_change"]), (200, &json!(false)));
-    let (status, refused) =
-        send(metrics_port, "PATCH", "/limits", "", &actor_change("wal", json!({ "syncs_per_second": 10 })));
+    let (status, refused) = send(metrics_port, "PATCH", "/actors/wal", "", r#"{"state":"paused"}"#);
     assert_eq!(status, 403, "{refused}");
 }
 

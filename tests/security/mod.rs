@@ -5,5 +5,6 @@ mod audit;
 mod auth;
 mod authorities;
 mod chains;
+mod metrics_port;
 mod peer_port;
 mod tls;

@@ -7,12 +7,13 @@
 //! headers. So at the limit, the server closes the connection that holds the most memory, of the address that holds the
 //! most. A connection without requests and unread responses never waits, so there is no deadlock.
 //!
-//! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time.
+//! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time. A port for
+//! health checks never refuses one, see [`Clients::for_short_requests`].
 //!
 //! A connection with only a few short requests in progress is not counted, so these requests cost nothing here.
 
 use std::{
-    cmp::Ordering,
+    cmp::{Ordering, Reverse},
     collections::{BTreeMap, HashMap},
     net::{IpAddr, Ipv6Addr},
     pin::pin,
@@ -55,6 +56,7 @@ pub struct Clients(Arc<Shared>);
 
 struct Shared {
     connections_max: usize,
+    has_only_short_requests: bool,
     memory_max: usize,
     memory_used: AtomicUsize,
     /// [`Shared::divide_memory`] runs again when `memory_used` reaches this value.
@@ -122,8 +124,19 @@ impl Drop for OpenConnection {
 
 impl Clients {
     pub fn new(connections_max: usize, memory_max: usize) -> Self {
+        Self::create(connections_max, memory_max, false)
+    }
+
+    /// For listeners whose requests are short and can be repeated. There, a new connection may replace a busy one, because
+    /// requests that never end must not keep health checks out.
+    pub fn for_short_requests(connections_max: usize, memory_max: usize) -> Self {
+        Self::create(connections_max, memory_max, true)
+    }
+
+    fn create(connections_max: usize, memory_max: usize, has_only_short_requests: bool) -> Self {
         Self(Arc::new(Shared {
             connections_max,
+            has_only_short_requests,
             memory_max,
             memory_used: 0.into(),
             next_division_bytes: (memory_max / 2).into(),
@@ -183,7 +196,9 @@ impl Clients {
                     connections.insert(id, client.0.clone());
                     return Some(OpenConnection { id, client });
                 }
-                if !close_idle(&connections, connections_max, source) {
+                if self.0.has_only_short_requests {
+                    close_oldest(&connections);
+                } else if !close_idle(&connections, connections_max, source) {
                     if let Some(suppressed) = LOG_LIMITER.admit("refused") {
                         tracing::warn!(
                             address = address.map(tracing::field::display),
@@ -231,7 +246,7 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
     }
     let mut counts = HashMap::from([(source, 0_usize)]);
     connections.values().for_each(|state| *counts.entry(state.source).or_default() += 1);
-    let share = connections_max / counts.len();
+    let share = (connections_max / counts.len()).max(1);
     let has_more_than_share = |state: &State| counts[&state.source] > share;
     let is_idle = |state: &State| state.calls.load(Relaxed) == 0;
     let mut closable: Vec<_> = connections
@@ -247,6 +262,15 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
         state.close("all connections are in use; closed those that were idle for the longest time")
     });
     !closable.is_empty()
+}
+
+/// Makes room for a new connection: closes the oldest one of the address that has the most.
+fn close_oldest(connections: &BTreeMap<u64, Arc<State>>) {
+    let mut counts = HashMap::<Source, usize>::new();
+    connections.values().for_each(|state| *counts.entry(state.source).or_default() += 1);
+    if let Some(oldest) = connections.values().min_by_key(|state| Reverse(counts[&state.source])) {
+        oldest.close("all connections of the metrics port are in use; closed the oldest one");
+    }
 }
 
 impl Shared {
@@ -637,6 +661,15 @@ mod tests {
         assert!(open_in_task(ADDRESSES[0], true).await.is_none());
         open_in_task(ADDRESSES[1], true).await.unwrap();
         assert!(busy_task.await.is_err_and(|e| e.is_cancelled()));
+    }
+
+    #[test]
+    fn the_share_of_an_address_is_at_least_one_connection() {
+        let clients = Clients::new(2, usize::MAX);
+        let calls = [0, 0, 1].map(|n| clients.new_client(ADDRESSES[n]).begin_call());
+        let connections = (0..).zip(calls.iter().map(|call| call.client().0.clone())).collect();
+        assert!(close_idle(&connections, 2, ADDRESSES[2]));
+        assert_eq!(calls.map(|call| call.client().0.is_closing.load(Relaxed)), [true, false, false]);
     }
 
     #[tokio::test]

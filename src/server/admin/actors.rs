@@ -55,11 +55,13 @@ const AUTHORIZATION_TIMEOUT: Duration = Duration::from_millis(50);
 /// The status and the text of an error response.
 pub(super) type Refusal = (StatusCode, String);
 
-/// Returns whether [`respond`] handles `path`.
-pub(crate) fn handles_path(path: &str) -> bool {
-    ["/actors", "/gates", "/budgets", "/limits", "/causes"]
-        .iter()
-        .any(|prefix| path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
+/// Returns whether [`respond`] handles `path` on a listener with these endpoints.
+pub(crate) fn handles_path(path: &str, endpoints: ServedEndpoints) -> bool {
+    match path.split('/').nth(1) {
+        Some("actors" | "gates") => true,
+        Some("budgets" | "limits" | "causes") => endpoints != ServedEndpoints::Metrics,
+        _ => false,
+    }
 }
 
 /// Handles a request for `/actors` or `/gates`. `endpoints` are those of the listener that received the request.

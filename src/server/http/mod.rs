@@ -21,7 +21,7 @@ use tonic::body::Body;
 
 use crate::{
     admin::{self, actors, leave},
-    api::Routes,
+    api::{Routes, headers},
     gateway, v2_api,
 };
 
@@ -40,8 +40,11 @@ pub(crate) async fn respond(
     let body = RequestBody::new(body, head.version);
     let mut request = Request::from_parts(head, ());
     let handler = routes.handler();
-    let is_about_actors = actors::handles_path(request.uri().path());
+    let is_about_actors = actors::handles_path(request.uri().path(), endpoints);
     if endpoints == ServedEndpoints::Metrics {
+        // This port often needs no certificate, so it must not tell whether a password or a token is right.
+        request.headers_mut().remove(http::header::AUTHORIZATION);
+        request.headers_mut().remove(headers::TOKEN);
         return match is_about_actors {
             true => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
             false => admin::respond(handler, endpoints, &request, body).await.map(Body::new),

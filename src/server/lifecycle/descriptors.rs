@@ -20,9 +20,10 @@ const RUNTIMES_IN_RESERVED: u64 = 4;
 const DESCRIPTORS_PER_RUNTIME: u64 = 5;
 /// Minimum number of client connections, even if the process may open only a few files.
 const CLIENTS_MIN: u64 = 16;
-/// At most this many of the clients' connections are reserved for the metrics listeners, which must respond even when
-/// all other connections are in use.
-const METRICS_CONNECTIONS_MAX: usize = 16;
+/// A sixteenth of the clients' connections, within these bounds, is reserved for the metrics listeners, which must respond
+/// even when all other connections are in use. They never get more than a quarter.
+const METRICS_CONNECTIONS_MIN: usize = 16;
+const METRICS_CONNECTIONS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Descriptors {
@@ -48,7 +49,8 @@ impl Descriptors {
 
     /// Returns the maximum number of connections to the client listeners, and to the metrics listeners.
     pub(crate) fn connection_limits(&self, has_metrics_listeners: bool) -> (usize, usize) {
-        let metrics = if has_metrics_listeners { METRICS_CONNECTIONS_MAX.min(self.clients / 4) } else { 0 };
+        let wanted = (self.clients / 16).clamp(METRICS_CONNECTIONS_MIN, METRICS_CONNECTIONS_MAX);
+        let metrics = if has_metrics_listeners { wanted.min(self.clients / 4) } else { 0 };
         (self.clients - metrics, metrics)
     }
 
@@ -89,7 +91,7 @@ mod tests {
         }
         assert_eq!(divide(200, 2).connection_limits(false), (50, 0));
         assert_eq!(divide(200, 2).connection_limits(true), (38, 12));
-        assert_eq!(divide(1024, 4).connection_limits(true), (746, 16));
+        assert_eq!(divide(1024, 4).connection_limits(true), (715, 47));
         assert!(divide(u64::MAX, 1).clients > 1 << 20);
         assert!(Descriptors::divide(150, 1).is_err());
     }

@@ -366,7 +366,7 @@ fn serve_clients(
 ) -> (Clients, Vec<Url>, Vec<JoinHandle<()>>) {
     let (client_connections_max, metrics_connections_max) =
         descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
-    let metrics_clients = Clients::new(metrics_connections_max, METRICS_MEMORY_MAX);
+    let metrics_clients = Clients::for_short_requests(metrics_connections_max, METRICS_MEMORY_MAX);
     let memory_max = client_memory_max(config.max_client_memory_bytes);
     let clients = Clients::new(client_connections_max, memory_max - whole_answers_bytes(memory_max));
     let (metrics_ports, client_ports): (Vec<_>, Vec<_>) =

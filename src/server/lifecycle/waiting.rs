@@ -41,8 +41,10 @@ const DELAY: Duration = Duration::from_millis(250);
 /// Timeout for the first bytes. A connection that stays silent longer is not treated as a health check.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit on the connections of a port that are being inspected or answered.
-const CONNECTIONS_MAX: usize = 64;
+/// Limit on the connections of a port that are being inspected or answered, if the process may open only a few files.
+const CONNECTIONS_MIN: usize = 64;
+/// Otherwise up to this many are added, so that idle connections do not delay health checks.
+const EXTRA_CONNECTIONS_MAX: usize = 192;
 
 /// What the member waits for. Health checks are answered until this is dropped.
 pub(crate) struct Waiting {
@@ -55,13 +57,16 @@ impl Waiting {
     pub(crate) fn start(ports: &mut [Port], security: &Security, clients_max: usize) -> io::Result<Self> {
         let (reason, (stop, stopped)) =
             (Arc::new(ArcSwap::from_pointee("it opens its data".to_owned())), flume::bounded(0));
-        let kept_max = clients_max / ports.len().max(1);
+        let port_share = clients_max / ports.len().max(1);
+        let extra_connections = (port_share / 4).min(EXTRA_CONNECTIONS_MAX);
+        let connections_max = CONNECTIONS_MIN + extra_connections;
+        let kept_max = port_share - extra_connections;
         for port in ports.iter_mut().filter(|port| port.endpoints != ServedEndpoints::Grpc) {
             let Listener::Tcp(listener) = &port.listener else { continue };
             let (listener, kept) = (listener.as_fd().try_clone_to_owned()?, flume::bounded(kept_max.max(1)));
             port.accepted_early = Some(kept.1.clone());
             let (early, stopped) =
-                (EarlyPort { reason: reason.clone(), tls: port.tls(security), kept }, stopped.clone());
+                (EarlyPort { reason: reason.clone(), tls: port.tls(security), connections_max, kept }, stopped.clone());
             jobs::start_thread("early-health", move || {
                 if stopped.recv_timeout(DELAY) == Err(flume::RecvTimeoutError::Timeout) {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -84,6 +89,7 @@ impl Waiting {
 struct EarlyPort {
     reason: Arc<ArcSwap<String>>,
     tls: Option<Tls>,
+    connections_max: usize,
     /// The connections that wait for the member.
     kept: (flume::Sender<EarlyConnection>, flume::Receiver<EarlyConnection>),
 }
@@ -96,7 +102,7 @@ impl EarlyPort {
                 biased;
                 _ = stopped.recv_async() => break,
                 Some(_) = connections.join_next() => {}
-                (socket, address) = accept_next(|| listener.accept()), if connections.len() < CONNECTIONS_MAX => {
+                (socket, address) = accept_next(|| listener.accept()), if connections.len() < self.connections_max => {
                     connections.spawn(timeout(ANSWER_TIMEOUT, self.clone().handle(socket, address)));
                 }
             }

@@ -31,6 +31,8 @@ use aws_lc_rs::rand;
 use super::{Caller, Error, Replica};
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+/// Any caller can send a name of a megabyte.
+const LOGGED_NAME_CHARS_MAX: usize = 100;
 
 /// Defines operations that change users or roles and return only a header.
 macro_rules! user_changes {
@@ -63,15 +65,7 @@ impl Users {
         let mut view = self.replica.linearizable_view(caller).await?;
         loop {
             let revision = view.auth.revision();
-            self.check_password(caller, &view.auth, name, password).await.inspect_err(|e| {
-                // While authentication is disabled, every login fails, and some clients try to log in for each call. So
-                // log refused logins only while it is enabled.
-                if view.auth.is_enabled()
-                    && let Some(suppressed) = LOGIN_LOG_LIMITER.admit(&e.to_string())
-                {
-                    tracing::warn!(user = name, suppressed, "a login was refused: {e}");
-                }
-            })?;
+            self.check_password(caller, &view.auth, name, password).await?;
             let token = match &self.replica.logins.tokens {
                 TokenProvider::Disabled => return Err(auth::Error::LoginFailed.into()),
                 // The token contains the auth revision, so it becomes invalid when users or roles change.
@@ -86,6 +80,7 @@ impl Users {
         }
     }
 
+    /// Checks a password, and logs a refusal.
     pub(super) async fn check_password(
         &self,
         caller: &Caller,
@@ -93,9 +88,20 @@ impl Users {
         name: &str,
         password: &str,
     ) -> Result<(), Error> {
+        // This is not logged, because some clients then try to log in for each call.
         if !auth.is_enabled() {
             return Err(auth::Error::NotEnabled.into());
         }
+        self.compare_password(caller, auth, name, password).await.inspect_err(|e| {
+            if let Some(suppressed) = LOGIN_LOG_LIMITER.admit(&e.to_string()) {
+                let user: String = name.chars().take(LOGGED_NAME_CHARS_MAX).collect();
+                let address = caller.address.map(tracing::field::display);
+                tracing::warn!(user, address, suppressed, "a login was refused: {e}");
+            }
+        })
+    }
+
+    async fn compare_password(&self, caller: &Caller, auth: &Auth, name: &str, password: &str) -> Result<(), Error> {
         let user = auth.user(name).ok_or(auth::Error::LoginFailed)?;
         if user.options.is_some_and(|options| options.no_password) {
             return Err(auth::Error::UnusablePassword.into());

@@ -29,7 +29,9 @@ export async function loadLimits() {
     limits = report ? report.limits : [];
     if (report?.ignores_stored) note = "This member was started with `--ignore-stored-limits`, so it does not use the stored limits.";
     else if (report) note = limits.length ? "" : "All limits have their defaults.";
-  } catch (e) { note = `Cannot load the limits: ${e.message}`; }
+  } catch (e) {
+    note = e.status === 404 ? "Only the client port shows which limits differ from their defaults." : `Cannot load the limits: ${e.message}`;
+  }
   if (own) await redraw(() => showChanged(note));
 }
 
