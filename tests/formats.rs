@@ -86,6 +86,9 @@ fn check_data(server: &Server) {
     assert_eq!(run("user list"), "alice\nroot\n");
     let lease = run("lease list").lines().nth(1).expect("a lease").to_owned();
     assert!(run(&format!("lease timetolive {lease} --keys")).contains("/a/leased"));
+    // The key index of release 0.1.0 does not say which rows have a lease.
+    let id = i64::from_str_radix(&lease, 16).unwrap();
+    assert!(run("get /a/leased --keys-only -w json").contains(&format!(r#""lease":{id}"#)));
     assert!(run("limit").contains(" 77 "));
 }
 
@@ -95,8 +98,6 @@ fn the_data_directory_and_the_backup_in_each_fixture_are_read() {
         let mut server = unpack(release);
         let read = |name: &str| fs::read(server.data_dir().join("member").join(name)).unwrap();
         let (identity, history) = (read("identity.json"), read("history"));
-        let index = fs::read(file_of_store(&server, "index")).unwrap();
-        actd_store::mvcc::saved_index::load(&mut &index[33..]).expect("a saved index after the id of its store");
         server.restart();
         check_data(&server);
         let run = |command: &str| run_successfully(&server, &format!("{command} {ROOT}"));

@@ -341,11 +341,33 @@ fn values_are_omitted_if_only_keys_are_requested() {
         let expected =
             KeyValue { key: "a".into(), create_revision: 2, mod_revision: 3, version: 2, ..KeyValue::default() };
         assert_eq!(records(&found.kvs), [expected]);
-        // To sort by value, the server reads complete records. The response then contains the lease, too.
-        let lease = c.grant(60).await;
-        c.put(PutRequest { lease, ..put("b", "1") }).await.expect("the put succeeds");
-        let by_value = RangeRequest { keys_only: true, sort_target: SortTarget::Value as i32, ..get("b") };
-        assert_eq!(records(&c.range(by_value).await.expect("the read succeeds").kvs)[0].lease, lease);
+    });
+}
+
+#[test]
+fn keys_without_values_have_the_lease_of_their_revision() {
+    // Reference: semantics.md KV-25
+    with_client(|mut c| async move {
+        let leases = [c.grant(600).await, 0, c.grant(600).await];
+        // So many keys are sent in pieces.
+        for first in (0..1_500).step_by(100) {
+            let leased = |n: usize| PutRequest { lease: leases[n % 3], ..put(format!("k{n}"), "v".repeat(500)) }.into();
+            let txn = common::calls::unconditional_txn(Vec::from_iter((first..first + 100).map(leased)));
+            c.txn(txn).await.expect("the puts succeed");
+        }
+        let old_revision = c.revision().await;
+        c.set("k0", "no lease").await;
+        c.put(PutRequest { lease: leases[2], ..put("k1", "a lease") }).await.expect("the put succeeds");
+        for revision in [0, old_revision] {
+            let by_value = RangeRequest { sort_target: SortTarget::Value as i32, ..get("k2") };
+            for range in [get("k0"), get("k1"), get_range("k2", "k3"), get_range("k", "l"), by_value] {
+                let range = RangeRequest { revision, ..range };
+                let mut expected = records(&c.range(range.clone()).await.expect("the read succeeds").kvs);
+                expected.iter_mut().for_each(|record| record.value.clear());
+                let found = c.range(RangeRequest { keys_only: true, ..range }).await.expect("the read succeeds");
+                assert_eq!(records(&found.kvs), expected);
+            }
+        }
     });
 }
 

@@ -16,6 +16,8 @@ use crate::differential::{
 pub enum When {
     /// The reference is etcd 3.4, and the server under test is newer.
     ReferenceIs34,
+    /// The reference is newer than etcd 3.4.
+    ReferenceIsNewer,
     Always,
 }
 
@@ -92,20 +94,18 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         // Reference: semantics.md KV-25
-        reason: "with keys_only, etcd 3.7 omits the lease unless it sorts by value; both behaviours are allowed",
-        when: When::Always,
-        remove: |request, reference, subject| {
-            for reply in [reference, subject] {
-                visit_ranges(request, reply, &mut |range, answer| {
-                    if range.keys_only && range.sort_target != 4 {
-                        for raw in &mut answer.kvs {
-                            let mut record = raw.decode_record().expect("the response contains valid records");
-                            record.lease = 0;
-                            *raw = record.to_raw();
-                        }
+        reason: "with keys_only, etcd 3.7 omits the lease unless it sorts by value; older releases return it, like actd",
+        when: When::ReferenceIsNewer,
+        remove: |request, _, subject| {
+            visit_ranges(request, subject, &mut |range, answer| {
+                if range.keys_only && range.sort_target != 4 {
+                    for raw in &mut answer.kvs {
+                        let mut record = raw.decode_record().expect("the response contains valid records");
+                        record.lease = 0;
+                        *raw = record.to_raw();
                     }
-                });
-            }
+                }
+            });
         },
     },
     KnownDifference {

@@ -212,7 +212,8 @@ impl Session {
 
         histogram.count_reply(&request, &reference, self.generator.revision);
         self.generator.on_reply(&request, &reference);
-        for known in KNOWN_DIFFERENCES.iter().filter(|known| known.when == When::Always || self.reference_is_3_4) {
+        let release = if self.reference_is_3_4 { When::ReferenceIs34 } else { When::ReferenceIsNewer };
+        for known in KNOWN_DIFFERENCES.iter().filter(|known| [When::Always, release].contains(&known.when)) {
             if reference == subject {
                 break;
             }

@@ -76,8 +76,7 @@ fn is_in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 fn to_response_record(kv: &KeyValue, keys_only: bool) -> RawKeyValue {
     // Reference: semantics.md KV-25
     if keys_only {
-        // With `keys_only`, the response omits the lease as well as the value.
-        return KeyValue { value: Bytes::new(), lease: 0, ..kv.clone() }.to_raw();
+        return KeyValue { value: Bytes::new(), ..kv.clone() }.to_raw();
     }
     kv.to_raw()
 }

@@ -10,7 +10,9 @@
 
 use std::sync::Arc;
 
+use actd_client::pb::record::KeyValue;
 use actd_kit::sim::{self, Bug};
+use prost::Message;
 
 use super::Revision;
 
@@ -32,16 +34,24 @@ pub struct Row {
     pub version: i64,
     /// Size of the row key and the row value.
     pub bytes: u32,
+    /// Size of the lease field in the row; 0 without a lease. The lease itself would need eight more bytes for each key.
+    pub lease_bytes: u8,
     pub tombstone: bool,
 }
 
 impl Row {
     pub fn put(revision: Revision, created: i64, version: i64, bytes: u32) -> Self {
-        Self { revision, created, version, bytes, tombstone: false }
+        Self { revision, created, version, bytes, lease_bytes: 0, tombstone: false }
     }
 
     pub fn tombstone(revision: Revision, bytes: u32) -> Self {
-        Self { revision, created: 0, version: 0, bytes, tombstone: true }
+        Self { revision, created: 0, version: 0, bytes, lease_bytes: 0, tombstone: true }
+    }
+
+    /// Returns the same row for a record with this lease. 0 means no lease.
+    pub(crate) fn with_lease(self, lease: i64) -> Self {
+        let lease_bytes = KeyValue { lease, ..KeyValue::default() }.encoded_len() as u8;
+        Self { lease_bytes, ..self }
     }
 
     /// Returns the row of a new put. `newest` is the newest row of the key so far. If the key does not exist or was
@@ -71,7 +81,9 @@ enum StoredRows {
         age: [u8; AGE_BYTES],
         version: u32,
         sub: u16,
-        bytes: u32,
+        /// The low bytes of a little-endian number.
+        bytes: [u8; 3],
+        lease_bytes: u8,
     },
     Many(Arc<Chunk>),
 }
@@ -98,9 +110,11 @@ const NOT_EMPTY: &str = "a chunk is never empty";
 impl History {
     pub fn new(row: Row) -> Self {
         let age = row.revision.main.wrapping_sub(row.created).to_le_bytes();
-        match (row.tombstone, u32::try_from(row.version), u16::try_from(row.revision.sub), age) {
-            (false, Ok(version), Ok(sub), [age @ .., 0, 0, 0]) => {
-                Self(StoredRows::One { main: row.revision.main, age, version, sub, bytes: row.bytes })
+        let bytes = row.bytes.to_le_bytes();
+        match (row.tombstone, u32::try_from(row.version), u16::try_from(row.revision.sub), age, bytes) {
+            (false, Ok(version), Ok(sub), [age @ .., 0, 0, 0], [bytes @ .., 0]) => {
+                let lease_bytes = row.lease_bytes;
+                Self(StoredRows::One { main: row.revision.main, age, version, sub, bytes, lease_bytes })
             }
             _ => Self(StoredRows::Many(Chunk::new(vec![row], None))),
         }
@@ -108,9 +122,11 @@ impl History {
 
     pub fn newest(&self) -> Row {
         match &self.0 {
-            StoredRows::One { main, age: [a, b, c, d, e], version, sub, bytes } => {
+            StoredRows::One { main, age: [a, b, c, d, e], version, sub, bytes: [low, middle, high], lease_bytes } => {
                 let created = main.wrapping_sub(i64::from_le_bytes([*a, *b, *c, *d, *e, 0, 0, 0]));
-                Row::put(Revision::new(*main, i64::from(*sub)), created, i64::from(*version), *bytes)
+                let bytes = u32::from_le_bytes([*low, *middle, *high, 0]);
+                let row = Row::put(Revision::new(*main, i64::from(*sub)), created, i64::from(*version), bytes);
+                Row { lease_bytes: *lease_bytes, ..row }
             }
             StoredRows::Many(chunk) => *chunk.rows.last().expect(NOT_EMPTY),
         }
@@ -138,7 +154,7 @@ impl History {
     /// Total size of all rows.
     pub fn row_bytes(&self) -> u64 {
         match &self.0 {
-            StoredRows::One { bytes, .. } => u64::from(*bytes),
+            StoredRows::One { .. } => u64::from(self.newest().bytes),
             StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.bytes).sum(),
         }
     }
@@ -389,6 +405,8 @@ mod tests {
         for row in [
             Row::put(Revision::new(1 << 40, 1 << 40), 7, 1 << 40, u32::MAX),
             Row::put(Revision::new(9, 3), 7, i64::from(u32::MAX), 1),
+            Row::put(Revision::new(9, 3), 7, 1, (1 << 24) - 1).with_lease(-1),
+            Row::put(Revision::new(9, 3), 7, 1, 1 << 24).with_lease(1),
             Row::tombstone(Revision::new(9, 3), 1),
         ] {
             assert_eq!(History::new(row).newest(), row);

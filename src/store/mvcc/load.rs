@@ -80,7 +80,7 @@ impl IndexLoader {
         let record = decode_key_value(&RawKeyValue(value))?;
         let row = match tombstone {
             true => Row::tombstone(rev, bytes),
-            false => Row::put(rev, record.create_revision, record.version, bytes),
+            false => Row::put(rev, record.create_revision, record.version, bytes).with_lease(record.lease),
         };
         let start = self.batch_keys.len();
         self.batch_keys.extend_from_slice(&record.key);

@@ -371,9 +371,6 @@ fn range_response(state: &KeySpace, req: &RangeRequest, newest: i64) -> RangeRes
     if req.keys_only {
         for kv in &mut kvs {
             kv.value.clear();
-            if req.sort_target != 4 {
-                kv.lease = 0;
-            }
         }
     }
     out.kvs = kvs.iter().map(KeyValue::to_raw).collect();

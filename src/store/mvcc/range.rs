@@ -374,8 +374,21 @@ impl<'a> KeySpaceState<'a> {
         if is_sorted_by_value(req) {
             return self.fetch(&selected)?.iter().map(without_value).collect();
         }
-        // The index knows all numbers of the record except the lease. So the response has no lease, as in etcd.
-        Ok(selected.into_iter().map(SelectedKey::into_record_without_value).collect())
+        self.records_without_values(selected)
+    }
+
+    /// The index knows all numbers of a record except its lease. So this function reads only the rows that have one.
+    fn records_without_values(&self, selected: Vec<SelectedKey>) -> Result<Vec<RawKeyValue>, Error> {
+        let mut leased: Vec<_> = selected.iter().enumerate().filter(|(_, key)| key.meta.lease_bytes > 0).collect();
+        leased.sort_unstable_by_key(|(_, key)| key.meta.modified);
+        let wanted: Vec<WantedRow> = leased.iter().map(|(_, key)| key.row()).collect();
+        let mut found = Vec::with_capacity(wanted.len());
+        self.rows.rows(&wanted, &mut |row| found.push(decode_key_value(&row).map(|record| record.lease)))?;
+        let mut leases = vec![0; selected.len()];
+        for ((place, _), lease) in leased.into_iter().zip(found) {
+            leases[place] = lease?;
+        }
+        Ok(selected.into_iter().zip(leases).map(|(key, lease)| key.into_record_without_value(lease)).collect())
     }
 
     /// Reads the records of `selected` from storage and returns them in the same order. The rows are read in the order
@@ -428,21 +441,27 @@ impl SelectedKey {
         WantedRow { revision: self.meta.modified, key_hash: self.key_hash }
     }
 
-    fn into_record_without_value(self) -> RawKeyValue {
+    fn into_record_without_value(self, lease: i64) -> RawKeyValue {
         KeyValue {
             key: self.key,
             create_revision: self.meta.created,
             mod_revision: self.meta.modified.main,
             version: self.meta.version,
+            lease,
             ..Default::default()
         }
         .to_raw()
     }
 }
 
-/// Returns the maximum size of the record of `key` in the response.
+/// Returns the maximum size of the record that the request reads or builds for `key`.
 fn record_bytes_max(req: &RangeRequest, key: &[u8], meta: &KeyMeta) -> usize {
-    if req.keys_only && !is_sorted_by_value(req) { key.len() + RECORD_OVERHEAD_MAX } else { meta.row_bytes as usize }
+    if req.keys_only && !is_sorted_by_value(req) { key_only_bytes_max(key, meta) } else { meta.row_bytes as usize }
+}
+
+/// Like [`record_bytes_max`], if the value is not needed. To get a lease, the whole row must still be read.
+fn key_only_bytes_max(key: &[u8], meta: &KeyMeta) -> usize {
+    if meta.lease_bytes == 0 { key.len() + RECORD_OVERHEAD_MAX } else { meta.row_bytes as usize }
 }
 
 /// Maximum size of an encoded record without its key and value: three numbers, and the tags and lengths of five fields.
@@ -590,10 +609,8 @@ impl RangeCursor {
         if keys_left > 0 {
             view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |key, meta| {
                 let record = if self.keys_only {
-                    SelectedKey { key: Bytes::copy_from_slice(key), key_hash: 0, meta }
-                        .into_record_without_value()
-                        .0
-                        .len()
+                    let selected = SelectedKey { key: Bytes::copy_from_slice(key), key_hash: 0, meta };
+                    selected.into_record_without_value(0).0.len() + usize::from(meta.lease_bytes)
                 } else {
                     meta.row_bytes as usize - ROW_KEY_LEN
                 };
@@ -628,7 +645,7 @@ impl RangeCursor {
         if chunk_keys_max > 0 {
             let range = KeyRange::new(&self.next_key, &self.range_end);
             view.index.visit(range, self.revision, &mut |key, meta| {
-                bytes += if self.keys_only { key.len() + RECORD_OVERHEAD_MAX } else { meta.row_bytes as usize };
+                bytes += if self.keys_only { key_only_bytes_max(key, &meta) } else { meta.row_bytes as usize };
                 if !selected.is_empty() && bytes > max_bytes {
                     return false;
                 }
@@ -641,11 +658,9 @@ impl RangeCursor {
             assert!(!selected.is_empty(), "keys at a fixed revision must not disappear");
         }
         let keys_left = self.keys_left - selected.len();
-        let kvs = if self.keys_only {
-            selected.into_iter().map(SelectedKey::into_record_without_value).collect()
-        } else {
-            KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)).fetch(&selected)?
-        };
+        let rows = StorageRows::for_view(view, storage);
+        let state = KeySpaceState::for_view(view, &rows);
+        let kvs = if self.keys_only { state.records_without_values(selected)? } else { state.fetch(&selected)? };
 
         let mut chunk = RangeResponse { kvs, ..Default::default() };
         let is_last = keys_left == 0;
@@ -668,6 +683,21 @@ mod tests {
         super::test_support::{self, TestStore},
         *,
     };
+
+    #[test]
+    fn keys_only_reads_no_row_of_a_key_without_a_lease() {
+        let mut db = TestStore::with_leases(&[5]);
+        let revision = db.put("a", "value");
+        db.store.put(&test_support::put_leased("b", "value", 5), &mut db.leases, true).unwrap();
+        db.commit();
+        let mut delete = crate::storage::WriteBatch::default();
+        delete.deleted_rows.push((Revision::new(revision, 0).to_row_key(false).into(), 1));
+        db.storage.commit(delete).unwrap();
+        let all = test_support::range("a", "z");
+        assert!(range(&db.store.view(), &*db.storage, &all).is_err());
+        let found = range(&db.store.view(), &*db.storage, &RangeRequest { keys_only: true, ..all }).unwrap().kvs;
+        assert_eq!(Vec::from_iter(found.iter().map(|raw| raw.decode_record().unwrap().lease)), [0, 5]);
+    }
 
     #[test]
     fn read_of_scattered_rows_ends_when_it_is_late() {

@@ -6,7 +6,8 @@
 //! state     FORMAT, revision, compact revision + 1 (0 if there was no compaction)
 //! keys      for each key: shared length, rest of the key, number of rows, rows from the oldest to the newest
 //!           shared length: number of bytes at the start that are the same as in the previous key
-//!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone)
+//!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone),
+//!                size of the lease field
 //! leases    for each key with a lease: lease, key
 //! ```
 //!
@@ -28,7 +29,7 @@ use crate::{
     storage::Storage,
 };
 
-const FORMAT: &[u8] = b"actd index 2\n";
+const FORMAT: &[u8] = b"actd index 3\n";
 /// A block is written when it has reached this size.
 fn block_bytes() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 100)
@@ -66,6 +67,7 @@ pub fn write(
             let size_and_mark = i64::from(row.bytes) << 1 | i64::from(row.tombstone);
             let age = row.revision.main.wrapping_sub(row.created);
             blocks.add_numbers([row.revision.main, row.revision.sub, age, row.version, size_and_mark]);
+            blocks.add_numbers([row.lease_bytes.into()]);
         }
         blocks.write_if_full();
     });
@@ -105,8 +107,10 @@ pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
             let revision = Revision::new(read_number(rest)?, read_number(rest)?);
             let (age, version, size_and_mark) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
             let (bytes, tombstone) = ((size_and_mark >> 1) as u32, size_and_mark & 1 == 1);
+            let lease_bytes = read_number(rest)? as u8;
+            let created = revision.main.wrapping_sub(age);
             state.add_size(bytes);
-            rows.push(Row { revision, created: revision.main.wrapping_sub(age), version, bytes, tombstone });
+            rows.push(Row { revision, created, version, bytes, lease_bytes, tombstone });
         }
         if rows.is_empty() {
             return Err(io::ErrorKind::InvalidData.into());

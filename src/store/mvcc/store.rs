@@ -523,7 +523,7 @@ impl Store {
         let record = KeyValue { key: req.key.clone(), create_revision, mod_revision: rev.main, version, value, lease };
         let raw = record.to_raw();
         let row_bytes = self.write_row(rev, false, raw.0.clone());
-        let meta = self.index.put(&req.key, rev, row_bytes);
+        let meta = self.index.put_with_lease(&req.key, rev, row_bytes, lease);
         debug_assert_eq!((meta.created, meta.version), (create_revision, version), "the index must agree with the row");
         if lease == 0 {
             leases.detach(&req.key);

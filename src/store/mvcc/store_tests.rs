@@ -216,15 +216,15 @@ fn sort_target_without_a_sort_order_sorts_only_the_first_keys() {
 
 // Reference: semantics.md KV-24, KV-25
 #[test]
-fn keys_only_omits_the_lease_unless_sorted_by_value() {
+fn keys_only_returns_the_lease() {
     let mut db = TestStore::with_leases(&[5]);
     db.store.put(&put_leased("a", "value", 5), &mut db.leases, true).unwrap();
     db.commit();
     let keys_only = RangeRequest { keys_only: true, ..range("a", "z") };
-    assert_eq!(db.kvs(&keys_only), [kv("a", "", 2, 2, 1, 0)]);
+    assert_eq!(db.kvs(&keys_only), [kv("a", "", 2, 2, 1, 5)]);
     assert_eq!(db.kvs(&RangeRequest { sort_target: 4, ..keys_only }), [kv("a", "", 2, 2, 1, 5)]);
     let single = RangeRequest { keys_only: true, ..range("a", "") };
-    assert_eq!(db.kvs(&single), [kv("a", "", 2, 2, 1, 0)]);
+    assert_eq!(db.kvs(&single), [kv("a", "", 2, 2, 1, 5)]);
     assert_eq!(db.kvs(&RangeRequest { sort_target: 4, ..single }), [kv("a", "", 2, 2, 1, 5)]);
 }
 

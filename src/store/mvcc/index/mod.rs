@@ -29,6 +29,8 @@ pub struct KeyMeta {
     pub version: i64,
     /// Size of the row that `modified` refers to: its row key and its value.
     pub row_bytes: u32,
+    /// Size of the lease field in this row; 0 without a lease.
+    pub lease_bytes: u8,
 }
 
 #[derive(Clone, Default)]
@@ -160,9 +162,14 @@ impl Index {
         found
     }
 
-    /// Adds a put at revision `rev`, which must be higher than all earlier revisions.
+    /// Adds a put without a lease at revision `rev`, which must be higher than all earlier revisions.
     pub fn put(&mut self, key: &[u8], rev: Revision, row_bytes: u32) -> KeyMeta {
-        meta(self.add_newest_row(key, rev, |newest| Row::put_after(newest, rev, row_bytes)).after)
+        self.put_with_lease(key, rev, row_bytes, 0)
+    }
+
+    /// Like [`Self::put`], for a record with this lease.
+    pub(crate) fn put_with_lease(&mut self, key: &[u8], rev: Revision, row_bytes: u32, lease: i64) -> KeyMeta {
+        meta(self.add_newest_row(key, rev, |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease)).after)
     }
 
     /// Adds a tombstone for `key` at revision `rev`. Returns the state of the key before the deletion. If the key does
@@ -262,7 +269,13 @@ impl std::fmt::Debug for Index {
 }
 
 fn meta(row: Row) -> KeyMeta {
-    KeyMeta { modified: row.revision, created: row.created, version: row.version, row_bytes: row.bytes }
+    KeyMeta {
+        modified: row.revision,
+        created: row.created,
+        version: row.version,
+        row_bytes: row.bytes,
+        lease_bytes: row.lease_bytes,
+    }
 }
 
 /// Converts a range of several keys to a span of the tree. Returns `None` if the range is empty.
