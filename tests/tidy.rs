@@ -127,7 +127,7 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
-    ("kit/actor/jobs.rs", 9, "implements jobs and workers"),
+    ("kit/actor/jobs.rs", 10, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
     ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),

@@ -14,6 +14,7 @@ pub mod lease;
 pub mod limits;
 pub mod metrics;
 pub mod mvcc;
+mod protobuf;
 pub mod request;
 pub mod storage;
 pub mod text;

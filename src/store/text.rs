@@ -6,18 +6,15 @@
 
 use std::sync::LazyLock;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use prost::{
     DecodeError,
-    encoding::{self, DecodeContext, WireType, decode_key, encode_key, encode_varint, skip_field},
+    encoding::{self, DecodeContext, WireType},
 };
-use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
+use prost_reflect::{DescriptorPool, MessageDescriptor};
 
 /// An invalid byte `b` is replaced with the character `REPLACEMENT_BASE + b`. Only bytes above 127 can be invalid.
 const REPLACEMENT_BASE: u32 = 0x10_ff00;
-/// Maximum nesting depth of messages whose strings are converted. Only transactions are nested deeper, and they contain
-/// no strings.
-const DEPTH_MAX: usize = 3;
 
 static MESSAGES: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(actd_client::pb::DESCRIPTORS).expect("the build writes valid descriptors"));
@@ -47,35 +44,6 @@ pub fn to_bytes(text: &str) -> Bytes {
         }
     }
     bytes.into()
-}
-
-/// Converts the strings in an encoded message to UTF-8. `name` is the full name of the message type.
-pub fn repair_strings(name: &str, data: &Bytes) -> Result<Bytes, DecodeError> {
-    repair_message(&descriptor(name), data, DEPTH_MAX)
-}
-
-fn repair_message(message: &MessageDescriptor, data: &Bytes, depth: usize) -> Result<Bytes, DecodeError> {
-    let (mut rest, mut repaired) = (data.clone(), Vec::with_capacity(data.len()));
-    while rest.has_remaining() {
-        let field_start = rest.clone();
-        let (number, wire) = decode_key(&mut rest)?;
-        let kind = message.get_field(number).filter(|_| wire == WireType::LengthDelimited).map(|field| field.kind());
-        let value = match kind {
-            Some(Kind::String) => from_bytes(&read_length_delimited(&mut rest)?).into(),
-            Some(Kind::Message(inner)) if depth > 1 => {
-                repair_message(&inner, &read_length_delimited(&mut rest)?, depth - 1)?
-            }
-            _ => {
-                skip_field(wire, number, &mut rest, DecodeContext::default())?;
-                repaired.extend_from_slice(&field_start[..field_start.len() - rest.len()]);
-                continue;
-            }
-        };
-        encode_key(number, wire, &mut repaired);
-        encode_varint(value.len() as u64, &mut repaired);
-        repaired.extend_from_slice(&value);
-    }
-    Ok(repaired.into())
 }
 
 /// Reads the value of a length-delimited field. The field's number and wire type must have been read before.

@@ -2,6 +2,7 @@
 
 mod ctl;
 mod etcd_wal;
+mod log_entries;
 mod migration;
 mod peers;
 mod snapshot_files;

@@ -123,9 +123,12 @@ fn build_data_dir(source: &StoppedMember, source_dir: &Path, target_dir: &Path) 
     let (mut log, recovered) = Wal::open(wal::Options::new(&log_dir))?;
     let last_applied = source.last_applied;
     let mut newer = recovered.entries.iter().filter(|entry| entry.index() > export.index());
-    let writes_v2_key = |entry: &raftpb::Entry| match LoggedRequest::decode(&entry.data.clone().unwrap_or_default()) {
-        Ok(LoggedRequest { request: Request::V2(request), .. }) => !request.supported_by.is_empty(),
-        _ => false,
+    let writes_v2_key = |entry: &raftpb::Entry| {
+        let data = entry.data.clone().unwrap_or_default();
+        actd_store::request::log_format::with_enough_stack(&data, || match LoggedRequest::decode(&data) {
+            Ok(LoggedRequest { request: Request::V2(request), .. }) => !request.supported_by.is_empty(),
+            _ => false,
+        })
     };
     anyhow::ensure!(
         !newer.any(|entry| entry.r#type() == raftpb::EntryType::EntryNormal && writes_v2_key(entry)),

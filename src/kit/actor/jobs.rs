@@ -26,6 +26,15 @@ pub fn start_thread(name: &str, job: impl FnOnce() + Send + 'static) -> io::Resu
     Ok(())
 }
 
+/// Calls `work` on a stack of this size. That needs another thread, but the caller waits, so nothing runs concurrently.
+pub fn run_with_stack<T: Send>(bytes: usize, work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name("large-stack".to_owned()).stack_size(bytes);
+        let started = thread.spawn_scoped(scope, work).expect("cannot start a thread");
+        started.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
 /// Like [`start_thread`], but returns the result of the job. Fails if the thread cannot start, or if the job panics.
 pub async fn run_on_thread<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (done, result) = oneshot::channel();

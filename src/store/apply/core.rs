@@ -24,7 +24,11 @@ use crate::{
         saved_index::SavedIndex,
         store::{OperationCounts, Store},
     },
-    request::{LoggedRequest, NewToken, Replicated, Request, Response, durations::RequestKind, log_format::Mark},
+    request::{
+        LoggedRequest, NewToken, Replicated, Request, Response,
+        durations::RequestKind,
+        log_format::{Mark, with_enough_stack},
+    },
     storage::{Backlog, Bucket, Storage, WriteBatch},
     v2,
 };
@@ -179,7 +183,15 @@ impl Core {
     }
 
     /// Applies a committed entry. For metrics, returns the kind of the request and whether it succeeded.
-    pub fn apply(&mut self, mut entry: CommittedEntry) -> Option<(RequestKind, bool)> {
+    pub fn apply(&mut self, entry: CommittedEntry) -> Option<(RequestKind, bool)> {
+        // This member's own requests are already decoded, and never nested deeply.
+        if entry.ticket.as_ref().is_some_and(|ticket| ticket.request.is_some()) {
+            return self.apply_entry(entry);
+        }
+        with_enough_stack(&entry.data.clone(), || self.apply_entry(entry))
+    }
+
+    fn apply_entry(&mut self, mut entry: CommittedEntry) -> Option<(RequestKind, bool)> {
         if entry.index <= self.applied_index {
             // After a restart, raft dispatches some entries again that were already applied. They have no effect. But
             // raft waits for a notice after each membership change, so send it a notice in which `change` is `None`.

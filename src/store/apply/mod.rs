@@ -60,7 +60,8 @@ use crate::{
 /// Returns whether this version of actd can apply a log entry with this content. A leader rejects a proposal that it
 /// cannot apply, because the committed entry would end the process of every member with this version.
 pub fn can_apply(data: &Bytes) -> bool {
-    data.is_empty() || LoggedRequest::decode(data).is_ok_and(|logged| rules::check_name_length(&logged.request).is_ok())
+    data.is_empty()
+        || LoggedRequest::decode_proposal(data).is_some_and(|logged| rules::check_name_length(&logged.request).is_ok())
 }
 
 /// Committed entries in ascending order without gaps.

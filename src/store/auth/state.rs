@@ -19,6 +19,7 @@ use super::{
     permission::granted::{Permissions, is_valid_range},
 };
 use crate::{
+    protobuf,
     storage::{self, Bucket, Storage, WriteBatch},
     text,
 };
@@ -339,13 +340,11 @@ impl State {
     fn add_row(&mut self, bucket: Bucket, key: &[u8], value: &Bytes) -> Option<()> {
         match bucket {
             Bucket::AuthUsers => {
-                let decode_repaired = || User::decode(text::repair_strings("authpb.User", value)?);
-                let user =
-                    User::decode(value.clone()).or_else(|_| decode_repaired()).ok().filter(|user| user.name == key)?;
+                let user = protobuf::decode::<User>("authpb.User", value).ok().filter(|user| user.name == key)?;
                 self.users.insert(text::from_bytes(key), user);
             }
             Bucket::AuthRoles => {
-                let role = Role::decode(value.clone()).ok().filter(|role| role.name == key)?;
+                let role = protobuf::decode::<Role>("authpb.Role", value).ok().filter(|role| role.name == key)?;
                 self.roles.insert(text::from_bytes(key), role);
             }
             _ if key == ENABLED_KEY => self.enabled = value[..] == [1],

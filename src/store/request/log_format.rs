@@ -3,19 +3,26 @@
 //!
 //! An entry contains the protobuf message `InternalRaftRequest`, which has an optional field for each kind of request.
 //! Exactly one of them is set. Writes to v2 keys have a message of their own, see [`v2`].
+//!
+//! An entry that cannot be decoded ends the process, at each start. So the decoder accepts all that etcd applies, see [`protobuf`].
 
 mod deep_txn;
 mod v2;
 
-use actd_client::pb::etcdserverpb::RequestHeader;
+use actd_client::pb::etcdserverpb::{InternalRaftRequest, RequestHeader};
 use bytes::{Buf, Bytes};
+pub use deep_txn::with_enough_stack;
 use prost::{
     DecodeError, Message,
     encoding::{self, DecodeContext, WireType, decode_key, message, skip_field},
 };
 
 use super::Request;
-use crate::{cluster::Version, text};
+use crate::{
+    cluster::Version,
+    protobuf::{self, Field},
+    text,
+};
 
 /// A request as it is in the log.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,6 +53,7 @@ pub enum Error {
     V2Value { path: String, reason: String },
 }
 
+const ENTRY_TYPE: &str = "etcdserverpb.InternalRaftRequest";
 /// v2 requests have their id in this field. Other requests have it in the header.
 const ID_FIELD: u32 = 1;
 const HEADER_FIELD: u32 = 100;
@@ -77,57 +85,51 @@ macro_rules! fields {
             }
         }
 
-        /// Decodes a field that contains a request. Returns `None` if no known request has this field number.
-        fn decode_request(
-            field: u32,
-            wire_type: WireType,
-            data: &mut Bytes,
-            context: DecodeContext,
-        ) -> Result<Option<Request>, DecodeError> {
-            match field {
-                $($number => {
-                    let mut request = Default::default();
-                    message::merge(wire_type, &mut request, data, context)?;
-                    Ok(Some(Request::$kind(request)))
-                })*
+        const REQUEST_FIELDS: &[u32] = &[$($number),*];
+
+        /// Decodes the request in the field `number`. Returns `None` if no known request has this number.
+        fn decode_request(fields: &[Field], number: u32) -> Result<Option<Request>, DecodeError> {
+            match number {
+                $($number => Ok(Some(Request::$kind(decode_field(fields, number)?))),)*
                 _ => Ok(None),
             }
         }
     };
 }
 
-// The numbers of the fields in `InternalRaftRequest`.
+// The numbers of the fields in `InternalRaftRequest`. No member writes an entry with several requests. Like etcd, actd would
+// apply the one that comes first here.
 fields! {
     3: Range,
+    1013: AuthStatus,
+    1102: AuthUserGet,
+    1202: AuthRoleGet,
+    1300: ClusterVersionSet,
+    1301: ClusterMemberAttrSet,
+    1302: DowngradeInfoSet,
+    9900: DowngradeVersionTest,
     4: Put,
     5: DeleteRange,
     6: Txn,
     7: Compaction,
     8: LeaseGrant,
     9: LeaseRevoke,
-    10: Alarm,
     11: LeaseCheckpoint,
+    10: Alarm,
+    1012: Authenticate,
     1000: AuthEnable,
     1011: AuthDisable,
-    1012: Authenticate,
-    1013: AuthStatus,
     1100: AuthUserAdd,
     1101: AuthUserDelete,
-    1102: AuthUserGet,
     1103: AuthUserChangePassword,
     1104: AuthUserGrantRole,
     1105: AuthUserRevokeRole,
-    1106: AuthUserList,
-    1107: AuthRoleList,
     1200: AuthRoleAdd,
-    1201: AuthRoleDelete,
-    1202: AuthRoleGet,
     1203: AuthRoleGrantPermission,
     1204: AuthRoleRevokePermission,
-    1300: ClusterVersionSet,
-    1301: ClusterMemberAttrSet,
-    1302: DowngradeInfoSet,
-    9900: DowngradeVersionTest,
+    1201: AuthRoleDelete,
+    1106: AuthUserList,
+    1107: AuthRoleList,
 }
 
 impl LoggedRequest {
@@ -140,16 +142,37 @@ impl LoggedRequest {
         data
     }
 
+    /// Decodes an entry. Unless it is known to be shallow, decode, use and drop it inside [`with_enough_stack`].
     pub fn decode(data: &Bytes) -> Result<Self, Error> {
         if is_v2_request(data.clone()) {
-            return v2::decode(data);
+            // For etcd 3.7, the field of the method is just an unknown one.
+            return v2::decode(data).or_else(|e| Self::decode_current(data).map_err(|_| e));
         }
-        let Fields { header, mut request, mark, limits } = decode_fields(data.clone())
-            .or_else(|_| decode_rejected_by_prost(data))
-            .map_err(|e| Error::Invalid(e.to_string()))?;
-        if !limits.is_empty() {
-            request = serde_json::from_slice(&limits).ok().map(Request::LimitChange);
+        Self::decode_current(data)
+    }
+
+    /// Decodes an entry that another member proposes. Returns `None` for those that would end some releases of etcd or actd,
+    /// even if [`Self::decode`] accepts them.
+    pub(crate) fn decode_proposal(data: &Bytes) -> Option<Self> {
+        if is_v2_request(data.clone()) {
+            return v2::decode(data).ok();
         }
+        let is_regular = InternalRaftRequest::decode(data.clone()).is_ok()
+            || protobuf::has_only_known_fields(&text::descriptor(ENTRY_TYPE), data, 2 * deep_txn::USUAL_DEPTH_MAX);
+        is_regular.then(|| Self::decode_current(data).ok())?
+    }
+
+    fn decode_current(data: &Bytes) -> Result<Self, Error> {
+        let invalid = |e: protobuf::Error| Error::Invalid(e.to_string());
+        let fields = protobuf::fields(data).map_err(invalid)?;
+        let find = |number| fields.iter().rfind(|field| field.is_message(number));
+        let number = *REQUEST_FIELDS.iter().find(|number| find(**number).is_some()).ok_or(Error::Unknown)?;
+        let decoded = decode_fields(&fields, number).or_else(|_| decode_rejected_by_prost(data, number));
+        let (header, mut request) = decoded.map_err(invalid)?;
+        if let Some(limits) = find(LIMITS_FIELD).filter(|limits| number == SKIPPED_FIELD && !limits.value.is_empty()) {
+            request = serde_json::from_slice(&limits.value).ok().map(Request::LimitChange);
+        }
+        let mark = find(MARK_FIELD).and_then(|_| decode_field(&fields, MARK_FIELD).ok());
         Ok(Self { header, request: request.ok_or(Error::Unknown)?, mark })
     }
 }
@@ -183,45 +206,39 @@ fn encode_fields(field: u32, request: &impl Message, header: &RequestHeader) -> 
     data
 }
 
-#[derive(Default)]
-struct Fields {
-    header: RequestHeader,
-    request: Option<Request>,
-    mark: Option<Mark>,
-    limits: Bytes,
+/// Decodes the message in the field `number`. If the field occurs several times, its parts are merged.
+fn decode_field<M: Message + Default>(fields: &[Field], number: u32) -> Result<M, DecodeError> {
+    let mut message = M::default();
+    for field in fields.iter().filter(|field| field.is_message(number)) {
+        message.merge(field.value.clone())?;
+    }
+    Ok(message)
 }
 
-/// Skips unknown fields, as etcd does.
-fn decode_fields(mut data: Bytes) -> Result<Fields, DecodeError> {
-    let (mut id, mut fields) = (0, Fields::default());
-    while data.has_remaining() {
-        let ((field, wire_type), context) = (decode_key(&mut data)?, DecodeContext::default());
-        match field {
-            ID_FIELD => encoding::uint64::merge(wire_type, &mut id, &mut data, context)?,
-            HEADER_FIELD => message::merge(wire_type, &mut fields.header, &mut data, context)?,
-            MARK_FIELD => message::merge(wire_type, fields.mark.get_or_insert_default(), &mut data, context)?,
-            LIMITS_FIELD => encoding::bytes::merge(wire_type, &mut fields.limits, &mut data, context)?,
-            _ => match decode_request(field, wire_type, &mut data, context.clone())? {
-                Some(request) => fields.request = Some(request),
-                None => skip_field(wire_type, field, &mut data, context)?,
-            },
-        }
+/// Decodes the header, and the request in the field `number`.
+fn decode_fields(fields: &[Field], number: u32) -> Result<(RequestHeader, Option<Request>), DecodeError> {
+    let mut header: RequestHeader = decode_field(fields, HEADER_FIELD)?;
+    if let Some(field) = fields.iter().rfind(|field| field.number == ID_FIELD && field.wire_type == WireType::Varint)
+        && let id @ 1.. = encoding::decode_varint(&mut &field.value[..])?
+    {
+        header.id = id;
     }
-    if fields.header.id == 0 {
-        fields.header.id = id;
-    }
-    Ok(fields)
+    Ok((header, decode_request(fields, number)?))
 }
 
-/// Decodes a request that prost rejects because its text is not valid UTF-8 or its transactions are nested deeply.
-fn decode_rejected_by_prost(data: &Bytes) -> Result<Fields, DecodeError> {
-    let data = text::repair_strings("etcdserverpb.InternalRaftRequest", data)?;
-    decode_fields(data.clone()).or_else(|e| {
-        let (rest, txn) = deep_txn::split_fields(&data, &[TXN_FIELD])?;
-        // If there is no transaction, deep nesting cannot be the reason for the error.
-        let [(_, txn)] = &txn[..] else { return Err(e) };
-        Ok(Fields { request: Some(Request::Txn(deep_txn::decode(txn)?)), ..decode_fields(rest)? })
-    })
+/// Like [`decode_fields`], but slower, and accepts all that etcd accepts.
+fn decode_rejected_by_prost(data: &Bytes, number: u32) -> Result<(RequestHeader, Option<Request>), protobuf::Error> {
+    if deep_txn::is_deeper_than(deep_txn::DEPTH_MAX, data) {
+        return Err(protobuf::Error::TooDeep);
+    }
+    let (txn_parts, others): (Vec<_>, Vec<_>) =
+        protobuf::fields(data)?.into_iter().partition(|field| field.is_message(TXN_FIELD));
+    let repaired = protobuf::repair(&text::descriptor(ENTRY_TYPE), others)?;
+    let (header, mut request) = decode_fields(&protobuf::fields(&repaired)?, number)?;
+    if let Some(Request::Txn(txn)) = &mut request {
+        txn_parts.iter().try_for_each(|part| deep_txn::merge(txn, &part.value))?;
+    }
+    Ok((header, request))
 }
 
 /// Returns the request id in an entry, or 0 if there is none. Decodes only the two fields that can contain the id,
@@ -247,9 +264,7 @@ pub fn request_id(mut data: Bytes) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use actd_client::pb::etcdserverpb::{
-        AuthRoleAddRequest, Compare, InternalRaftRequest, PutRequest, RequestOp, TxnRequest, request_op,
-    };
+    use actd_client::pb::etcdserverpb::{AuthRoleAddRequest, Compare, PutRequest, RequestOp, TxnRequest, request_op};
     use prost_reflect::{DynamicMessage, Value};
 
     use super::*;
@@ -344,6 +359,25 @@ mod tests {
     }
 
     #[test]
+    fn own_fields_keep_their_meaning_beside_skipped_ones() {
+        let mark = Some(Mark { min_lease_ttl: 2, persist_lease_checkpoints: true });
+        let marked = LoggedRequest { mark, ..logged(PutRequest::default()) };
+        // The value of the put, and then the mark and the limits, each as a number.
+        let mut data = [&encode(&marked)[..], b"\x22\x02\x10\x01"].concat();
+        [MARK_FIELD, LIMITS_FIELD].into_iter().for_each(|field| encoding::uint64::encode(field, &1, &mut data));
+        assert_eq!(LoggedRequest::decode(&data.into()), Ok(marked));
+    }
+
+    #[test]
+    fn a_leader_refuses_proposals_that_would_end_older_members() {
+        let wrong_wire_type = [&encode(&logged(PutRequest::default()))[..], b"\x22\x02\x10\x01"].concat();
+        for data in [wrong_wire_type.into(), encode(&logged(nested_txn(deep_txn::USUAL_DEPTH_MAX + 1)))] {
+            assert!(LoggedRequest::decode(&data).is_ok());
+            assert_eq!(LoggedRequest::decode_proposal(&data), None);
+        }
+    }
+
+    #[test]
     fn text_that_is_not_utf8_can_be_decoded() {
         let data = encode(&logged(AuthRoleAddRequest { name: "~".into() }));
         let data: Vec<u8> = data.iter().map(|byte| if *byte == b'~' { 0xff } else { *byte }).collect();
@@ -358,6 +392,7 @@ mod tests {
             let logged = logged(nested_txn(depth));
             let data = encode(&logged);
             assert_eq!(LoggedRequest::decode(&data).as_ref(), Ok(&logged), "{depth}");
+            assert_eq!(LoggedRequest::decode_proposal(&data).as_ref(), Some(&logged), "{depth}");
             // A truncated message must cause an error and not a panic.
             for length in (0..data.len()).step_by(7) {
                 let _ = LoggedRequest::decode(&data.slice(..length));
