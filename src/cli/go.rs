@@ -69,7 +69,7 @@ pub fn quote(bytes: &[u8]) -> String {
     quoted + "\""
 }
 
-fn is_printable(c: char) -> bool {
+pub(crate) fn is_printable(c: char) -> bool {
     // Rust's debug format escapes characters that are not printable. Put a letter first, because combining characters
     // would otherwise be escaped, too.
     !format!("{:?}", format!("a{c}")).contains('\\')

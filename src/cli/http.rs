@@ -10,7 +10,7 @@ use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use serde::de::DeserializeOwned;
 
-use crate::{Exit, connect::Target};
+use crate::{Exit, connect::Target, names::printable};
 
 /// Stands for no timeout. `Duration::MAX` would overflow when added to the current time.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
@@ -83,6 +83,7 @@ pub async fn request(
         error["error"].as_str().map(str::to_owned).or_else(cause)
     });
     let is_missing_page = head.status == StatusCode::NOT_FOUND && text.is_none();
-    let text = text.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().to_owned());
+    let lines = || String::from_utf8_lossy(&body).trim().lines().map(printable).collect::<Vec<_>>().join("\n");
+    let text = text.map_or_else(lines, printable);
     Err(if is_missing_page { failed(&NO_SUCH_PAGE) } else { failed(&text) })
 }

@@ -11,6 +11,7 @@ mod flags;
 pub mod go;
 mod help;
 pub mod http;
+pub mod names;
 mod parse;
 
 pub use command::{Arguments, Command, FromCommandLine, Task};

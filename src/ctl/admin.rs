@@ -15,6 +15,7 @@ use actd_cli::{
     Exit,
     connect::Target,
     http::{NO_SUCH_PAGE, get, parse_json, request},
+    names::parse_printable,
 };
 use actd_client::{
     Client,
@@ -32,7 +33,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-use crate::connect::Call;
+use crate::{connect::Call, output::Format};
 
 /// An endpoint is preferred to the later ones in `--endpoints` if it answers within this time.
 const HEAD_START: Duration = Duration::from_millis(300);
@@ -88,6 +89,11 @@ impl Answers<Value> {
             missing: self.missing.clone(),
         })
     }
+}
+
+/// Parses an answer of the admin API. Its names are safe to print, unless the command prints JSON, which needs the exact names.
+pub(crate) fn parse_answer<T: DeserializeOwned>(call: &Call, body: &[u8]) -> Result<T, Exit> {
+    if Format::of(call) == Ok(Format::Json) { parse_json(body) } else { parse_printable(body) }
 }
 
 /// Returns a line for each missing member.
@@ -178,7 +184,7 @@ impl Admin {
                 _ => return Err(error),
             },
         };
-        parse_json(&body)
+        parse_answer(&self.call, &body)
     }
 
     /// Returns the name of each member with its answer or the reason why there is none, in the order of the names.
@@ -201,7 +207,7 @@ impl Admin {
     pub(crate) async fn get_from_all<T: DeserializeOwned>(&self, path: &str) -> Result<Answers<T>, Exit> {
         let mut answers = Answers { members: Vec::new(), missing: Vec::new() };
         for (name, result) in self.get_bodies_from_all(path).await {
-            match result.and_then(|body| parse_json::<T>(&body).map_err(|exit| exit.text)) {
+            match result.and_then(|body| parse_answer(&self.call, &body).map_err(|exit| exit.text)) {
                 Ok(answer) => answers.members.push((name, answer)),
                 Err(reason) => answers.missing.push(MissingMember { name, reason }),
             }
@@ -339,7 +345,7 @@ fn with_own_member(mut report: LoadReport) -> LoadReport {
 
 async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, String> {
     match get(timeout, &target.at(endpoint), None, "/actors").await {
-        Ok(body) => parse_json(&body).map_err(|exit| format!("{endpoint}: {}", exit.text)),
+        Ok(body) => parse_answer(call, &body).map_err(|exit| format!("{endpoint}: {}", exit.text)),
         Err(exit) => Err(explain(call, target, endpoint, exit.text.replace("/actors: ", ": ")).await),
     }
 }

@@ -7,4 +7,5 @@ mod authorities;
 mod chains;
 mod metrics_port;
 mod peer_port;
+mod terminal;
 mod tls;

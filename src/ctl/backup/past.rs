@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use actd_cli::{Command, Exit, Task, connect::Target, exit::write, go::quote};
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, go::quote, names::printable};
 use actd_client::{
     Client, Compare, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
     admin::keys::RevisionAt,
@@ -385,9 +385,9 @@ fn format_differences(differences: &[Difference]) -> String {
     differences.iter().map(line).collect()
 }
 
-/// Quotes a key only if it has unusual characters.
+/// Also quotes a key with a space, because its value follows in the same line.
 fn format_key(key: &[u8]) -> String {
-    if key.iter().all(u8::is_ascii_graphic) { String::from_utf8_lossy(key).into_owned() } else { quote(key) }
+    if key.contains(&b' ') { quote(key) } else { printable(key) }
 }
 
 fn count_keys(count: usize) -> String {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get};
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get, names::printable};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -219,7 +219,7 @@ impl Migration {
                 // Print this line only once. The request may be repeated, because the removed member may stop before it
                 // responds.
                 if self.removed_member.replace(id) != Some(id) {
-                    print_line(format!("Removing {name} ({id:x})."))?;
+                    print_line(format!("Removing {} ({id:x}).", printable(name)))?;
                 }
                 client.member_remove(MemberRemoveRequest { id }).await?;
             }
@@ -266,7 +266,11 @@ impl Migration {
         for voter in members.iter().filter(|member| !member.is_learner) {
             let list = self.client_of(&[voter])?.member_list(MemberListRequest { linearizable: false }).await?;
             if !list.members.iter().any(|member| member.id == id) {
-                return Err(Status::unavailable(format!("{} has not applied the last change yet", voter.name)).into());
+                return Err(Status::unavailable(format!(
+                    "{} has not applied the last change yet",
+                    printable(&voter.name)
+                ))
+                .into());
             }
         }
         Ok(())
@@ -298,7 +302,7 @@ impl Migration {
         let old = voters.iter().filter(|member| member.id == leader).copied().collect::<Vec<_>>();
         if let Some(new) = voters.iter().find(is_new) {
             self.client_of(&old)?.move_leader(MoveLeaderRequest { target_id: new.id }).await?;
-            print_line(format!("{} is the new leader.", new.name))?;
+            print_line(format!("{} is the new leader.", printable(&new.name)))?;
         }
         Ok(())
     }
@@ -311,9 +315,12 @@ impl Migration {
             for member in voters {
                 let client = self.client_of(&[member])?;
                 if let Err(status) = client.status(StatusRequest {}).await {
-                    return Err(
-                        Status::unavailable(format!("{} does not answer: {}", member.name, status.message())).into()
-                    );
+                    return Err(Status::unavailable(format!(
+                        "{} does not answer: {}",
+                        printable(&member.name),
+                        status.message()
+                    ))
+                    .into());
                 }
                 let client = client.with_timeout(Some(HASH_TIMEOUT));
                 match client.hash_kv(HashKvRequest { revision }).await {
@@ -322,11 +329,11 @@ impl Migration {
                         revision = found
                             .header
                             .map_or(revision, |header| if revision == 0 { header.revision } else { revision });
-                        hashes.push((&member.name, found.hash, found.compact_revision));
+                        hashes.push((printable(&member.name), found.hash, found.compact_revision));
                     }
                     // The member has not applied this revision yet, or has compacted it already. Add an impossible
                     // result, so that the comparison fails and is repeated.
-                    Err(status) if status.code() == Code::OutOfRange => hashes.push((&member.name, 0, -1)),
+                    Err(status) if status.code() == Code::OutOfRange => hashes.push((printable(&member.name), 0, -1)),
                     Err(status) => return Err(status.into()),
                 }
             }

@@ -14,6 +14,7 @@ use actd_cli::{
     connect::Target,
     exit::write,
     http::{NO_SUCH_PAGE, get},
+    names::{parse_printable, printable},
 };
 use actd_client::{
     admin::{ClusterStatus, MemberStatus, problems::NO_QUORUM},
@@ -236,7 +237,7 @@ impl Survey {
     async fn ask(&self, endpoint: &str) -> Option<Vec<MemberStatus>> {
         let target = Target { user: None, ..self.target.at(endpoint) };
         match get(Some(ASK_TIMEOUT), &target, None, "/cluster").await {
-            Ok(body) => serde_json::from_slice::<ClusterStatus>(&body).ok().map(|status| status.members),
+            Ok(body) => parse_printable::<ClusterStatus>(&body).ok().map(|status| status.members),
             Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.ask_etcd(target).await,
             Err(_) => None,
         }
@@ -256,7 +257,7 @@ impl Survey {
             };
             MemberStatus {
                 id: hex(member.id),
-                name: member.name,
+                name: printable(member.name),
                 client_urls: member.client_urls,
                 is_self,
                 answers: is_self,

@@ -4,7 +4,7 @@
 
 use std::{ffi::OsStr, time::Duration};
 
-use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get};
+use actd_cli::{Command, Exit, Task, connect::Target, exit::write, http::get, names::printable};
 use actd_client::pb::etcdserverpb::{Member, MemberListRequest};
 use actd_kit::go::GoDuration;
 use clap::Args;
@@ -78,7 +78,7 @@ impl Cluster {
         for url in &member.client_urls {
             match get(Some(REQUEST_TIMEOUT), &self.target.at(url), None, path).await {
                 Ok(body) => return Ok(String::from_utf8_lossy(&body).into_owned()),
-                Err(exit) => error = format!("{}: {}", member.name, exit.text),
+                Err(exit) => error = format!("{}: {}", printable(&member.name), exit.text),
             }
         }
         Err(error)
@@ -86,7 +86,7 @@ impl Cluster {
 
     async fn state(&self, member: &Member) -> Result<State, String> {
         State::parse(&self.get(member, "/metrics").await?)
-            .ok_or_else(|| format!("{}: metrics are missing", member.name))
+            .ok_or_else(|| format!("{}: metrics are missing", printable(&member.name)))
     }
 
     /// Returns the id of the leader if all members are healthy and have applied what was committed before this call.
@@ -101,7 +101,9 @@ impl Cluster {
         loop {
             match self.members.iter().zip(states().await?).find(|(_, now)| now.applied < state.committed) {
                 None => return Ok(leader.id),
-                Some((member, _)) if Instant::now() > deadline => return Err(format!("{} is behind", member.name)),
+                Some((member, _)) if Instant::now() > deadline => {
+                    return Err(format!("{} is behind", printable(&member.name)));
+                }
                 Some(_) => sleep(POLL_INTERVAL).await,
             }
         }
@@ -134,7 +136,10 @@ impl Cluster {
                 Err(_) => is_expected = true,
             }
             if is_announced && began.elapsed() > self.health_timeout {
-                return Err(Exit::failed(format!("{} has not started again; look at its log", member.name)));
+                return Err(Exit::failed(format!(
+                    "{} has not started again; look at its log",
+                    printable(&member.name)
+                )));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -153,9 +158,9 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
     let leader = cluster.wait_for_health().await?;
     sort(&mut waiting, leader);
     let describe = |member: &&Member| match member.is_learner {
-        true => format!("{} (learner)", member.name),
-        false if member.id == leader => format!("{} (leader)", member.name),
-        false => member.name.clone(),
+        true => format!("{} (learner)", printable(&member.name)),
+        false if member.id == leader => format!("{} (leader)", printable(&member.name)),
+        false => printable(&member.name),
     };
     write(format!("Order: {}\n", waiting.iter().map(describe).collect::<Vec<_>>().join(", ")))?;
     if waiting.iter().filter(|member| !member.is_learner).count() < 3 {
@@ -168,15 +173,15 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
         let member = waiting.remove(0);
         let before = cluster.state(member).await.map_err(Exit::failed)?;
         if program.is_empty() {
-            write(format!("Restart {} now. Stop it with SIGTERM.\n", member.name))?;
+            write(format!("Restart {} now. Stop it with SIGTERM.\n", printable(&member.name)))?;
         } else {
-            write(format!("Restarting {}.\n", member.name))?;
+            write(format!("Restarting {}.\n", printable(&member.name)))?;
             // Not ETCD_NAME: a server that the program starts would refuse this variable beside its flag `--name`.
             run_program(&program, &[("MEMBER", OsStr::new(&member.name))]).await?;
         }
         cluster.wait_for_restart(member, before, !program.is_empty()).await?;
         sort(&mut waiting, cluster.wait_for_health().await?);
-        write(format!("{} is back, and all members are healthy.\n", member.name))?;
+        write(format!("{} is back, and all members are healthy.\n", printable(&member.name)))?;
     }
     write(b"All members have restarted.\n")
 }

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use actd_cli::{Arguments, Command, Exit, Task, exit::write, split_list};
+use actd_cli::{Arguments, Command, Exit, Task, exit::write, names::printable, split_list};
 use actd_client::pb::record::KeyValue;
 use actd_kit::go::Url;
 use actd_replica::snapshot::{Error, bbolt::Reader, download, restore::build_member, rewrite::Changes};
@@ -217,7 +217,7 @@ pub(crate) fn keep_lasting_limits(row: &mut Bytes) -> anyhow::Result<String> {
     *row = table.encode().into();
     let mut text = String::new();
     for (setting, value) in table.records.iter().filter_map(|record| Some((&record.setting, record.value?))) {
-        text += &format!("  {} {} {}={}\n", setting.kind, setting.name, setting.key, setting.format(value));
+        text += &format!("  {} {} {}={}\n", setting.kind, printable(&setting.name), setting.key, setting.format(value));
     }
     Ok(if text.is_empty() {
         text

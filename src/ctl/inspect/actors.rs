@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use actd_cli::{Command, Exit, Task, exit::write};
+use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
     load::{ActorLoad, LoadReport},
@@ -54,10 +54,8 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
     let mut admin = Admin::connect(&call).await?;
     loop {
         let shown = match (format, kind) {
-            (Format::Json, Kind::Gate) => {
-                admin.get_from_all::<Value>("/gates").await?.to_json("gates").to_string() + "\n"
-            }
-            (Format::Json, _) => admin.get_from_all::<Value>("/actors").await?.to_json("load").to_string() + "\n",
+            (Format::Json, Kind::Gate) => json_line(&admin.get_from_all::<Value>("/gates").await?.to_json("gates")),
+            (Format::Json, _) => json_line(&admin.get_from_all::<Value>("/actors").await?.to_json("load")),
             _ => tables(&admin.get_from_all("/actors").await?, kind, name.as_deref(), flags.all)?,
         };
         if interval.is_zero() {

@@ -1,6 +1,6 @@
 //! The command `blame`: shows who has changed a key, and when.
 
-use actd_cli::{Command, Exit, Task, exit::write};
+use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::keys::{KeyChange, KeyChanges};
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -34,7 +34,7 @@ async fn blame(call: Call, flags: BlameFlags) -> Result<(), Exit> {
     let path = format!("/blame?key={}&prefix={is_prefix}&limit={limit}", percent_encode(key, NON_ALPHANUMERIC));
     let found: KeyChanges = Admin::connect(&call).await?.get(&path).await?;
     if format == Format::Json {
-        return write(format!("{}\n", serde_json::json!(found)));
+        return write(json_line(&serde_json::json!(found)));
     }
     write(changes_table(&found, is_prefix))
 }

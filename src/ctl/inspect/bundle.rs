@@ -10,7 +10,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
 };
 
-use actd_cli::{Command, Exit, Task, exit::write, http::parse_json};
+use actd_cli::{Command, Exit, Task, exit::write, http::parse_json, names::parse_printable};
 use actd_client::admin::{incidents::Story, problems::PROBLEM_KINDS};
 use actd_kit::logs::secrets::hide_in_urls;
 use actd_replica::backup::{current_second, format_second};
@@ -73,7 +73,7 @@ async fn bundle(call: Call) -> Result<(), Exit> {
             let content = body.map_err(Exit::failed).and_then(|body| match *file {
                 "metrics.txt" => Ok(hider.metrics(&String::from_utf8_lossy(&body))),
                 "incidents.json" => {
-                    stories.push(parse_json::<Story>(&body)?);
+                    stories.push(parse_printable::<Story>(&body)?);
                     Ok(format!("{:#}\n", parse_json::<Value>(&body)?))
                 }
                 _ => Ok(format!("{:#}\n", hider.json("", parse_json(&body)?))),

@@ -7,7 +7,8 @@ use actd_cli::{
     Command, Exit, Task,
     connect::Target,
     exit::write,
-    http::{NO_SUCH_PAGE, get, parse_json, request},
+    http::{NO_SUCH_PAGE, get, request},
+    names::json_line,
 };
 use actd_client::{
     Client,
@@ -294,9 +295,9 @@ impl Prober {
     async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
         // Looking up a name can take longer than the timeouts of the request.
         let answer = match get(Some(TIMEOUT), &self.target.at(endpoint), None, "/cluster").await {
-            Ok(body) => {
-                parse_json(&body).map(|status: ClusterStatus| Answer::Cluster(status.members)).map_err(|exit| exit.text)
-            }
+            Ok(body) => admin::parse_answer(&self.call, &body)
+                .map(|status: ClusterStatus| Answer::Cluster(status.members))
+                .map_err(|exit| exit.text),
             Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => {
                 self.ask_etcd(endpoint).await.map(|(_, status)| Answer::Etcd(status))
             }
@@ -344,7 +345,7 @@ impl Prober {
         let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok());
         let date = date.and_then(|date| time::PrimitiveDateTime::parse(date, &HTTP_DATE).ok());
         let clock_ahead = date.map(|date| date.assume_utc().unix_timestamp() as f64 - unix_time().as_secs_f64());
-        Ok((clock_ahead, serde_json::from_slice(response.body()).unwrap_or_default()))
+        Ok((clock_ahead, admin::parse_answer(&self.call, response.body()).unwrap_or_default()))
     }
 
     /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns nothing
@@ -353,7 +354,7 @@ impl Prober {
         let target = self.target.at(endpoint);
         let client = self.call.client_of(target.clone()).await.ok()?;
         let body = get(Some(TIMEOUT), &target, Some(&client), "/causes").await.ok()?;
-        serde_json::from_slice(&body).ok()
+        admin::parse_answer(&self.call, &body).ok()
     }
 }
 
@@ -564,7 +565,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
     found.0.extend(outside.0);
     if format == Format::Json {
         let report = serde_json::json!({ "members": members, "problems": found.0, "incidents": story.ok() });
-        write(format!("{report}\n"))?;
+        write(json_line(&report))?;
     } else {
         let answering = members.iter().filter(|member| member.answers).count();
         let past = match (&story, period) {

@@ -1,6 +1,10 @@
 //! The command `du`: shows which keys fill the store, like the tool of this name for disks.
 
-use actd_cli::{Command, Exit, Task, exit::write, go};
+use actd_cli::{
+    Command, Exit, Task,
+    exit::write,
+    names::{json_line, printable},
+};
 use actd_client::admin::{
     keys::{OtherChildren, PrefixSize, PrefixSizes, Writer},
     limits::format_bytes,
@@ -41,7 +45,7 @@ async fn du(call: Call) -> Result<(), Exit> {
         eprintln!("warning: the member that has answered has no leader, so these sizes may be old");
     }
     if format == Format::Json {
-        return write(format!("{}\n", serde_json::json!(sizes)));
+        return write(json_line(&serde_json::json!(sizes)));
     }
     write(sizes_table(&sizes) + &writers_text(&sizes.writers) + &missing_text(&sizes.missing_members))
 }
@@ -89,13 +93,8 @@ fn format_growth(bytes_per_hour: Option<i64>) -> String {
 
 /// Returns the name of a prefix. Quotes it if it contains characters that a terminal cannot show.
 fn name(size: &PrefixSize) -> String {
-    let text = &size.prefix;
     let encoded = size.prefix_base64.as_ref().and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
-    match encoded {
-        Some(bytes) => go::quote(&bytes),
-        None if text.contains(char::is_control) => go::quote(text.as_bytes()),
-        None => text.clone(),
-    }
+    printable(encoded.as_deref().unwrap_or(size.prefix.as_bytes()))
 }
 
 #[cfg(test)]

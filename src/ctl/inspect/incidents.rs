@@ -5,7 +5,7 @@ use std::{cmp::Reverse, fmt::Write, time::Duration};
 use actd_cli::{
     Exit,
     connect::Target,
-    http::{NO_SUCH_PAGE, get, parse_json},
+    http::{NO_SUCH_PAGE, get},
 };
 use actd_client::admin::{
     incidents::{Incident, Story, Witness},
@@ -15,7 +15,7 @@ use actd_kit::go::GoDuration;
 use actd_replica::backup::{format_second, settings::parse_seconds};
 use futures_util::future::join_all;
 
-use crate::connect::Call;
+use crate::{admin::parse_answer, connect::Call};
 
 /// Without `--since`, `doctor` mentions the incidents of this period.
 const RECENT: Duration = Duration::from_secs(3600);
@@ -53,7 +53,7 @@ pub(crate) async fn fetch(
     let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
     let ask = async |endpoint: &String| match get(Some(TIMEOUT), &target.at(endpoint), client.as_ref(), &path).await {
         Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => Err(format!("{endpoint} keeps none, because it runs etcd")),
-        answer => answer.and_then(|body| parse_json::<Story>(&body)).map_err(|exit| exit.text),
+        answer => answer.and_then(|body| parse_answer::<Story>(call, &body)).map_err(|exit| exit.text),
     };
     let answers = join_all(endpoints.iter().map(ask)).await;
     let witnesses = |story: &Story| story.members.iter().filter(|member| member.error.is_none()).count();

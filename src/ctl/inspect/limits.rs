@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use actd_cli::{Command, Exit, Task, exit::write, http::parse_json};
+use actd_cli::{
+    Command, Exit, Task,
+    exit::write,
+    names::{json_line, parse_printable, printable},
+};
 use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source};
 use actd_kit::go::GoDuration;
 use clap::Args;
@@ -57,7 +61,7 @@ async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
     let format = Format::of(&call)?;
     let answers = Admin::connect(&call).await?.without_quorum().get_from_all::<Value>("/limits").await?;
     let shown = match format {
-        Format::Json => format!("{}\n", answers.to_json("report")),
+        Format::Json => json_line(&answers.to_json("report")),
         _ => limits_table(&answers.parse()?),
     };
     write(shown)
@@ -102,16 +106,16 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
             let own = &admin.report().member;
             let member = change.member.as_ref().or(own.name.as_ref()).unwrap_or(&own.id);
             let answer = send(&format!("/actors/{}", change.name), json!({ "state": state })).await?;
-            let shown = changed_lines(&change, &[("state".to_owned(), parse_json(&answer)?)].into());
+            let shown = changed_lines(&change, &[("state".to_owned(), parse_printable(&answer)?)].into());
             (answer, format!("{shown}Only on {member}, and at most until its next start.\n"))
         }
         None => {
             let answer = send("/limits", json!(change)).await?;
-            let report: ChangeReport = parse_json(&answer)?;
+            let report: ChangeReport = parse_printable(&answer)?;
             let members = match &change.member {
                 Some(name) => {
                     let own = admin.request_member(name, Method::GET, "/limits", String::new()).await?;
-                    Answers { members: vec![(name.clone(), parse_json(&own)?)], missing: Vec::new() }
+                    Answers { members: vec![(name.clone(), parse_printable(&own)?)], missing: Vec::new() }
                 }
                 None => admin.get_from_all("/limits").await?,
             };
@@ -123,6 +127,7 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
 
 fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>) -> String {
     let LimitChange { kind, name, .. } = change;
+    let name = printable(name);
     let line = |(key, ChangedValue { old, new }): (&String, &ChangedValue)| match old == new {
         true => change.values.contains_key(key).then(|| format!("{kind} {name}: {key} stays {new}\n")),
         false => Some(format!("{kind} {name}: {key} is {new} (was {old})\n")),
@@ -142,7 +147,7 @@ fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<Li
         } else {
             reached.push(name.as_str());
         }
-        let is_same = |limit: &&Limit| (limit.kind, &limit.name) == (change.kind, &change.name);
+        let is_same = |limit: &&Limit| limit.kind == change.kind && limit.name == printable(&change.name);
         let overrides = |limit: &&Limit| change.member.is_none() && limit.source == Source::Member && limit.is_in_force;
         for Limit { setting: key, value, .. } in own.limits.iter().filter(is_same).filter(overrides) {
             if report.changed.contains_key(key) {

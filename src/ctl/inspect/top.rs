@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use actd_cli::{Command, Exit, Task, exit::write};
+use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     keys::MissingMember,
     limits::format_bytes,
@@ -366,7 +366,7 @@ async fn top(call: Call, flags: TopFlags) -> Result<(), Exit> {
     if format == Format::Json {
         let mut output = answers.to_json("load");
         (output["owners"], output["prefixes"]) = (json!(state.load.owners), json!(state.load.prefixes));
-        return write(format!("{output}\n"));
+        return write(json_line(&output));
     }
     if flags.once || !std::io::stdout().is_terminal() {
         return write(state.text());

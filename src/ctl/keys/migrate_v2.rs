@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use actd_cli::{Command, Exit, Task, exit::write, http::get};
+use actd_cli::{Command, Exit, Task, exit::write, http::get, names::printable};
 use actd_client::{
     Client,
     pb::etcdserverpb::{
@@ -176,7 +176,7 @@ async fn copy_keys(
             continue;
         }
         for name in &different {
-            write(format!("{name} exists with another value\n"))?;
+            write(format!("{} exists with another value\n", printable(name)))?;
         }
         report.copied += missing.len();
         report.with_lease += missing.iter().filter(|key| key.ttl.is_some()).count();
