@@ -199,11 +199,8 @@ impl<'a> Estimator<'a> {
         } else {
             returned.bytes + self.written.limited_to(limit).bytes
         };
-        let read = match request.sort_target() {
-            SortTarget::Value => visited,
-            _ if request.keys_only => Rows::default(),
-            _ => returned,
-        };
+        // With `keys_only`, the rows of keys with a lease are read, too.
+        let read = if request.sort_target() == SortTarget::Value { visited } else { returned };
         Cost { visited_keys, response_bytes, ..read.read_cost() }
     }
 
