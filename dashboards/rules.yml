@@ -217,7 +217,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actddiskfull
           summary: "{{ $labels.instance }}: The disk is almost full"
-          description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete keys and run `actdctl compaction now`. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
+          description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdDisksFull
         expr: actd_problem{problem="disks_full"} == 1
         for: 1m
@@ -225,7 +225,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actddisksfull
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
-          description: "Puts fail on all members. Reads and deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
+          description: "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
       - alert: actdActorStuck
         expr: actd_actor_doing_seconds > 10
         for: 30s

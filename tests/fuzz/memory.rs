@@ -48,7 +48,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 /// Runs `parse`. Panics if its peak memory use is higher than `bytes_max`.
 pub fn with_limit<T>(bytes_max: usize, parse: impl FnOnce() -> T) -> T {
     // Loads the definitions of all protobuf messages first. They stay in memory and must not count for `parse`.
-    let _ = actd_store::text::repair_strings("authpb.User", &bytes::Bytes::new());
+    let _ = actd_store::text::descriptor("authpb.User");
     let bytes_before = ALLOCATED_BYTES.get();
     ALLOCATED_BYTES_MAX.set(bytes_before);
     let result = parse();
