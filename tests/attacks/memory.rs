@@ -125,6 +125,18 @@ fn idle_connections_after_large_requests() {
 
 #[test]
 #[ignore = "needs an idle machine"]
+fn idle_connections_after_large_responses() {
+    let scene = scene();
+    scene.run(async { scene.root.put("a", vec![b'x'; 700_000]).await.expect("a put") });
+    let body = r#"{"key":"YQ=="}"#;
+    let head = format!("POST /v3/kv/range HTTP/1.1\r\nContent-Length: {}", body.len());
+    let before = resident_bytes(scene.server.pid());
+    let _idle = Vec::from_iter((0..350).map(|_| request(&scene, &head, body.as_bytes())));
+    scene.assert_memory_below(before + MEMORY_MAX + UNCOUNTED_MAX);
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
 fn websocket_messages_that_never_end() {
     let scene = scene();
     let head = "GET /v3/watch HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\

@@ -1,12 +1,16 @@
 //! Tests that small writes are admitted by what they cause: the values that they store again, and their responses.
 
 use actd_client::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, TxnRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, TargetUnion},
+    range_request::SortOrder,
 };
 use common::{
     Client, Server,
-    calls::{Op, block_on, compare, conditional_txn, delete_range, etcd_error, get, put, refusal, unconditional_txn},
+    calls::{
+        Op, block_on, compare, conditional_txn, delete_range, etcd_error, get, get_range, put, refusal,
+        unconditional_txn,
+    },
     eventually, eventually_async,
     frames::{Connection, DATA, END_HEADERS, END_STREAM, HEADERS, encode_call, encode_frame, resident_bytes},
 };
@@ -89,6 +93,12 @@ fn new_keys_in_progress_count_towards_the_budget() {
 }
 
 #[test]
+fn many_clients_may_create_the_same_key_within_a_budget() {
+    let server = start_with_budget("keys=1");
+    assert_eq!(block_on(send_at_once(&server, vec![unconditional_txn([put("/p/a", "").op()]); 50])), 50);
+}
+
+#[test]
 fn values_that_are_stored_again_count_towards_rates() {
     for limited in ["prefix /p/", "owner 127.0.0.1"] {
         let server = start(&[]);
@@ -146,5 +156,45 @@ fn writes_with_long_responses_wait_for_memory_and_updates_do_not() {
         for response in join_all((0..20).map(async |_| client.clone().txn(readable.clone()).await)).await {
             assert_eq!(response.expect("clients that read get their responses").encoded_len() / MIB, 3);
         }
+    });
+}
+
+#[test]
+fn a_response_that_is_longer_than_expected_waits_for_memory() {
+    let server = start(&["--max-client-memory-bytes=500000000", "--election-timeout=20000"]);
+    run_successfully(&server, "limit gate answers_whole bytes=1MiB");
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        for first in (0..1_500).step_by(100) {
+            let puts = (first..first + 100).map(|n| put(format!("k{n}"), "").op());
+            client.txn(unconditional_txn(Vec::from_iter(puts))).await.expect("the keys are stored");
+        }
+        // The estimate for so many keys uses their average size.
+        for key in ["kx", "ky"] {
+            client.set(key, vec![b'v'; MIB]).await;
+        }
+        let last = RangeRequest { limit: 2, sort_order: SortOrder::Descend as i32, ..get_range("k", "l") };
+        let transaction = unconditional_txn([put("a", "").op(), last.op()]);
+        for response in join_all((0..20).map(async |_| client.clone().txn(transaction.clone()).await)).await {
+            assert_eq!(response.expect("a response").encoded_len() / MIB, 2);
+        }
+    });
+}
+
+#[test]
+fn a_branch_that_will_not_run_makes_no_transaction_wait() {
+    let server = start(&["--election-timeout=20000"]);
+    block_on(async {
+        let (mut client, mut calls) = (Client::connect(&server).await, JoinSet::new());
+        let revision = client.set("large", vec![b'v'; MIB]).await;
+        let is_unchanged = compare("large", CompareResult::Equal, TargetUnion::ModRevision(revision));
+        let transaction = conditional_txn([is_unchanged], [put("a", "").op()], vec![get("large").op(); 60]);
+        run_successfully(&server, "limit actor apply state=paused");
+        for (mut client, transaction) in vec![(client, transaction); 10] {
+            calls.spawn(async move { client.txn(transaction).await.expect("a response").succeeded });
+        }
+        wait_for_proposals(&server, "slots_used", 10).await;
+        run_successfully(&server, "limit actor apply state=running");
+        assert_eq!(calls.join_all().await, [true; 10]);
     });
 }

@@ -5,7 +5,7 @@ use std::{fs::File, io::Write};
 use actd_client::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, RangeRequest};
 use common::{
     Client, Server,
-    calls::{Op, block_on, delete, delete_range, get_range, put, refusal, unconditional_txn},
+    calls::{Op, block_on, delete_range, get_range, put, refusal, unconditional_txn},
     disk::SmallFileSystem,
     eventually, eventually_async,
 };
@@ -135,7 +135,6 @@ fn a_member_goes_on_if_the_end_of_a_lease_does_not_fit() {
     block_on(async {
         let mut client = Client::connect(server).await;
         let id = client.grant(3_600).await;
-        client.set("other", "").await;
         put_keys(&mut client, id).await;
         leave_free(&disks[0], 50);
         client.lease.lease_revoke(LeaseRevokeRequest { id }).await.expect("a lease can always end");
@@ -148,8 +147,11 @@ fn a_member_goes_on_if_the_end_of_a_lease_does_not_fit() {
         let mut client = Client::connect(server).await;
         assert_eq!(count_keys(&mut client).await, 0);
         assert_eq!(refusal(client.put(put("new", "")).await).1, NO_SPACE);
-        // A compaction removes only the tombstones before its revision.
-        client.delete(delete("other")).await.expect("a small deletion passes");
+        run_successfully(server, "compaction now");
+        wait_for_diagnosis(server, "put one small key and compact again");
+        assert_eq!(refusal(client.put(put("new", vec![0; 10_000])).await).1, NO_SPACE);
+        client.set("new", "").await;
+        assert_eq!(refusal(client.put(put("new", "")).await).1, NO_SPACE);
         run_successfully(server, "compaction now");
         eventually("the space comes back", || server.metric("actd_store_disk_bytes").is_some_and(|bytes| bytes < 1e7));
         disks[0].grow(2 * DISK_MIB);

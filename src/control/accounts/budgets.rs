@@ -40,12 +40,27 @@ struct WritesInProgress {
     /// Limits the puts with `ignore_value`. Their value can grow before they are applied, so their reservation can be too low.
     /// Each of them counts as the largest possible value here, and the gate has half of the budget.
     copies: Gate,
+    /// See [`Shortage::Reserved`].
+    queue: Gate,
+}
+
+/// Why a write does not fit into the budget of a prefix.
+pub enum Shortage<'a> {
+    Full {
+        prefix: &'a str,
+    },
+    /// Writes in progress have reserved the rest. They may not need it, for example if they create the same key. So the write
+    /// tries again. `queue` lets only one write at a time do this.
+    Reserved {
+        queue: &'a Gate,
+    },
 }
 
 impl Default for WritesInProgress {
     fn default() -> Self {
         let copies = Gate::new("copies", usize::MAX, usize::MAX);
-        Self { keys: Reservations::default(), bytes: Reservations::default(), copies }
+        let queue = Gate::new("reserved_budget", 1, usize::MAX);
+        Self { keys: Reservations::default(), bytes: Reservations::default(), copies, queue }
     }
 }
 
@@ -110,21 +125,29 @@ impl Budgets {
         self.prefixes.iter().find(is_exceeded).map(|(prefix, _)| prefix.as_str())
     }
 
-    /// Reserves the growth of a request until the permits are dropped. Fails with a prefix whose budget it would exceed, together
-    /// with the other requests in progress.
-    pub fn reserve(&self, view: &ViewCell, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Result<Vec<Permit>, &str> {
+    /// Reserves the growth of a request until the permits are dropped.
+    pub fn reserve(
+        &self,
+        view: &ViewCell,
+        growth: impl Fn(&mvcc::View, &[u8]) -> Growth,
+    ) -> Result<Vec<Permit>, Shortage<'_>> {
         let mut permits = Vec::new();
         for (prefix, writes) in &self.in_progress {
-            let growth = growth(&view.load().kv, prefix.as_bytes());
+            let budget = &self.prefixes[prefix];
+            let current = view.load();
+            let growth = growth(&current.kv, prefix.as_bytes());
             if growth.bytes == 0 {
                 continue;
+            }
+            if growth.exceeds(Growth::default(), &current.kv, prefix, budget) {
+                return Err(Shortage::Full { prefix });
             }
             let (keys_permit, keys) = writes.keys.reserve(growth.keys);
             let (bytes_permit, bytes) = writes.bytes.reserve(growth.bytes);
             permits.extend([keys_permit, bytes_permit]);
             let others = Growth { keys, bytes, ..Growth::default() };
-            if growth.exceeds(others, &view.load().kv, prefix, &self.prefixes[prefix]) {
-                return Err(prefix);
+            if growth.exceeds(others, &view.load().kv, prefix, budget) {
+                return Err(Shortage::Reserved { queue: &writes.queue });
             }
         }
         Ok(permits)

@@ -246,7 +246,7 @@ mod tests {
             ("gate proposals bytes 64", "must be between 1 KiB and 1 TiB, not 64 B"),
             ("gate proposals bytes unlimited", "not unlimited"),
             ("gate passwords slots 100000", "between 1 and 256"),
-            ("gate reads slots 1", "gates have: proposals slots, proposals bytes, lists slots,"),
+            ("gate reads slots 1", "gates have: proposals slots, proposals bytes, long_writes bytes, lists slots,"),
             ("actor wal-1 syncs_per_second 10", "there is no setting"),
             ("actor wal syncs_per_second 9", "at least 10, not 9"),
             ("actor raft queue_delay 5", "a duration, such as 20ms"),

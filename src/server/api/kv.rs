@@ -53,7 +53,7 @@ impl Handler {
         let cost = Cost::of_delete(&self.node.replica.view().load().kv, &request);
         let memory = self.reserve_response(&caller, &request, cost, |access| access.check_delete(&request)).await?;
         let response = self.node.keys.delete_range(&caller, request).await?;
-        self.send_response(response, memory).await
+        self.send_response(&caller, response, memory).await
     }
 
     pub(super) async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
@@ -76,10 +76,18 @@ impl Handler {
         if txn::is_read_only(&request) {
             return read_only_txn(self, &caller, request).await;
         }
-        let cost = Cost::of_txn(&self.node.replica.view().load().kv, &request);
+        let replica = &self.node.replica;
+        let mut cost = Cost::of_txn(&replica.view().load().kv, &request);
+        // Callers must not learn the result of compares that they may not make, not even from the time.
+        if replica.is_long_response(cost.response_bytes as usize)
+            && Box::pin(replica.check_permission(&caller, |access| access.check_txn(&request))).await.is_ok()
+            && let Some(branch) = replica.predict_short_branch(&request, &cost)
+        {
+            cost = branch.cost;
+        }
         let memory = self.reserve_response(&caller, &request, cost, |access| access.check_txn(&request)).await?;
         let response = self.node.keys.write_txn(&caller, request).await?;
-        self.send_response(response, memory).await
+        self.send_response(&caller, response, memory).await
     }
 
     fn range_caller(&self, request: &Request<RangeRequest>) -> Caller {

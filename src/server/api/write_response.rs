@@ -8,8 +8,8 @@
 //! | up to the size of one row | like a get: only while its own connection has too many unread responses |
 //! | longer | like a read-only transaction: at the gate `answers_whole` |
 //!
-//! The estimate can be too low, for example if other writes come first. If the gate then has no room, the client gets an error
-//! that says that its write was applied.
+//! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
+//! for its connection meanwhile. If there is no memory for that either, the client gets an error that says that its write was applied.
 
 use actd_kit::actor::{LARGE_BYTES, Permit};
 use actd_store::{
@@ -61,6 +61,7 @@ impl Handler {
     /// Sends the response to a write. `reserved` is the result of [`Self::reserve_response`].
     pub(super) async fn send_response<T: Message + Default + 'static>(
         &self,
+        caller: &Caller,
         response: T,
         reserved: Option<Permit>,
     ) -> Result<Response<T>, Status> {
@@ -69,9 +70,28 @@ impl Handler {
         if !replica.is_long_response(bytes) {
             return Ok(Response::new(response));
         }
-        let sufficient = reserved.filter(|permit| permit.bytes() >= bytes);
-        let permit = sufficient.or_else(|| replica.limits().whole_answers.try_enter_ahead_of_queue(bytes));
-        let permit = permit.ok_or_else(|| to_status(request::Error::ResponseTooLong))?;
-        Box::pin(long_response::encode_and_send(replica, response, permit)).await
+        Box::pin(async move {
+            let sufficient = reserved.filter(|permit| permit.bytes() >= bytes);
+            let permit = match sufficient {
+                Some(permit) => permit,
+                None => {
+                    self.reserve_late(caller, bytes).await.ok_or_else(|| to_status(request::Error::ResponseTooLong))?
+                }
+            };
+            long_response::encode_and_send(replica, response, permit).await
+        })
+        .await
+    }
+
+    /// Returns the permit for a response that is already in memory.
+    async fn reserve_late(&self, caller: &Caller, bytes: usize) -> Option<Permit> {
+        let replica = &self.node.replica;
+        if let Some(permit) = replica.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
+            return Some(permit);
+        }
+        // At the limit, the connection would be closed, and the client would not learn that its write was applied.
+        let (used, limit) = self.client.all().memory();
+        let _held = (used + bytes < limit / 8 * 7).then(|| self.client.hold(bytes))?;
+        long_response::reserve_whole(replica, &caller.ahead_of_clients(), bytes).await.ok()
     }
 }

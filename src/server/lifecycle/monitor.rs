@@ -350,6 +350,7 @@ fn observe(node: &Node) -> Observation {
         successor: replica.successor(|_| ()),
         store_damage: store.damage(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
+        needs_write_to_compact: replica.needs_write_to_compact(),
         deletable_keys: replica.deletable_keys(),
         rewrite_failure: node.maintenance.defragmenter.failure(),
         snapshot_refusal: node.snapshotter.refusal(now),

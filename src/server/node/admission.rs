@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | keeps the applier busy | the gate `long_writes` | others wait, too, and it would miss its deadline |
 //! | has `ignore_value` | the gate of each prefix with a budget of bytes | |
-//! | adds keys or bytes | | they exceed the budget of a prefix |
+//! | adds keys or bytes | the gate of a prefix whose rest is reserved by others | they exceed the budget of a prefix |
 //! | deletes many keys | | no quorum has the disk space for their tombstones (`deletions.rs`) |
 //!
 //! The writes in progress count, too. Each holds its [`Admission`] until raft or the applier has answered, even if its client
@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_control::accounts::budgets::Growth;
+use actd_control::accounts::budgets::{Growth, Shortage};
 use actd_kit::actor::{Gate, LARGE_BYTES, Permit};
 use actd_store::{
     mvcc::{self, cost::Cost},
@@ -42,11 +42,16 @@ const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
 /// A long write that has this much time left is never refused, even after a stall.
 const EXPECTED_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// Interval at which a write checks whether others still reserve the rest of a budget.
+const RESERVATION_POLL: Duration = Duration::from_millis(5);
+
 /// The permits that a write holds besides the one of the gate `proposals`.
 #[derive(Default)]
 pub(super) struct Admission {
     permits: Vec<Permit>,
     timer: Option<LongWriteTimer>,
+    /// The result of its compares, if a transaction was admitted for only one of its branches.
+    pub predicted_success: Option<bool>,
 }
 
 /// Limits the work of long writes that is queued for the applier.
@@ -86,7 +91,7 @@ impl Drop for LongWriteTimer {
 }
 
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
-fn long_write_bytes(cost: &Cost) -> Option<usize> {
+pub(super) fn long_write_bytes(cost: &Cost) -> Option<usize> {
     let bytes = cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST;
     (bytes > SHORT_COST_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX).then_some((bytes + cost.read_bytes) as usize)
 }
@@ -165,18 +170,42 @@ impl Replica {
                 }
             }
         }
-        if let Some(bytes) = long_write_bytes(&cost) {
+        let predicted = match request {
+            Request::Txn(txn) => self.predict_short_branch(txn, &cost),
+            _ => None,
+        };
+        admission.predicted_success = predicted.map(|branch| branch.succeeded);
+        // Only time and memory go by the prediction. Space is reserved for both branches.
+        let likely = predicted.map_or(cost, |branch| branch.cost);
+        if let Some(bytes) = long_write_bytes(&likely) {
             admission.permits.push(enter(&self.limits.long_writes.gate, bytes).await?);
             admission.timer = Some(self.limits.long_writes.begin(deadline)?);
         }
         // A long response has its memory from another gate.
-        let response_bytes = Some(cost.response_bytes as usize).filter(|bytes| !self.is_long_response(*bytes));
-        let permit = enter(&self.limits.proposals, stored_bytes.max(response_bytes.unwrap_or(0))).await?;
-        // Reserve space last, so that writes that still wait cannot cause the refusal of others.
-        let reserved = budgets.reserve(&self.view, |view, prefix| growth(request, view, prefix));
-        admission.permits.extend(reserved.map_err(|prefix| self.full_prefix_error(caller, prefix))?);
-        admission.permits.extend(self.reserve_tombstones(&cost)?);
-        Ok(permit)
+        let response_bytes = Some(likely.response_bytes as usize).filter(|bytes| !self.is_long_response(*bytes));
+        let proposal_bytes = stored_bytes.max(response_bytes.unwrap_or(0));
+        let mut first_in_line = None;
+        loop {
+            // Reserve space last, so that writes that still wait at a gate do not hold it.
+            let permit = enter(&self.limits.proposals, proposal_bytes).await?;
+            let queue = match budgets.reserve(&self.view, |view, prefix| growth(request, view, prefix)) {
+                Ok(reserved) => {
+                    admission.permits.extend(reserved);
+                    admission.permits.extend(self.reserve_tombstones(&cost)?);
+                    return Ok(permit);
+                }
+                Err(Shortage::Full { prefix }) => return Err(self.full_prefix_error(caller, prefix)),
+                Err(Shortage::Reserved { queue }) => queue,
+            };
+            drop(permit);
+            if first_in_line.is_none() {
+                first_in_line = Some(enter(queue, 0).await?);
+            } else if Instant::now() < deadline {
+                tokio::time::sleep(RESERVATION_POLL).await;
+            } else {
+                return Err(request::Error::DeadlineExceeded.into());
+            }
+        }
     }
 
     /// Returns whether the response to a write is longer than a single row can make it.

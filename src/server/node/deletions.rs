@@ -21,6 +21,9 @@ use super::{Error, Replica};
 /// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000 keys.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
+/// The quota that a write may need if it is to pass on a full disk.
+const SMALL_WRITE_BYTES: u64 = 1 << 10;
+
 /// Returns the room on this member's disk. `None` if the disk cannot be read.
 pub(crate) fn own_room(health: &Health, storage: &CurrentStore, view: &mvcc::View) -> Option<DiskRoom> {
     let data_disk = health.disks.first()?;
@@ -47,6 +50,22 @@ impl Replica {
         }
         let keys_max = (room / cost.tombstone_bytes.div_ceil(cost.deleted_keys)).max(1);
         Err(Error::NoRoomForDeletion { keys: cost.deleted_keys, keys_max })
+    }
+
+    /// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its own
+    /// revision, so their space comes back only after another write.
+    pub(crate) fn needs_write_to_compact(&self) -> bool {
+        let view = &self.view.load().kv;
+        if view.compact_revision < view.revision {
+            return false;
+        }
+        let sum = view.index.summary(KeyRange::ALL);
+        (sum.keys - sum.live_keys) as u64 * bytes_per_tombstone(view, KeyRange::ALL) > SMALL_DELETION_BYTES
+    }
+
+    /// Returns whether a write of `bytes` passes although the disk is full. There may be no key left to delete instead.
+    pub(super) fn may_write_to_compact(&self, bytes: u64) -> bool {
+        bytes <= SMALL_WRITE_BYTES && self.needs_write_to_compact()
     }
 
     /// Returns how many keys of average length one request may delete. `None` if it may delete all.

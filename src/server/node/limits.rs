@@ -4,7 +4,7 @@ use std::thread;
 
 use actd_kit::actor::{Gate, Registry, Stats, gate::Reservations};
 
-use super::{admission::LongWrites, proposal_window::ProposalWindow};
+use super::{admission::LongWrites, branches::Predictions, proposal_window::ProposalWindow};
 
 /// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
 /// twice as high, so that new entries can still be written to the log in that case.
@@ -40,6 +40,7 @@ pub struct Limits {
     pub proposals: Gate,
     pub proposal_window: ProposalWindow,
     pub(super) long_writes: LongWrites,
+    pub(super) predictions: Predictions,
     /// The disk space for large deletions in progress.
     pub(super) tombstones: Reservations,
     /// Limits reads that wait for a read round.
@@ -82,6 +83,7 @@ impl Limits {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
             long_writes: LongWrites::new(gate("long_writes", UNLIMITED, LONG_WRITE_BYTES_MAX)),
+            predictions: Predictions::default(),
             tombstones: Reservations::default(),
             reads: gate("reads", READS_MAX, UNLIMITED),
             answer_pieces: gate("answer_pieces", UNLIMITED, ANSWER_PIECES_BYTES_MAX),

@@ -13,6 +13,7 @@
 mod admission;
 mod audit;
 pub(crate) mod blame;
+mod branches;
 mod caller;
 pub(crate) mod deletions;
 mod error;

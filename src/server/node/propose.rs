@@ -205,6 +205,11 @@ impl Replica {
         if !matches!(outcome, Err(request::Error::Timeout)) {
             self.limits.proposal_window.note_answer(admitted_at.elapsed());
         }
+        if let Ok(Response::Txn(response)) = &outcome
+            && write.admission.predicted_success.is_some_and(|predicted| predicted != response.succeeded)
+        {
+            self.limits.predictions.note_wrong(admitted_at.elapsed());
+        }
         drop(timer);
         match outcome {
             Err(request::Error::Timeout) => Err(self.explain_timeout(began)),
@@ -239,7 +244,7 @@ impl Replica {
     /// little disk space. A request that needs no space always passes. Only the budgets of prefixes are checked before
     /// this, so that a write to a full prefix cannot raise the alarm for all clients.
     pub(super) fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && self.monitor.health().lacks_space() {
+        if cost > 0 && self.monitor.health().lacks_space() && !self.may_write_to_compact(cost) {
             return Err(request::Error::NoSpace.into());
         }
         let Some(quota) = self.settings.quota_bytes else { return Ok(()) };

@@ -48,6 +48,12 @@ impl Cost {
         Estimator::new(view).txn(txn)
     }
 
+    /// Returns the cost of a transaction if its compares have this result.
+    pub fn of_branch(view: &View, txn: &TxnRequest, succeeded: bool) -> Self {
+        let mut estimator = Estimator::new(view);
+        estimator.compares(txn).plus(estimator.branch(if succeeded { &txn.success } else { &txn.failure }))
+    }
+
     fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
             visited_keys: combine(self.visited_keys, other.visited_keys),
@@ -126,7 +132,7 @@ impl<'a> Estimator<'a> {
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> Cost {
-        let compares = txn.compare.iter().map(|compare| self.compare(compare)).fold(Cost::default(), Cost::plus);
+        let compares = self.compares(txn);
         let written_before = self.written;
         let success = self.branch(&txn.success);
         let written_on_success = std::mem::replace(&mut self.written, written_before);
@@ -144,6 +150,10 @@ impl<'a> Estimator<'a> {
             None => Cost::default(),
         };
         operations.iter().map(cost).fold(Cost::default(), Cost::plus)
+    }
+
+    fn compares(&mut self, txn: &TxnRequest) -> Cost {
+        txn.compare.iter().map(|compare| self.compare(compare)).fold(Cost::default(), Cost::plus)
     }
 
     fn compare(&mut self, compare: &Compare) -> Cost {

@@ -119,6 +119,8 @@ pub struct Observation {
     pub store_overflow_bytes: Option<u64>,
     /// How many keys one request may delete. `None` if the disks have room to delete all.
     pub deletable_keys: Option<u64>,
+    /// Whether the space of the last deletion comes back only after another write and compaction.
+    pub needs_write_to_compact: bool,
     /// Number of log syncs since the start, and their total time.
     pub log_syncs: (u64, Duration),
     /// Time since the current write of the log began. Zero if there is none.
@@ -439,6 +441,9 @@ impl Detector {
         }
         if let Some(keys) = now.deletable_keys {
             details += &format!("; there is room to delete about {keys} keys before the next compaction");
+        }
+        if now.needs_write_to_compact {
+            details += "; to free the space of the last deletion, put one small key and compact again";
         }
         if now.is_disk_full {
             found.push((&kinds::DISK_FULL, details));

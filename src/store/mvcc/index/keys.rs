@@ -36,9 +36,14 @@ impl KeyBuffer {
         let (count, total_len, last) =
             keys.clone().fold((0, 0, first), |(count, len, _), key| (count + 1, len + key.0.len() + key.1.len(), key));
         let bytes_of = |(start, rest): KeyParts<'a>| start.iter().chain(rest);
-        let prefix_len = bytes_of(first).zip(bytes_of(last)).take_while(|(a, b)| a == b).count();
+        let prefix_len = match count {
+            1 => total_len,
+            _ => bytes_of(first).zip(bytes_of(last)).take_while(|(a, b)| a == b).count(),
+        };
         let mut bytes = Vec::with_capacity(total_len - (count - 1) * prefix_len);
-        bytes.extend(bytes_of(first).take(prefix_len));
+        let (first_start, first_rest) = first;
+        bytes.extend_from_slice(&first_start[..prefix_len.min(first_start.len())]);
+        bytes.extend_from_slice(&first_rest[..prefix_len - bytes.len()]);
         let mut slots = Vec::with_capacity(count);
         for (start, rest) in keys {
             let (suffix_start, skipped) = (bytes.len(), prefix_len.min(start.len()));

@@ -1,0 +1,61 @@
+//! Predicts the branch of a transaction, so that a cheap one is not admitted at the cost of a long list that it does not run.
+//!
+//! The prediction evaluates the compares on the newest view. It is wrong if another write comes first, and a long branch then
+//! runs without having waited. So after a wrong prediction, all transactions count with their longer branch for a while.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::etcdserverpb::TxnRequest;
+use actd_store::mvcc::{cost::Cost, range::ReadLimits, txn};
+use arc_swap::ArcSwapOption;
+
+use super::{Replica, admission::long_write_bytes};
+
+/// The compares run on the thread of the connection, so they may visit only a few keys.
+const COMPARE_LIMITS: ReadLimits = ReadLimits { keys: 8, bytes: usize::MAX };
+/// After a wrong prediction, there is none for this multiple of the time that the transaction has taken.
+const PAUSE_FACTOR: u32 = 10;
+
+#[derive(Default)]
+pub(super) struct Predictions {
+    paused_until: ArcSwapOption<Instant>,
+}
+
+impl Predictions {
+    pub(super) fn note_wrong(&self, took: Duration) {
+        let until = Arc::new(Instant::now() + PAUSE_FACTOR * took);
+        self.paused_until.rcu(|earlier| earlier.clone().max(Some(until.clone())));
+    }
+
+    fn are_paused(&self) -> bool {
+        self.paused_until.load().as_deref().is_some_and(|until| Instant::now() < *until)
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct ShortBranch {
+    /// The expected result of the compares.
+    pub succeeded: bool,
+    pub cost: Cost,
+}
+
+impl Replica {
+    /// Returns the branch that a transaction will probably run, if that one is short and the other one is long. `highest` is the
+    /// result of [`Cost::of_txn`].
+    pub(crate) fn predict_short_branch(&self, request: &TxnRequest, highest: &Cost) -> Option<ShortBranch> {
+        let is_long =
+            |cost: &Cost| long_write_bytes(cost).is_some() || self.is_long_response(cost.response_bytes as usize);
+        if !is_long(highest) || self.limits.predictions.are_paused() {
+            return None;
+        }
+        let view = &self.view.load().kv;
+        let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
+        let (result, _) =
+            txn::txn_read_only_with_limits(view, &*self.storage, COMPARE_LIMITS, &|| false, &compares).ok()?;
+        let cost = Cost::of_branch(view, request, result.succeeded);
+        (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
+    }
+}
