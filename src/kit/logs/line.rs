@@ -81,7 +81,9 @@ impl Line {
         let ts = timestamp(now);
         let columns = [Some(ts.as_str()), Some(self.level.name()), self.logger.as_deref(), Some(&self.caller)];
         let mut text = columns.into_iter().flatten().collect::<Vec<_>>().join("\t");
-        text += &format!("\t{}", self.message.replace('\n', "\\n"));
+        for part in self.message.split('\t') {
+            text += &format!("\t{}", escape_control_characters(part));
+        }
         if !self.fields.is_empty() {
             let fields: Vec<_> =
                 self.fields.iter().map(|(key, value)| format!("{}: {}", json(key), json_with_spaces(value))).collect();
@@ -187,6 +189,14 @@ mod tests {
             caller: "raft/core.rs:1".to_owned(),
             message: "a\tb".to_owned(),
             fields: fields.iter().map(|(key, value)| (key.to_string(), value.clone())).collect(),
+        }
+    }
+
+    #[test]
+    fn no_message_controls_the_terminal() {
+        let line = Line { message: "the user \x1b[2J".to_owned(), ..line(&[]) };
+        for format in [Format::Json, Format::Console, Format::Text { colors: false }] {
+            assert!(!line.render(format, NOW).contains('\x1b'));
         }
     }
 
