@@ -241,7 +241,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdstoredamaged
           summary: "{{ $labels.instance }}: A file of the store is damaged"
-          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup."
+          description: "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others. Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup. Without one, `actdctl export --skip-damaged` saves what is left."
       - alert: actdNoRoomForSnapshot
         expr: actd_problem{problem="no_room_for_snapshot"} == 1
         for: 1m

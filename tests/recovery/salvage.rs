@@ -3,7 +3,7 @@
 use std::{fs, process::Command};
 
 use actd_client::pb::etcdserverpb::{
-    RangeRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest,
     compare::{CompareResult, TargetUnion},
 };
 use common::{
@@ -37,6 +37,12 @@ fn export(server: &Server, flags: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
+fn restart_on_export(server: &mut Server) {
+    fs::remove_dir_all(server.data_dir()).unwrap();
+    fs::rename(server.dir().join("saved"), server.data_dir()).unwrap();
+    server.restart();
+}
+
 #[tokio::test]
 async fn only_the_damaged_blocks_are_lost_and_the_result_is_a_new_cluster() {
     let mut server = start(&[]);
@@ -61,9 +67,7 @@ async fn only_the_damaged_blocks_are_lost_and_the_result_is_a_new_cluster() {
     let text = export(&server, &["--skip-damaged"]).unwrap();
     assert!(text.contains("Lost revisions: 2 to 4, 6 to 7.") && text.contains("be missing, or be back"), "{text}");
 
-    fs::remove_dir_all(server.data_dir()).unwrap();
-    fs::rename(server.dir().join("saved"), server.data_dir()).unwrap();
-    server.restart();
+    restart_on_export(&mut server);
     let mut client = Client::connect(&server).await;
     let all = client.range(get_all()).await.unwrap();
     assert_eq!(keys(&all), ["a", "b", "c", "d", "f", "g"]);
@@ -73,4 +77,26 @@ async fn only_the_damaged_blocks_are_lost_and_the_result_is_a_new_cluster() {
     let past = client.range(RangeRequest { revision: old.revision, ..get_all() }).await;
     assert!(past.unwrap_err().message().contains("compacted"));
     assert_eq!(client.set("h", "").await, new.revision + 1);
+}
+
+#[tokio::test]
+async fn a_key_whose_lease_has_ended_does_not_come_back() {
+    let mut server = start(&[]);
+    let mut client = Client::connect(&server).await;
+    let (ended, live) = (client.grant(600).await, client.grant(600).await);
+    client.set("lock", "an older value").await;
+    client.put(put("lock", "").with_lease(ended)).await.unwrap();
+    client.put(put("held", block("")).with_lease(live)).await.unwrap();
+    client.lease.lease_revoke(LeaseRevokeRequest { id: ended }).await.unwrap();
+    client.set("lost", block("beside the tombstone")).await;
+    server.terminate();
+    server.restart();
+    let keeps_lease = PutRequest { ignore_lease: true, ..put("lock", "") };
+    Client::connect(&server).await.put(keeps_lease).await.unwrap_err();
+    server.kill();
+    flip_bit(&server, "beside the tombstone");
+    let text = export(&server, &["--skip-damaged"]).unwrap();
+    assert!(text.contains("their lease has ended: 1."), "{text}");
+    restart_on_export(&mut server);
+    assert_eq!(keys(&Client::connect(&server).await.range(get_all()).await.unwrap()), ["held"]);
 }

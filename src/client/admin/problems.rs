@@ -163,7 +163,7 @@ problems! {
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         "A file of the store is damaged",
         "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
-        "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup.";
+        "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup. Without one, `actdctl export --skip-damaged` saves what is left.";
     NO_ROOM_FOR_SNAPSHOT, Critical, "no_room_for_snapshot", "actdNoRoomForSnapshot",
         "This member has no room for a snapshot from the leader",
         "It cannot catch up, so its answers are old or time out. The other members work.",

@@ -12,7 +12,8 @@
 //!   proposed. While a quorum of others has space, it also drops log entries of the leader, and hands over the
 //!   leadership. It still votes, and continues by itself when there is space again. If no quorum has space, all members
 //!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. The store
-//!   then frees their space, for which it may use the reserve. A write or sync that has failed ends the process.
+//!   then frees their space, for which it may use the reserve. A disk also counts as full if it lacks inodes, or room for
+//!   the store's full memory. A write or sync that has failed ends the process.
 
 mod damaged_leader;
 mod detector;

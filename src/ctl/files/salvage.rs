@@ -3,7 +3,7 @@
 //! The intact rows go into a temporary store, and the rest of the log is applied to it. The result is then restored like a
 //! snapshot. Its data differs from that of the old cluster, so it gets new ids, a higher revision, and no history.
 
-use std::{fs, ops::RangeInclusive, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fs, ops::RangeInclusive, path::Path, sync::Arc};
 
 use actd_client::pb::{
     raftpb::{Entry, EntryType},
@@ -15,6 +15,7 @@ use actd_replica::{
 };
 use actd_store::{
     cluster::bootstrap::InitialCluster,
+    lease::Leases,
     mvcc::Revision,
     request::CommittedEntry,
     storage::{Backlog, Bucket, FjallStorage, Options, Storage, WriteBatch},
@@ -34,6 +35,7 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let copy = Arc::new(FjallStorage::create(&copy_dir, &Options { value_cache_bytes: 0, ..Options::default() })?);
     let lost_revisions = copy_intact_rows(&source.store, &copy)?;
     ensure!(!lost_revisions.is_empty(), "no row is damaged; start this member, or export it without --skip-damaged");
+    let expired_keys = drop_keys_of_ended_leases(&copy)?;
     let log = source.log.recovered();
     let revision = apply_log(&copy, &log.entries)? + 1;
 
@@ -57,6 +59,7 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let lost: Vec<_> = lost_revisions.iter().map(|range| format!("{} to {}", range.start(), range.end())).collect();
     Ok(format!(
         "Lost revisions: {}. The first and the last one of a range may be intact.\n\
+         Keys left out because their lease has ended: {expired_keys}.\n\
          Warning: keys may have an old value, be missing, or be back although they were deleted.\n\
          This is a new cluster with the member {} only, at revision {revision} and without older ones. It cannot join the \
          old cluster: stop all old members, and add them again with empty data directories.\n{limits}",
@@ -86,7 +89,7 @@ fn copy_intact_rows(source: &FjallStorage, copy: &FjallStorage) -> anyhow::Resul
 }
 
 /// Applies all entries after the last checkpoint, because the log may not say of an acknowledged write that it is committed.
-/// Returns the highest revision that they can have reached without the damage.
+/// Keeps only the newest row of each key. Returns the highest revision that the entries can have reached without the damage.
 fn apply_log(store: &Arc<FjallStorage>, entries: &[Entry]) -> anyhow::Result<i64> {
     let mut core = open_applier(store.clone())?;
     let newer = &entries[entries.partition_point(|entry| entry.index() <= core.applied_index())..];
@@ -100,5 +103,44 @@ fn apply_log(store: &Arc<FjallStorage>, entries: &[Entry]) -> anyhow::Result<i64
             store.sync()?;
         }
     }
+    // etcd counts the versions of a key from its rows, so it would read a history with gaps differently.
+    let index = &core.view().kv.index;
+    drop_rows(store, |revision, key| {
+        key.is_empty() || index.get(key, i64::MAX).is_none_or(|live| live.modified != revision)
+    })?;
     Ok(revision_max)
+}
+
+/// Drops the keys that are back although their lease has ended, and returns their number. They would never expire, and a put
+/// that keeps their lease would end the member.
+fn drop_keys_of_ended_leases(store: &FjallStorage) -> anyhow::Result<usize> {
+    let leases = Leases::load(store, 0)?;
+    let mut keys = BTreeSet::new();
+    for_each_record(store, |_, record| match record.lease != 0 && !leases.exists(record.lease) {
+        true => _ = keys.insert(record.key.to_vec()),
+        false => _ = keys.remove(&record.key[..]),
+    })?;
+    drop_rows(store, |_, key| keys.contains(key))?;
+    Ok(keys.len())
+}
+
+/// `is_dropped` gets the revision of a row, and the key that it changes.
+fn drop_rows(store: &FjallStorage, is_dropped: impl Fn(Revision, &[u8]) -> bool) -> anyhow::Result<()> {
+    let mut batch = WriteBatch::default();
+    for_each_record(store, |row_key, record| {
+        if Revision::from_row_key(row_key).is_some_and(|(revision, _)| is_dropped(revision, &record.key)) {
+            batch.deleted_rows.push((row_key.to_vec().into(), (row_key.len() + record.encoded_len()) as u32));
+        }
+    })?;
+    Ok(store.commit(batch)?)
+}
+
+/// Visits the key and the record of each row, the oldest first.
+fn for_each_record(store: &FjallStorage, mut visit: impl FnMut(&[u8], KeyValue)) -> anyhow::Result<()> {
+    let mut decoded = Ok(());
+    store.scan(Bucket::Key, &[], &[], &mut |row_key, value| {
+        decoded = KeyValue::decode(value).map(|record| visit(row_key, record));
+        decoded.is_ok()
+    })?;
+    decoded.context("a row is invalid")
 }
