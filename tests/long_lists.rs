@@ -1,4 +1,4 @@
-//! Tests range responses that are too large to keep in memory at once. The server reads the records in pieces while it
+//! Tests range responses that are too large to keep in memory at once. The server reads the records in chunks while it
 //! sends the response, and limits the memory that all these responses use together. The client receives the same
 //! messages as from etcd. `LONG_LISTS_MIB` sets the size of the concurrent lists.
 
@@ -172,7 +172,7 @@ async fn a_response_fails_if_its_revision_is_compacted() {
     let all = read_range(channel(&server).await, &get_all()).await.expect("a response");
     assert_eq!((all.kvs.len(), all.count, all.more), (300, 300, false));
 
-    // If a response has only one piece, the server has read this piece before the response begins. So a later
+    // If a response has only one chunk, the server has read this chunk before the response begins. So a later
     // compaction does not affect the response.
     let few = RangeRequest { limit: 10, ..get_all() };
     let mut short_stream = start_range(channel(&server).await, &few).await.expect("the response begins");
@@ -316,9 +316,9 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         unread_parts.push(kv.range_stream(get_all()).await.expect("the stream opens").into_inner());
     }
     eventually_async(async || {
-        ({ gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") > 60 << 20 })
+        ({ gate_metric(&server, "answer_chunks", "actd_gate_bytes_used") > 60 << 20 })
             .then_some(())
-            .ok_or("the memory for pieces is used up")
+            .ok_or("the memory for chunks is used up")
     })
     .await;
 
@@ -351,7 +351,7 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         assert_eq!(keys, KEYS);
     }
     eventually_async(async || {
-        (gate_metric(&server, "answer_pieces", "actd_gate_bytes_used") == 0)
+        (gate_metric(&server, "answer_chunks", "actd_gate_bytes_used") == 0)
             .then_some(())
             .ok_or("the memory is released")
     })

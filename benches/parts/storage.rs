@@ -31,7 +31,7 @@ pub fn run(options: &Options) {
         let mut results = Results::begin(&title);
         measure_commits(&mut results, &store, (rows / 5).max(batch_rows), batch_rows);
         let start = Instant::now();
-        store.sync().expect("sync");
+        store.checkpoint().expect("sync");
         results.add("last sync", millis(start.elapsed()), "ms");
     }
     let dir = tempfile::tempdir().expect("create a directory");
@@ -41,7 +41,7 @@ pub fn run(options: &Options) {
     {
         let store = FjallStorage::create(&path, &settings).expect("create a store");
         measure_commits(&mut results, &store, rows, 50);
-        store.sync().expect("sync");
+        store.checkpoint().expect("sync");
         measure_reads(&mut results, &store, rows);
     }
     measure_reopen(&mut results, &path, &settings, rows);
@@ -92,7 +92,7 @@ fn measure_commits(results: &mut Results, store: &FjallStorage, rows: u64, batch
         commit_time += took;
         if store.backlog() >= Backlog::Due {
             let sync_start = Instant::now();
-            store.sync().expect("sync");
+            store.checkpoint().expect("sync");
             slowest_checkpoint = slowest_checkpoint.max(sync_start.elapsed());
         }
     }
@@ -144,7 +144,7 @@ fn measure_reopen(results: &mut Results, path: &Path, settings: &storage::Option
     results.add("open", millis(took), "ms");
     let deleted_rows = (0..rows).step_by(2).map(|row| (row_key(row).into(), VALUE_BYTES as u32 + 17)).collect();
     store.commit(WriteBatch { deleted_rows, ..WriteBatch::default() }).expect("commit");
-    store.sync().expect("sync");
+    store.checkpoint().expect("sync");
     let start = Instant::now();
     while store.free_space(Threshold::Normal, || ()).expect("rewrite") {}
     results.add("freeing half of the rows", millis(start.elapsed()), "ms");

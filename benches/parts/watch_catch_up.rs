@@ -92,7 +92,7 @@ fn write_keys(storage: &Arc<FjallStorage>, keys: i64, revisions: i64) {
             store.on_batches_committed();
         }
     }
-    storage.sync().expect("sync");
+    storage.checkpoint().expect("sync");
 }
 
 /// Measures the CPU time for sending all events to `watchers` identical watches, each on its own stream. Returns the

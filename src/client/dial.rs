@@ -232,12 +232,12 @@ impl AsyncWrite for Connection {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if self.has_received_data {
-            return Pin::new(&mut self.socket).poll_write_vectored(cx, pieces);
+            return Pin::new(&mut self.socket).poll_write_vectored(cx, slices);
         }
-        let first = pieces.iter().find(|piece| !piece.is_empty());
+        let first = slices.iter().find(|slice| !slice.is_empty());
         first.map_or(Poll::Ready(Ok(0)), |first| self.poll_write(cx, first))
     }
 

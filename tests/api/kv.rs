@@ -349,7 +349,7 @@ fn keys_without_values_have_the_lease_of_their_revision() {
     // Reference: semantics.md KV-25
     with_client(|mut c| async move {
         let leases = [c.grant(600).await, 0, c.grant(600).await];
-        // So many keys are sent in pieces.
+        // So many keys are sent in chunks.
         for first in (0..1_500).step_by(100) {
             let leased = |n: usize| PutRequest { lease: leases[n % 3], ..put(format!("k{n}"), "v".repeat(500)) }.into();
             let txn = common::calls::unconditional_txn(Vec::from_iter((first..first + 100).map(leased)));

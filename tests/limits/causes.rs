@@ -187,7 +187,7 @@ fn resources_of_kubernetes_have_metrics_without_configuration() {
         client.delete(delete(key("c"))).await.expect("a deletion");
         watch.events(4).await;
         client.range(get(key("b"))).await.expect("a read");
-        // This response is sent in pieces.
+        // This response is sent in chunks.
         client.range(get_range(PODS, "/registry/pods0")).await.expect("a list");
         client.set("/registry/health", "v").await;
     });

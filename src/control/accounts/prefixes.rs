@@ -171,7 +171,7 @@ impl Prefixes {
         self.for_each(key, |prefix| prefix.add(thread, counts));
     }
 
-    /// Counts `bytes` bytes of a response, also towards the rate limits. `request` is `None` for a further piece.
+    /// Counts `bytes` bytes of a response, also towards the rate limits. `request` is `None` for a further chunk.
     pub fn count_response(&self, thread: usize, key: &[u8], request: Option<Count>, bytes: usize) {
         self.for_each(key, |prefix| {
             request.into_iter().for_each(|count| prefix.add(thread, [(count, 1)]));

@@ -214,7 +214,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         let limits = replayed.rows.get_mut(&(Bucket::Meta, Bytes::from_static(LIMITS_KEY)));
         let limits = limits.map(keep_lasting_limits).transpose()?.unwrap_or_default();
         add_other_rows(&store, replayed, &new_cluster, settings.revision_bump)?;
-        store.sync()?;
+        store.checkpoint()?;
         let first_member = temp_dirs[0].join("member");
         if settings.is_for_etcd {
             DirBuilder::new().mode(0o700).create(first_member.join("snap"))?;
@@ -286,7 +286,7 @@ fn add_other_rows(
             keys.delete_obsolete_rows(BATCH_ROWS);
             store.commit(keys.take_batch().0)?;
             if store.backlog() >= Backlog::Due {
-                store.sync()?;
+                store.checkpoint()?;
             }
         }
     }

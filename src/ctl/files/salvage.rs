@@ -100,7 +100,7 @@ fn apply_log(store: &Arc<FjallStorage>, entries: &[Entry]) -> anyhow::Result<i64
         core.apply(CommittedEntry { index: entry.index(), term: entry.term(), is_conf_change, data, ticket: None });
         core.commit()?;
         if store.backlog() >= Backlog::Due {
-            store.sync()?;
+            store.checkpoint()?;
         }
     }
     // etcd counts the versions of a key from its rows, so it would read a history with gaps differently.

@@ -101,7 +101,7 @@ pub const KNOBS: &[KnobInfo] = &[
         "The rows that long transactions and deletions in progress visit.",
     ),
     gate("lists", "slots", (1, COUNT_MAX), "Long lists in progress. Lower: short requests get more CPU time."),
-    gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for long responses that are sent in one piece."),
+    gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for long responses that are sent whole."),
     gate("passwords", "slots", (1, 256), "Threads that check passwords. Lower: other requests get more CPU time."),
 ];
 

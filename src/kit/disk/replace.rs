@@ -24,7 +24,7 @@ pub fn sync_parent(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.sync_dir(&path.with_file_name("."))
 }
 
-/// The steps of [`replace_file`], for callers that write in pieces or have work to do before the rename.
+/// The steps of [`replace_file`], for callers that write in chunks or have work to do before the rename.
 pub struct Replacement<'a> {
     disk: &'a dyn Disk,
     path: &'a Path,

@@ -51,8 +51,8 @@ impl Stream {
         while !self.backlog.is_empty() && is_writable(&self.file, timeout) {
             // A pipe that is writable has room for this many bytes. A longer write could block.
             let length = self.backlog.len().min(libc::PIPE_BUF);
-            let piece: Vec<u8> = self.backlog.drain(..length).collect();
-            self.file.write_all(&piece).inspect_err(|_| self.backlog.clear())?;
+            let chunk: Vec<u8> = self.backlog.drain(..length).collect();
+            self.file.write_all(&chunk).inspect_err(|_| self.backlog.clear())?;
         }
         Ok(())
     }

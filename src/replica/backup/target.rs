@@ -27,9 +27,9 @@ use crate::backup::settings::BackupUrl;
 
 /// Larger objects are uploaded in parts of this size. S3 allows 10,000 parts, so a base can have 160 GiB.
 const PART_BYTES: usize = 16 << 20;
-/// Objects are downloaded in pieces of at most this size, and this number of pieces at a time.
-const PIECE_BYTES: u64 = 4 << 20;
-const PIECES_IN_FLIGHT: usize = 16;
+/// Objects are downloaded in chunks of at most this size, and this number of chunks at a time.
+const CHUNK_BYTES: u64 = 4 << 20;
+const CHUNKS_IN_FLIGHT: usize = 16;
 /// The clocks of members may differ by this number of seconds.
 const CLOCK_MARGIN_SECONDS: u64 = 60;
 /// An incomplete upload is deleted if its file has not changed for this time.
@@ -203,16 +203,16 @@ impl Target {
         }
     }
 
-    /// Starts to download objects. `on_progress` is called with the size of each piece.
+    /// Starts to download objects. `on_progress` is called with the size of each chunk.
     pub fn download(&self, objects: &[Object], on_progress: impl Fn(u64) + 'static) -> Download {
-        let pieces = objects.iter().flat_map(|object| {
+        let chunks = objects.iter().flat_map(|object| {
             let (path, bytes) = (self.path(&object.name()), object.bytes);
             (0..bytes)
-                .step_by(PIECE_BYTES as usize)
-                .map(move |start| (path.clone(), start..bytes.min(start + PIECE_BYTES)))
+                .step_by(CHUNK_BYTES as usize)
+                .map(move |start| (path.clone(), start..bytes.min(start + CHUNK_BYTES)))
         });
         let (store, on_progress) = (self.store.clone(), Box::new(on_progress));
-        Download { store, waiting: pieces.collect(), in_flight: VecDeque::new(), current: Bytes::new(), on_progress }
+        Download { store, waiting: chunks.collect(), in_flight: VecDeque::new(), current: Bytes::new(), on_progress }
     }
 }
 
@@ -280,7 +280,7 @@ impl Drop for Upload {
     }
 }
 
-/// The bytes of several objects, one after another. The next pieces are downloaded while the caller reads.
+/// The bytes of several objects, one after another. The next chunks are downloaded while the caller reads.
 pub struct Download {
     store: Arc<dyn ObjectStore>,
     waiting: VecDeque<(Path, Range<u64>)>,
@@ -301,12 +301,12 @@ impl Download {
             if joined.len() == len {
                 return Ok(joined.freeze());
             }
-            self.current = self.next_piece()?;
+            self.current = self.next_chunk()?;
         }
     }
 
-    fn next_piece(&mut self) -> Result<Bytes, Error> {
-        while self.in_flight.len() < PIECES_IN_FLIGHT
+    fn next_chunk(&mut self) -> Result<Bytes, Error> {
+        while self.in_flight.len() < CHUNKS_IN_FLIGHT
             && let Some((path, range)) = self.waiting.pop_front()
         {
             let store = self.store.clone();
@@ -314,9 +314,9 @@ impl Download {
         }
         let next =
             self.in_flight.pop_front().ok_or_else(|| Error::Failed("an object is shorter than listed".to_owned()))?;
-        let piece = RUNTIME.block_on(next).map_err(|e| failed(e.into()))?.map_err(failed)?;
-        (self.on_progress)(piece.len() as u64);
-        Ok(piece)
+        let chunk = RUNTIME.block_on(next).map_err(|e| failed(e.into()))?.map_err(failed)?;
+        (self.on_progress)(chunk.len() as u64);
+        Ok(chunk)
     }
 }
 

@@ -157,7 +157,7 @@ impl Checkpoints {
     /// Returns false if the disk has no room.
     fn write_checkpoint(&mut self) -> bool {
         let began = Instant::now();
-        let result = self.wiring.storage.sync();
+        let result = self.wiring.storage.checkpoint();
         match &result {
             Ok(()) => self.wiring.metrics.store_sync_times.record(began.elapsed()),
             Err(Error::Refused(_)) if self.lacks_room => {}

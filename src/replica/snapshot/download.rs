@@ -75,10 +75,10 @@ pub fn verify_digest(file: &dyn Source) -> Result<bool, Error> {
     let mut buffer = vec![0; 64 << 10];
     let mut offset = 0;
     while offset < content_len {
-        let piece_len = (content_len - offset).min(buffer.len() as u64) as usize;
-        file.read_exact_at(&mut buffer[..piece_len], offset)?;
-        digest.update(&buffer[..piece_len]);
-        offset += piece_len as u64;
+        let chunk_len = (content_len - offset).min(buffer.len() as u64) as usize;
+        file.read_exact_at(&mut buffer[..chunk_len], offset)?;
+        digest.update(&buffer[..chunk_len]);
+        offset += chunk_len as u64;
     }
     let mut expected = [0; DIGEST_BYTES as usize];
     file.read_exact_at(&mut expected, content_len)?;

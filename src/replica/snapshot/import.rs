@@ -109,7 +109,7 @@ fn build(
     let options = Options { value_cache_bytes: 0, ..Options::default() };
     let store = stores.create_incomplete(name, &options)?;
     let prepared = store.load_key_rows(|write| fill(Importer::new(&store, Some(write)), input, expected))?;
-    store.sync()?;
+    store.checkpoint()?;
     drop(store);
     let final_name = store_name(prepared.index);
     if final_name != name {

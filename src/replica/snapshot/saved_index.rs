@@ -20,7 +20,7 @@ const BUSY_WRITTEN_BYTES: u64 = 256 << 20;
 
 pub fn save(storage: &dyn Storage, view: &View) {
     // A start can use the index only if it is not newer than the last checkpoint.
-    let synced = storage.sync().map_err(io::Error::other);
+    let synced = storage.checkpoint().map_err(io::Error::other);
     if let Err(e) = synced.and_then(|()| saved_index::save(storage, &view.kv, &mut lease_keys(view))) {
         tracing::info!("cannot save the key index: {e}; the next start takes longer");
     }

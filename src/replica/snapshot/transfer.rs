@@ -169,7 +169,7 @@ enum Content {
     Records(Arc<apply::View>),
 }
 
-/// Sends the store to `chunks`, in pieces. Before the first chunk, adds the index, term and members
+/// Sends the store to `chunks`. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
 pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
     let SendJob { mut message, format, view, prepared_sender, chunks } = job;
@@ -465,7 +465,7 @@ mod tests {
             let mut batch = WriteBatch::default();
             batch.put(Bucket::Key, vec![n], vec![n; 1000]);
             old.commit(batch).unwrap();
-            old.sync().unwrap();
+            old.checkpoint().unwrap();
         }
         let current_store = CurrentStore::new(old);
 

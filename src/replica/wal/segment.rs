@@ -218,6 +218,6 @@ pub(super) fn has_data_after(file: &dyn File, mut offset: u64) -> io::Result<boo
 fn has_zero_sector(start: u64, body: &[u8]) -> bool {
     let first_bytes = ((SECTOR_BYTES - start % SECTOR_BYTES) as usize).min(body.len());
     let (first, rest) = body.split_at(first_bytes);
-    let is_zero = |piece: &[u8]| piece.iter().all(|byte| *byte == 0);
+    let is_zero = |sector: &[u8]| sector.iter().all(|byte| *byte == 0);
     (!first.is_empty() && is_zero(first)) || rest.chunks(SECTOR_BYTES as usize).any(is_zero)
 }

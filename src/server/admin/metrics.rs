@@ -354,7 +354,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     let storage = node.replica.storage().load();
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
     let responses =
-        node.replica.limits().answer_pieces.byte_usage().0 + node.replica.limits().whole_answers.byte_usage().0;
+        node.replica.limits().answer_chunks.byte_usage().0 + node.replica.limits().whole_answers.byte_usage().0;
     for (part, bytes) in [
         ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),

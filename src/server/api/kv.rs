@@ -154,7 +154,7 @@ async fn send_long_range(
 ) -> Result<Response<RangeResponse>, Status> {
     let read = LongRead::start(replica, caller, KeyUse::range(&request));
     let response = match range::RangeCursor::supports(&request) {
-        true => long_response::send_in_pieces(replica, caller, view, request).await?,
+        true => long_response::send_in_chunks(replica, caller, view, request).await?,
         false => send_whole_range(replica, caller, view, request, |response| response).await?,
     };
     Ok(read.attach_to(response))

@@ -3,20 +3,20 @@
 //! limited. A short response takes the same way if reading its rows turns out to be slow.
 //!
 //! A response is sent in one of two ways:
-//! * **In pieces**: ranges in key order without filters. The next rows are read when the client has received the
-//!   previous ones. A piece has up to 1 MiB if the gate `answer_pieces` (64 MiB for all pieces) has room. Otherwise it
+//! * **In chunks**: ranges in key order without filters. The next rows are read when the client has received the
+//!   previous ones. A chunk has up to 1 MiB if the gate `answer_chunks` (64 MiB for all chunks) has room. Otherwise it
 //!   has up to 32 KiB and needs no permit, so no request waits for memory.
 //! * **Whole**: all other responses, such as sorted ranges and transactions. All rows are read at once. Before that,
 //!   the request waits for memory at the gate `answers_whole`, at most for the request timeout. This gate has 64 MiB
 //!   for all whole responses, and admits a larger response only while there is no other. If the client reads too slowly
 //!   while other requests wait for memory, the response is canceled.
 //!
-//! The HTTP/2 library requests the next piece before it has sent all of the previous one. So up to two pieces of a
-//! response are in memory. The permit of a piece is released when the piece has been sent.
+//! The HTTP/2 library requests the next chunk before it has sent all of the previous one. So up to two chunks of a
+//! response are in memory. The permit of a chunk is released when the chunk has been sent.
 //!
-//! Only a few pieces or whole responses are read at a time. The gate `lists` admits them, so that many lists leave time for
-//! short requests. Owners take turns there, by the rows that they visit and the bytes that they hold. The permit of a piece
-//! is released when the piece has been sent, or after [`SEND_TIME_MAX`], because a slow client needs little time of the server.
+//! Only a few chunks or whole responses are read at a time. The gate `lists` admits them, so that many lists leave time for
+//! short requests. Owners take turns there, by the rows that they visit and the bytes that they hold. The permit of a chunk
+//! is released when the chunk has been sent, or after [`SEND_TIME_MAX`], because a slow client needs little time of the server.
 
 use std::{
     cell::OnceCell,
@@ -57,13 +57,13 @@ use crate::node::{Caller, Replica};
 pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
 /// Time limit for such a read. With a large store, each row can wait for the disk, and 500 rows then take 50 ms or more.
 const SHORT_READ_TIME_MAX: Duration = Duration::from_millis(2);
-/// Maximum size of a piece of a response, if the gate `answer_pieces` has a permit for it. Otherwise the maximum is
-/// `SMALL_PIECE_BYTES`. A row that is larger than the limit is a piece of its own.
-const PIECE_BYTES: usize = 1 << 20;
-const SMALL_PIECE_BYTES: usize = 32 << 10;
+/// Maximum size of a chunk of a response, if the gate `answer_chunks` has a permit for it. Otherwise the maximum is
+/// `SMALL_CHUNK_BYTES`. A row that is larger than the limit is a chunk of its own.
+const CHUNK_BYTES: usize = 1 << 20;
+const SMALL_CHUNK_BYTES: usize = 32 << 10;
 /// At the gate `lists`, a visited row counts as this number of bytes.
 const ROW_COST: usize = 128;
-/// Maximum time for which a piece counts towards the gate `lists` after it was read.
+/// Maximum time for which a chunk counts towards the gate `lists` after it was read.
 const SEND_TIME_MAX: Duration = Duration::from_millis(20);
 /// A whole response is passed to the HTTP/2 library in slices of this size.
 const SLICE_BYTES: usize = 64 << 10;
@@ -86,15 +86,15 @@ struct BodyReplacement(Arc<Mutex<Option<MakeBody>>>);
 
 type MakeBody = Box<dyn FnOnce() -> Body + Send>;
 
-/// Creates a response whose body consists of `pieces`. `message` is not sent: tonic only needs a value of its type.
+/// Creates a response whose body consists of `chunks`. `message` is not sent: tonic only needs a value of its type.
 fn response_with_body<T>(
     message: T,
-    pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    chunks: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<T> {
-    let frames = stream::unfold(Some(Box::pin(pieces)), |pieces| async {
-        let mut pieces = pieces?;
-        Some(match pieces.next().await {
-            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
+    let frames = stream::unfold(Some(Box::pin(chunks)), |chunks| async {
+        let mut chunks = chunks?;
+        Some(match chunks.next().await {
+            Some(Ok(chunk)) => (Frame::data(chunk), Some(chunks)),
             Some(Err(status)) => (trailers(&status), None),
             None => (trailers(&Status::ok("")), None),
         })
@@ -308,24 +308,24 @@ impl AsRef<[u8]> for BytesWithPermit {
     }
 }
 
-/// The memory permit for the next piece. Without a permit, the piece must be small.
-struct PieceMemory(Option<Permit>);
+/// The memory permit for the next chunk. Without a permit, the chunk must be small.
+struct ChunkMemory(Option<Permit>);
 
-impl PieceMemory {
+impl ChunkMemory {
     fn reserve(replica: &Replica) -> Self {
-        Self(replica.limits().answer_pieces.try_enter(PIECE_BYTES))
+        Self(replica.limits().answer_chunks.try_enter(CHUNK_BYTES))
     }
 
     fn bytes_max(&self) -> usize {
-        if self.0.is_some() { PIECE_BYTES } else { SMALL_PIECE_BYTES }
+        if self.0.is_some() { CHUNK_BYTES } else { SMALL_CHUNK_BYTES }
     }
 
-    /// Reduces the memory permit to the size of the piece. This permit and `list_permit` are held until the returned
-    /// bytes are dropped. A small piece needs neither of them.
-    fn attach_to(self, piece: BytesMut, list_permit: Permit) -> Bytes {
-        let bytes = piece.freeze();
+    /// Reduces the memory permit to the size of the chunk. This permit and `list_permit` are held until the returned
+    /// bytes are dropped. A small chunk needs neither of them.
+    fn attach_to(self, chunk: BytesMut, list_permit: Permit) -> Bytes {
+        let bytes = chunk.freeze();
         match self.0 {
-            Some(mut memory) if bytes.len() > SMALL_PIECE_BYTES => {
+            Some(mut memory) if bytes.len() > SMALL_CHUNK_BYTES => {
                 memory.shrink_to(bytes.len());
                 Bytes::from_owner(BytesWithPermit { bytes, _memory: memory, _unsent: release_when_sent(list_permit) })
             }
@@ -334,14 +334,14 @@ impl PieceMemory {
     }
 }
 
-/// A range that is being read piece by piece.
+/// A range that is being read chunk by chunk.
 struct RangeReader {
     replica: Arc<Replica>,
     caller: Caller,
     cursor: RangeCursor,
     /// The auth revision (version of users and roles) at which the caller's permission was checked.
     checked_auth_revision: u64,
-    /// Number of rows in the previous piece. The next one is expected to have as many.
+    /// Number of rows in the previous chunk. The next one is expected to have as many.
     previous_rows: usize,
 }
 
@@ -359,13 +359,13 @@ impl RangeReader {
     }
 
     /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and a permit of the gate `lists`.
-    async fn next(&mut self, keys: usize) -> Result<(RangeResponse, PieceMemory, Permit), Status> {
-        let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, PIECE_BYTES).await?;
+    async fn next(&mut self, keys: usize) -> Result<(RangeResponse, ChunkMemory, Permit), Status> {
+        let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, CHUNK_BYTES).await?;
         let replica = self.replica.clone();
         let mut cursor = self.cursor.clone();
         let read = move || {
             // Reserve the memory only now, so that a request that waits for a thread holds none.
-            let memory = PieceMemory::reserve(&replica);
+            let memory = ChunkMemory::reserve(&replica);
             let next = |view: &View| cursor.next_chunk(&view.kv, &**replica.storage(), keys, memory.bytes_max());
             let (_, part) = replica.read(replica.view().load_full(), next).map_err(to_status)?;
             Ok((cursor, part, memory))
@@ -377,9 +377,9 @@ impl RangeReader {
     }
 }
 
-/// Sends a range in key order as one message, piece by piece. The message begins with its length, so the length is
+/// Sends a range in key order as one message, chunk by chunk. The message begins with its length, so the length is
 /// computed before the rows are read.
-pub(crate) async fn send_in_pieces(
+pub(crate) async fn send_in_chunks(
     replica: &Arc<Replica>,
     caller: &Caller,
     view: Arc<View>,
@@ -388,12 +388,12 @@ pub(crate) async fn send_in_pieces(
     // To compute the length, the first step visits all rows of the response.
     let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys;
     let rows = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
-    let list_permit = enter_lists(replica, caller, rows, PIECE_BYTES).await?;
+    let list_permit = enter_lists(replica, caller, rows, CHUNK_BYTES).await?;
     let (replica_clone, checked_auth_revision) = (replica.clone(), view.auth.revision_if_enabled());
     let read_first = move || {
-        let memory = PieceMemory::reserve(&replica_clone);
-        // Read the length and the first piece from the same view, so that a compaction cannot interrupt a response that
-        // has only one piece.
+        let memory = ChunkMemory::reserve(&replica_clone);
+        // Read the length and the first chunk from the same view, so that a compaction cannot interrupt a response that
+        // has only one chunk.
         let first_read = replica_clone.read(view, |view| {
             let mut cursor = RangeCursor::new(&view.kv, &**replica_clone.storage(), &req)?;
             let row_bytes = cursor.encoded_bytes(&view.kv);
@@ -409,23 +409,23 @@ pub(crate) async fn send_in_pieces(
     let head = RangeResponse { header: Some(replica.header_of(&view)), ..Default::default() };
     let tail = RangeResponse { count: cursor.count(), more: cursor.more(), ..Default::default() }.encode_to_vec();
     let length = head.encoded_len() as u64 + row_bytes + tail.len() as u64;
-    let mut piece = message_head(length, head.encoded_len())?;
-    head.encode(&mut piece).expect("the buffer grows");
+    let mut chunk = message_head(length, head.encoded_len())?;
+    head.encode(&mut chunk).expect("the buffer grows");
     let (caller, previous_rows) = (caller.clone(), first.kvs.len());
     caller.count_rows(previous_rows);
     let range_reader = RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows };
     let mut message = SplitMessage { range_reader, unsent_row_bytes: row_bytes, tail };
-    let first = memory.attach_to(message.append_rows(piece, first.kvs)?, list_permit);
-    let pieces = stream::try_unfold((message, Some(first)), |(mut message, first)| async move {
+    let first = memory.attach_to(message.append_rows(chunk, first.kvs)?, list_permit);
+    let chunks = stream::try_unfold((message, Some(first)), |(mut message, first)| async move {
         Ok(match first {
             Some(first) => Some((first, (message, None))),
-            None => message.next().await?.map(|piece| (piece, (message, None))),
+            None => message.next().await?.map(|chunk| (chunk, (message, None))),
         })
     });
-    Ok(response_with_body(RangeResponse::default(), pieces))
+    Ok(response_with_body(RangeResponse::default(), chunks))
 }
 
-/// A message that contains a range and is sent in pieces.
+/// A message that contains a range and is sent in chunks.
 struct SplitMessage {
     range_reader: RangeReader,
     /// Number of bytes of encoded rows that are not sent yet. The message begins with its total length, so exactly this
@@ -436,7 +436,7 @@ struct SplitMessage {
 }
 
 impl SplitMessage {
-    /// Reads and encodes the next piece. Returns `None` after the last one.
+    /// Reads and encodes the next chunk. Returns `None` after the last one.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.range_reader.cursor.is_done() {
             return self.range_reader.check_auth_unchanged().map(|()| None);
@@ -445,8 +445,8 @@ impl SplitMessage {
         Ok(Some(memory.attach_to(self.append_rows(BytesMut::new(), part.kvs)?, list_permit)))
     }
 
-    /// Appends rows to `piece`. After the last row, also appends the fields in `tail`.
-    fn append_rows(&mut self, mut piece: BytesMut, kvs: Vec<RawKeyValue>) -> Result<BytesMut, Status> {
+    /// Appends rows to `chunk`. After the last row, also appends the fields in `tail`.
+    fn append_rows(&mut self, mut chunk: BytesMut, kvs: Vec<RawKeyValue>) -> Result<BytesMut, Status> {
         let rows = RangeResponse { kvs, ..Default::default() };
         let bytes = rows.encoded_len() as u64;
         let is_last = self.range_reader.cursor.is_done();
@@ -456,12 +456,12 @@ impl SplitMessage {
             // make the message invalid.
             _ => return Err(Status::internal("damaged key row: its size differs from the index")),
         }
-        piece.reserve(bytes as usize + self.tail.len());
-        rows.encode(&mut piece).expect("a buffer with room");
+        chunk.reserve(bytes as usize + self.tail.len());
+        rows.encode(&mut chunk).expect("a buffer with room");
         if is_last {
-            piece.put_slice(&self.tail);
+            chunk.put_slice(&self.tail);
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }
 

@@ -55,7 +55,7 @@ fn json_response(body: Body) -> Response<Body> {
     response
 }
 
-/// Converts the messages of a gRPC response to pieces of JSON. If the call fails, the last item is its error.
+/// Converts the messages of a gRPC response to chunks of JSON. If the call fails, the last item is its error.
 fn json_parts(body: Body, writer: JsonWriter) -> impl Stream<Item = Result<String, Status>> + Send {
     stream::try_unfold((body, writer), |(mut body, mut writer)| async move {
         while let Some(frame) = body.frame().await.transpose()? {
@@ -78,7 +78,7 @@ fn json_parts(body: Body, writer: JsonWriter) -> impl Stream<Item = Result<Strin
     })
 }
 
-/// Regroups `parts`, so that each item is one line with one message. Some clients parse each piece that they receive as
+/// Regroups `parts`, so that each item is one line with one message. Some clients parse each chunk that they receive as
 /// one message.
 fn split_into_lines(
     parts: impl Stream<Item = Result<String, Status>> + Send + Unpin,
@@ -153,11 +153,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_message_of_a_stream_is_sent_as_one_piece() {
+    async fn each_message_of_a_stream_is_sent_as_one_chunk() {
         let parts = ["{1}\n{2}\n{3", "", "3", "}\n"].map(|part| Ok(part.to_owned()));
         let end = Err(Status::aborted("end"));
-        let pieces: Vec<_> = split_into_lines(stream::iter(parts.into_iter().chain([end]))).collect().await;
-        let pieces: Vec<_> = pieces.into_iter().map(|piece| piece.unwrap_or_else(|e| e.message().to_owned())).collect();
-        assert_eq!(pieces, ["{1}\n", "{2}\n", "{33}\n", "end"]);
+        let chunks: Vec<_> = split_into_lines(stream::iter(parts.into_iter().chain([end]))).collect().await;
+        let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.unwrap_or_else(|e| e.message().to_owned())).collect();
+        assert_eq!(chunks, ["{1}\n", "{2}\n", "{33}\n", "end"]);
     }
 }

@@ -26,16 +26,16 @@ fn header() -> Option<ResponseHeader> {
 
 const HEADER: &str = r#""header":{"cluster_id":"14841639068965178418","member_id":"10276657743932975437","revision":"2","raft_term":"2"}"#;
 
-/// Converts `response` in pieces of every possible size, and checks that the JSON is always `expected`.
+/// Converts `response` in chunks of every possible size, and checks that the JSON is always `expected`.
 #[track_caller]
 fn check_response(path: &str, response: &impl Message, expected: &str) {
     let encoded = response.encode_to_vec();
     let framed = [&[0], (encoded.len() as u32).to_be_bytes().as_slice(), &encoded].concat();
     let rpc = &ROUTES[path];
-    for piece_bytes in 1..=framed.len() {
+    for chunk_bytes in 1..=framed.len() {
         let mut writer = JsonWriter::new(rpc.output(), rpc.is_server_streaming());
-        let json: String = framed.chunks(piece_bytes).map(|piece| writer.convert(piece).expect("valid data")).collect();
-        assert_eq!(json, expected, "in pieces of {piece_bytes} bytes");
+        let json: String = framed.chunks(chunk_bytes).map(|chunk| writer.convert(chunk).expect("valid data")).collect();
+        assert_eq!(json, expected, "in chunks of {chunk_bytes} bytes");
     }
 }
 
@@ -98,11 +98,11 @@ fn responses_have_the_same_json_as_in_etcd() {
     check_response("/v3/auth/enable", &AuthEnableResponse::default(), "{}");
 }
 
-/// Converts a request body to gRPC messages. The body arrives in pieces of `piece_bytes`, and the JSON of each message
+/// Converts a request body to gRPC messages. The body arrives in chunks of `chunk_bytes`, and the JSON of each message
 /// may have up to 200 bytes.
-fn convert<T: Message + Default>(path: &str, body: &str, piece_bytes: usize) -> Vec<Result<T, (Code, String)>> {
-    let pieces = body.as_bytes().chunks(piece_bytes).map(|piece| Ok::<_, Status>(Frame::data(piece.to_vec().into())));
-    let body = StreamBody::new(stream::iter(pieces.collect::<Vec<_>>()));
+fn convert<T: Message + Default>(path: &str, body: &str, chunk_bytes: usize) -> Vec<Result<T, (Code, String)>> {
+    let chunks = body.as_bytes().chunks(chunk_bytes).map(|chunk| Ok::<_, Status>(Frame::data(chunk.to_vec().into())));
+    let body = StreamBody::new(stream::iter(chunks.collect::<Vec<_>>()));
     let messages = request::messages(body, ROUTES[path].input(), 200, Client::unlimited().hold(0));
     let decode = |message: Result<bytes::Bytes, Status>| match message {
         Ok(message) => Ok(T::decode(&message[request::HEAD_BYTES..]).expect("a valid message")),
@@ -113,9 +113,9 @@ fn convert<T: Message + Default>(path: &str, body: &str, piece_bytes: usize) -> 
 
 #[track_caller]
 fn check_request<T: Message + Default + PartialEq + std::fmt::Debug>(path: &str, body: &str, expected: &[T]) {
-    for piece_bytes in 1..=body.len().max(1) {
-        let messages: Vec<T> = convert(path, body, piece_bytes).into_iter().collect::<Result<_, _>>().expect(body);
-        assert_eq!(messages, expected, "{body} in pieces of {piece_bytes} bytes");
+    for chunk_bytes in 1..=body.len().max(1) {
+        let messages: Vec<T> = convert(path, body, chunk_bytes).into_iter().collect::<Result<_, _>>().expect(body);
+        assert_eq!(messages, expected, "{body} in chunks of {chunk_bytes} bytes");
     }
 }
 
@@ -186,8 +186,8 @@ fn invalid_json_is_refused() {
         (r#"{]"#, "line 1 column 2"),
     ];
     for (body, reason) in cases {
-        for piece_bytes in [1, 1000] {
-            let messages = convert::<RangeRequest>("/v3/kv/range", body, piece_bytes);
+        for chunk_bytes in [1, 1000] {
+            let messages = convert::<RangeRequest>("/v3/kv/range", body, chunk_bytes);
             let [Err((Code::InvalidArgument, text))] = &messages[..] else { panic!("{body}: {messages:?}") };
             assert!(text.starts_with("invalid JSON: ") && text.contains(reason), "{body}: {text}");
         }
@@ -207,8 +207,8 @@ fn invalid_json_is_refused() {
 #[test]
 fn long_json_is_refused() {
     let complete = format!(r#"{{"key":"{}"}}"#, "A".repeat(300));
-    for (body, piece_bytes) in [(&complete[..250], 50), (&complete[..], 1000)] {
-        let messages = convert::<RangeRequest>("/v3/kv/range", body, piece_bytes);
+    for (body, chunk_bytes) in [(&complete[..250], 50), (&complete[..], 1000)] {
+        let messages = convert::<RangeRequest>("/v3/kv/range", body, chunk_bytes);
         let [Err((code, text))] = &messages[..] else { panic!("{body} is accepted") };
         assert_eq!(*code, Code::ResourceExhausted);
         assert_eq!(text, "the JSON of the request is longer than 200 bytes");

@@ -323,8 +323,8 @@ mod tests {
                 buf.clear();
             }
         };
-        for piece in bytes.chunks(size) {
-            filter.receive(piece);
+        for chunk in bytes.chunks(size) {
+            filter.receive(chunk);
             take(&mut filter);
         }
         let state = filter.state;

@@ -213,7 +213,7 @@ mod tests {
         fn sends(&mut self, bytes: &[u8]) -> bool {
             let now = self.1;
             // Chunks of 7 bytes also split the frame headers, which have 9 bytes.
-            bytes.chunks(7).fold(true, |allowed, piece| allowed & self.0.inspect_received(piece, || now))
+            bytes.chunks(7).fold(true, |allowed, chunk| allowed & self.0.inspect_received(chunk, || now))
         }
 
         fn ping_after(&mut self, gap: Duration) -> bool {
@@ -222,7 +222,7 @@ mod tests {
         }
 
         fn receives(&mut self, kind: u8, flags: u8, stream: u32) {
-            frame(kind, flags, stream, 100).chunks(11).for_each(|piece| self.0.inspect_sent(piece));
+            frame(kind, flags, stream, 100).chunks(11).for_each(|chunk| self.0.inspect_sent(chunk));
         }
     }
 

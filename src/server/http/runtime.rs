@@ -598,9 +598,9 @@ mod tests {
             tokio::spawn(async move {
                 let handle = async |request: Request<Incoming>| match request.uri().path() {
                     LONG_RESPONSE_PATH => {
-                        let piece = Bytes::from(vec![0; 16 << 10]);
-                        let pieces = futures_util::stream::repeat(piece).map(http_body::Frame::data);
-                        Response::new(Body::new(StreamBody::new(pieces.map(Ok::<_, Infallible>))))
+                        let chunk = Bytes::from(vec![0; 16 << 10]);
+                        let chunks = futures_util::stream::repeat(chunk).map(http_body::Frame::data);
+                        Response::new(Body::new(StreamBody::new(chunks.map(Ok::<_, Infallible>))))
                     }
                     _ => Response::new(Body::new(Full::from("short"))),
                 };

@@ -466,7 +466,7 @@ impl RunningMember {
             }
             monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
             let (worker, storage) = (Worker::default(), node.replica.storage().clone());
-            let synced = worker.run(move || storage.sync()).await;
+            let synced = worker.run(move || storage.checkpoint()).await;
             transport.stop();
             drop(peer_port);
             if let Some(backup) = backup {

@@ -1,5 +1,5 @@
 //! Reads and writes of keys. Range requests of gRPC clients are handled in `api::kv`, which can send a long response in
-//! pieces.
+//! chunks.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -147,7 +147,7 @@ impl Keys {
         compaction.await
     }
 
-    /// Reads a whole range. Use it only for short responses: `api::kv` sends long responses to clients in pieces.
+    /// Reads a whole range. Use it only for short responses: `api::kv` sends long responses to clients in chunks.
     pub async fn range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
         self.replica.metrics.store.ranges.increment(1);
         let caller = &caller.with_span("range", || span_attributes::range(&request));

@@ -17,8 +17,8 @@ const LONG_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
 /// The limit is high, because each read needs little memory.
 pub(crate) const READS_MAX: usize = 20_000;
-/// Limit on the memory for responses that are sent in pieces. Each piece has up to 1 MiB.
-const ANSWER_PIECES_BYTES_MAX: usize = 64 << 20;
+/// Limit on the memory for responses that are sent in chunks. Each chunk has up to 1 MiB.
+const ANSWER_CHUNKS_BYTES_MAX: usize = 64 << 20;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
 /// when no other long response is in memory.
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
@@ -45,8 +45,8 @@ pub struct Limits {
     pub(super) tombstones: Reservations,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
-    /// Limits the memory for responses that are sent in pieces.
-    pub answer_pieces: Gate,
+    /// Limits the memory for responses that are sent in chunks.
+    pub answer_chunks: Gate,
     /// Limits the memory for long responses that are sent as a whole.
     pub whole_answers: Gate,
     /// Limits the long lists that are read and sent at the same time.
@@ -86,7 +86,7 @@ impl Limits {
             predictions: Predictions::default(),
             tombstones: Reservations::default(),
             reads: gate("reads", READS_MAX, UNLIMITED),
-            answer_pieces: gate("answer_pieces", UNLIMITED, ANSWER_PIECES_BYTES_MAX),
+            answer_chunks: gate("answer_chunks", UNLIMITED, ANSWER_CHUNKS_BYTES_MAX),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
             lists: gate("lists", lists, UNLIMITED),
             authors: gate("authors", 1, UNLIMITED),

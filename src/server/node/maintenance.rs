@@ -227,7 +227,7 @@ impl Maintenance {
             threads::lower_priority();
             let (view, mut pacer) = (replica.view.load_full(), Pacer::new(SLOW_HASH_PAUSE, SLOW_HASH_PAUSES_MAX));
             let mut pause = || pacer.step(|| replica.view.load().applied_index);
-            hash::compute_hash_kv_in_pieces(&view.kv, &*replica.storage, revision, &mut pause).map(|hash| (view, hash))
+            hash::compute_hash_kv_in_steps(&view.kv, &*replica.storage, revision, &mut pause).map(|hash| (view, hash))
         };
         let hashed = self.replica.limits.slow_hashes.run_blocking(scan).await;
         Ok(hashed.map_err(|e| Error::Storage(e.to_string()))??)
@@ -260,7 +260,7 @@ mod tests {
             // Hashes read this row from the engine.
             let mut batch = WriteBatch::default();
             batch.put(Bucket::Key, actd_store::mvcc::Revision::new(1, 0).to_row_key(false), "");
-            storage.commit(batch).and_then(|()| storage.sync()).unwrap();
+            storage.commit(batch).and_then(|()| storage.checkpoint()).unwrap();
             let locked = storage.lock_engine();
 
             let applier = async {

@@ -219,7 +219,7 @@ actd_kit::metrics_table! {
         thread_cpu: MetricFamily, "actd_thread_cpu_seconds_total",
             "CPU time of all running threads with this name, also of workers and of the storage engine. Falls when one of them ends. Only on Linux.";
         thread_stalls: MetricFamily, "actd_thread_stall_seconds",
-            "How long a new task waits for the thread, which is how long one piece of work delays all others. Checked one to ten times a second.", COARSE_TIME_BUCKETS;
+            "How long a new task waits for the thread, which is how long one task delays all others. Checked one to ten times a second.", COARSE_TIME_BUCKETS;
 
         memory: Labeled<Gauge>, "actd_memory_bytes",
             "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Events for watchers are in actd_watch_queued_bytes.";

@@ -551,7 +551,7 @@ impl Core {
             let mut meta = WriteBatch::default();
             meta.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             self.storage.commit(meta)?;
-            self.storage.sync()?;
+            self.storage.checkpoint()?;
         }
         if has_applied && !(sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning()) {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));

@@ -150,7 +150,7 @@ fn replay_after_a_crash_restores_all_rows() {
                 crashing.commit().unwrap();
             }
             if rng.random_bool(0.1) {
-                crashing_storage.sync().unwrap();
+                crashing_storage.checkpoint().unwrap();
             }
             if rng.random_bool(0.1) {
                 crashing_storage.crash(true);

@@ -123,15 +123,15 @@ pub fn hash_kv(view: &View, storage: &dyn Storage, revision: i64) -> Result<Hash
 ///
 /// This function reads all rows, so do not call it from a thread that serves requests.
 pub fn compute_hash_kv(view: &View, storage: &dyn Storage, revision: i64) -> Result<HashKv, Error> {
-    compute_hash_kv_in_pieces(view, storage, revision, &mut || ())
+    compute_hash_kv_in_steps(view, storage, revision, &mut || ())
 }
 
-/// Like [`compute_hash_kv`], but calls `after_piece` after each piece of about `piece_bytes()`.
-pub fn compute_hash_kv_in_pieces(
+/// Like [`compute_hash_kv`], but calls `after_step` after each step of about `step_bytes()`.
+pub fn compute_hash_kv_in_steps(
     view: &View,
     storage: &dyn Storage,
     revision: i64,
-    after_piece: &mut dyn FnMut(),
+    after_step: &mut dyn FnMut(),
 ) -> Result<HashKv, Error> {
     if revision > 0 && revision < view.compact_revision {
         return Err(Error::Compacted);
@@ -159,9 +159,9 @@ pub fn compute_hash_kv_in_pieces(
     }
     let mut bytes = 0;
     let hash = hash_rows(&rows, hash_revision, |rev, tombstone, record| {
-        if bytes >= piece_bytes() {
+        if bytes >= step_bytes() {
             bytes = 0;
-            after_piece();
+            after_step();
         }
         bytes += record.len() + 1024;
         while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
@@ -171,8 +171,8 @@ pub fn compute_hash_kv_in_pieces(
     Ok(HashKv { hash, compact_revision, hash_revision })
 }
 
-/// Size at which a piece of [`compute_hash_kv_in_pieces`] ends: the total size of its values, plus 1 KiB for each row.
-fn piece_bytes() -> usize {
+/// Size at which a step of [`compute_hash_kv_in_steps`] ends: the total size of its values, plus 1 KiB for each row.
+fn step_bytes() -> usize {
     actd_kit::limit!(1 << 20, in_tests: 3 << 10)
 }
 

@@ -806,12 +806,12 @@ impl ModelTest {
                 replay::scan(view, &*self.test_store.storage, next, limit)
             };
             match found {
-                Ok(mut piece) => {
-                    assert!(piece.next > next, "each call must advance");
-                    assert!(piece.changes.iter().all(|c| (next..piece.next).contains(&c.revision.main)));
-                    next = piece.next;
-                    piece.changes.retain(|change| range.contains(&change.key));
-                    got.extend(piece.changes);
+                Ok(mut chunk) => {
+                    assert!(chunk.next > next, "each call must advance");
+                    assert!(chunk.changes.iter().all(|c| (next..chunk.next).contains(&c.revision.main)));
+                    next = chunk.next;
+                    chunk.changes.retain(|change| range.contains(&change.key));
+                    got.extend(chunk.changes);
                 }
                 Err(err) => {
                     assert_eq!(error_name(err), "compacted");

@@ -357,7 +357,7 @@ mod tests {
         db.put("a", "1");
         let revision = db.put("a", "2");
         db.compact(revision);
-        db.storage.sync().unwrap();
+        db.storage.checkpoint().unwrap();
         db.finish_clean_up();
         db.save_index();
         db.storage.crash(true);

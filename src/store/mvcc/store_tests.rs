@@ -758,14 +758,14 @@ fn replay_returns_all_changes_of_a_revision_together() {
             let mut sizes = Vec::new();
             let mut next_revision = 2;
             while next_revision <= view.revision {
-                let piece = if by_key {
+                let chunk = if by_key {
                     replay::changes_of_keys(&view, &*db.storage, KeyRange::ALL, next_revision, view.revision, limit)
                 } else {
                     replay::scan(&view, &*db.storage, next_revision, limit)
                 };
-                let piece = piece.unwrap();
-                sizes.push(piece.changes.len());
-                next_revision = piece.next;
+                let chunk = chunk.unwrap();
+                sizes.push(chunk.changes.len());
+                next_revision = chunk.next;
             }
             assert_eq!(sizes, [10, 1], "{limit:?}");
         }

@@ -233,7 +233,7 @@ impl<F: Files> PieceStorage<F> {
     }
 
     /// Writes all changes that were committed before this call. After an error, they stay in memory for the next call.
-    pub(super) fn checkpoint(&self) -> Result<(), Error> {
+    pub(super) fn write_checkpoint(&self) -> Result<(), Error> {
         let mut writer = self.lock_writer()?;
         self.write_changes(&mut writer)?;
         // Without room, the changes stay in `new`. There, a compaction can still delete rows, so that the rest fits.

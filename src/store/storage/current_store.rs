@@ -47,8 +47,8 @@ impl<S: Storage> Storage for CurrentStore<S> {
         self.0.load().backlog()
     }
 
-    fn sync(&self) -> Result<(), Error> {
-        self.load().sync()
+    fn checkpoint(&self) -> Result<(), Error> {
+        self.load().checkpoint()
     }
 
     fn sync_applied(&self) -> Result<(), Error> {

@@ -167,7 +167,7 @@ impl Environment<Core> for (Arc<CurrentStore>, Worker) {
         let store = self.0.load();
         let job = move || {
             // A checkpoint that fails here is tried again by the snapshotter, which handles the error.
-            let _ = needs_checkpoint.then(|| store.sync());
+            let _ = needs_checkpoint.then(|| store.checkpoint());
             let is_behind = store.dead_bytes() > DEAD_BYTES_MAX + live_bytes / 4;
             let mut pacer = Pacer::new(if is_behind { Duration::ZERO } else { PAUSE }, PAUSE_TOTAL_MAX);
             let result = store.free_space(threshold, || pacer.step(|| store.last_applied()));

@@ -61,7 +61,7 @@ pub(super) type Key = ::fjall::UserKey;
 const FORMAT_MAGIC: &str = "actd store ";
 pub const FORMAT_VERSION: u32 = 3;
 const INDEX_FILE: &str = "index";
-const APPLIED_FILE: &str = "applied";
+const LAST_APPLIED_FILE: &str = "applied";
 /// The size of the number at the start of each key in the engine.
 const NUMBER_BYTES: usize = 8;
 
@@ -111,7 +111,7 @@ impl FjallStorage {
         let (db, keyspaces) = open_engine(&dir.join("rows"), options)?;
         // The last process may have been killed between the last manifest and its sync.
         keyspaces.iter().try_for_each(|keyspace| sync_dir(keyspace.path()))?;
-        let path = dir.join(APPLIED_FILE);
+        let path = dir.join(LAST_APPLIED_FILE);
         let applied_file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let applied_file = applied_file.map_err(|e| access_error(&path, e))?;
         let files = FjallFiles {
@@ -297,11 +297,11 @@ impl Files for FjallFiles {
     fn record_applied(&self, index: u64) -> Result<(), Error> {
         self.applied.store(index, Relaxed);
         let written = self.applied_file.write_all_at(&encode_applied(index), 0);
-        written.map_err(|e| access_error(&self.dir.join(APPLIED_FILE), e))
+        written.map_err(|e| access_error(&self.dir.join(LAST_APPLIED_FILE), e))
     }
 
     fn sync_applied(&self) -> Result<(), Error> {
-        self.applied_file.sync_data().map_err(|e| access_error(&self.dir.join(APPLIED_FILE), e))
+        self.applied_file.sync_data().map_err(|e| access_error(&self.dir.join(LAST_APPLIED_FILE), e))
     }
 
     fn save_index(&self, write: IndexWriter<'_>) -> io::Result<()> {
@@ -337,7 +337,7 @@ pub(super) fn open_saved_index(dir: &Path) -> Option<File> {
 
 /// Returns the index of the last entry that a member has applied to the store in `dir`. 0 if there is none, or it is unknown.
 pub(super) fn read_applied(dir: &Path) -> u64 {
-    let record = fs::read(dir.join(APPLIED_FILE)).unwrap_or_default();
+    let record = fs::read(dir.join(LAST_APPLIED_FILE)).unwrap_or_default();
     let applied = record.first_chunk().map(|index| u64::from_le_bytes(*index));
     applied.filter(|index| record == encode_applied(*index)).unwrap_or(0)
 }

@@ -39,7 +39,7 @@ use super::{
 /// complete, so that an interrupted restore leaves no incomplete member.
 pub const RESTORE_DIR: &str = "restoring";
 const CURRENT_FILE: &str = "CURRENT";
-const APPLIED_FILE: &str = "APPLIED";
+const PROGRESS_FILE: &str = "APPLIED";
 const LOCK_FILE: &str = "LOCK";
 const INCOMPLETE_SUFFIX: &str = ".new";
 /// Name of the store that is created when a member starts for the first time.
@@ -54,7 +54,7 @@ pub struct Progress {
 
 /// Returns whether the directory `member` has a store, or had one. The remains of an interrupted import do not count.
 pub fn has_store(member_dir: &Path) -> bool {
-    [CURRENT_FILE, APPLIED_FILE].iter().any(|file| member_dir.join("store").join(file).exists())
+    [CURRENT_FILE, PROGRESS_FILE].iter().any(|file| member_dir.join("store").join(file).exists())
 }
 
 /// The directory that contains all stores of a member. This process holds the lock of the directory.
@@ -147,7 +147,7 @@ impl StoreDir {
         // Of several stores, the member has last used the one to which it has applied the newest entry.
         let applied = |name: &String| read_applied(&self.path(name));
         let last_used = self.list_complete_stores()?.into_iter().max_by_key(applied);
-        if !exists(&self.root.join(APPLIED_FILE))? && last_used.as_ref().is_none_or(|name| applied(name) == 0) {
+        if !exists(&self.root.join(PROGRESS_FILE))? && last_used.as_ref().is_none_or(|name| applied(name) == 0) {
             return Ok(());
         }
         let current = self.root.join(CURRENT_FILE);
@@ -195,21 +195,21 @@ impl StoreDir {
     /// Records the progress of the current store, which must be synced up to there.
     pub fn record_progress(&self, progress: Progress) -> io::Result<()> {
         // This is a single write to one sector, so a power loss cannot leave a mix of the old and the new text.
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(self.root.join(APPLIED_FILE))?;
+        let file = OpenOptions::new().create(true).truncate(false).write(true).open(self.root.join(PROGRESS_FILE))?;
         file.write_all_at(encode_progress(progress).as_bytes(), 0)
     }
 
     /// Returns an error if the current store is behind its recorded progress. `found` is how far it has applied the
     /// log.
     pub fn check_progress(&self, found: Progress) -> Result<(), Error> {
-        let path = self.root.join(APPLIED_FILE);
+        let path = self.root.join(PROGRESS_FILE);
         let recorded = std::fs::read_to_string(&path).ok().and_then(|text| decode_progress(&text)).unwrap_or_default();
         if found.applied_index >= recorded.applied_index && found.revision >= recorded.revision {
             return Ok(());
         }
         Err(Error::Refused(format!(
             "the store in {} has lost data: it is at entry {} and revision {}, but was already synced at entry {} and \
-             revision {} (file {APPLIED_FILE}). {REMEDY}",
+             revision {} (file {PROGRESS_FILE}). {REMEDY}",
             self.root.display(),
             found.applied_index,
             found.revision,
@@ -368,7 +368,7 @@ mod tests {
         let mut batch = WriteBatch::default();
         batch.put(Bucket::Meta, "mark", mark);
         store.commit(batch).unwrap();
-        store.sync().unwrap();
+        store.checkpoint().unwrap();
     }
 
     fn read_mark(store: &FjallStorage) -> Option<bytes::Bytes> {

@@ -244,7 +244,7 @@ pub trait Storage: Send + Sync + 'static {
     fn backlog(&self) -> Backlog;
 
     /// Writes a checkpoint, which makes all batches durable that were committed before this call.
-    fn sync(&self) -> Result<(), Error>;
+    fn checkpoint(&self) -> Result<(), Error>;
 
     /// Makes only the applied index of the last batch durable, which is much cheaper than a checkpoint.
     fn sync_applied(&self) -> Result<(), Error>;

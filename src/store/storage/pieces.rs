@@ -165,8 +165,8 @@ impl<F: Files> Storage for PieceStorage<F> {
         }
     }
 
-    fn sync(&self) -> Result<(), Error> {
-        self.checkpoint()
+    fn checkpoint(&self) -> Result<(), Error> {
+        self.write_checkpoint()
     }
 
     fn sync_applied(&self) -> Result<(), Error> {

@@ -33,7 +33,7 @@ pub(super) fn delete_rows(store: &dyn Storage, revisions: impl Iterator<Item = i
 }
 
 pub(super) fn free_all<F: Files>(store: &PieceStorage<F>, threshold: Threshold) {
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     assert!((0..10_000).any(|_| !store.free_space(threshold, || ()).unwrap()), "the rewrites do not end");
 }
 
@@ -132,7 +132,7 @@ impl Model {
     fn step<F: Files>(&mut self, store: &PieceStorage<F>) {
         match self.rng.random_range(0..20) {
             0 | 1 => {
-                if store.sync().is_ok() {
+                if store.checkpoint().is_ok() {
                     self.stored.clear();
                 }
                 self.stored.push(self.rows.clone());
@@ -216,7 +216,7 @@ fn commits_checkpoints_rewrites_and_readers_run_at_the_same_time() {
         }
     };
     std::thread::scope(|threads| {
-        threads.spawn(|| until_done(&|| store.sync().unwrap()));
+        threads.spawn(|| until_done(&|| store.checkpoint().unwrap()));
         let rewriter =
             threads.spawn(|| (0..50).for_each(|_| while !store.free_space(Threshold::Any, || ()).unwrap() {}));
         threads.spawn(|| until_done(&|| assert_eq!(read_all(&store.snapshot()).len(), KEPT as usize)));
@@ -237,7 +237,7 @@ fn commits_checkpoints_rewrites_and_readers_run_at_the_same_time() {
 fn a_reader_keeps_only_what_existed_at_its_start() {
     let store = MemStorage::new();
     put_rows(&store, 0..100, 83);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     let reader = store.snapshot();
     for round in 1..50 {
         put_rows(&store, round * 100..(round + 1) * 100, 83);
@@ -255,7 +255,7 @@ fn a_reader_keeps_only_what_existed_at_its_start() {
 fn small_pieces_are_joined_and_full_ones_stay() {
     let store = MemStorage::new();
     put_rows(&store, 0..100, 83);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     let full = store.files.numbers(Space::Pieces);
     for main in 100..1_100 {
         put_rows(&store, main..=main, 3);
@@ -271,10 +271,10 @@ fn a_rewrite_needs_room_for_one_piece_and_a_checkpoint_waits_for_room() {
     let store = MemStorage::new();
     put_rows(&store, 0..100, BYTES);
     store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
-    assert!(matches!(store.sync(), Err(Error::Refused(_))));
+    assert!(matches!(store.checkpoint(), Err(Error::Refused(_))));
     assert_eq!((read_all(&store.snapshot()).len(), store.disk_bytes()), (100, 0));
     store.with_faults(|faults| faults.free_bytes = None);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
     delete_rows(&store, (0..100).step_by(2), BYTES as u32);
     free_all(&store, Threshold::Normal);
@@ -285,10 +285,10 @@ fn a_rewrite_needs_room_for_one_piece_and_a_checkpoint_waits_for_room() {
 fn a_compaction_frees_a_disk_that_has_no_room_for_a_checkpoint() {
     let store = MemStorage::new();
     put_rows(&store, 0..50, 100_000);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     put_rows(&store, 50..100, 100_000);
     store.with_faults(|faults| faults.free_bytes = Some(1 << 20));
-    assert!(matches!(store.sync(), Err(Error::Refused(_))));
+    assert!(matches!(store.checkpoint(), Err(Error::Refused(_))));
     delete_rows(&store, 0..99, 100_000);
     free_all(&store, Threshold::Normal);
     assert!(store.disk_bytes() < 200_000);
@@ -301,7 +301,7 @@ fn the_space_of_other_buckets_comes_back_and_their_copy_needs_room() {
         store
             .commit(WriteBatch { writes: vec![(Bucket::V2, vec![key].into(), value)], ..WriteBatch::default() })
             .unwrap();
-        store.sync().unwrap();
+        store.checkpoint().unwrap();
     };
     store.with_faults(|faults| faults.free_bytes = Some(2 << 20));
     (0..50).for_each(|key| set(key, Some(vec![0; 200_000].into())));
@@ -320,7 +320,7 @@ fn the_backlog_grows_with_the_changes() {
         store.backlog()
     });
     assert_eq!(backlogs, [Backlog::Due, Backlog::Full]);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     assert_eq!(store.backlog(), Backlog::None);
     delete_rows(&store, 2..=2, 64 << 20);
     assert_eq!(store.backlog(), Backlog::Due, "the space of a large row is freed soon");
@@ -330,7 +330,7 @@ fn the_backlog_grows_with_the_changes() {
 fn a_row_on_disk_cannot_be_overwritten() {
     let store = MemStorage::new();
     put_rows(&store, 5..=5, 1);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, row_key(5), "other");
     assert!(matches!(store.commit(batch), Err(Error::Fatal(_))));

@@ -233,8 +233,8 @@ mod tests {
             self.inner.commit(batch)
         }
 
-        fn sync(&self) -> Result<(), storage::Error> {
-            self.inner.sync()
+        fn checkpoint(&self) -> Result<(), storage::Error> {
+            self.inner.checkpoint()
         }
 
         fn snapshot(&self) -> Snapshot {

@@ -543,11 +543,11 @@ fn events_of_a_revision_are_split_only_if_the_client_has_requested_fragments() {
         assert_eq!(unsplit.len(), if live { 2 } else { 1 });
         let split = responses_for(split);
         assert!(split.len() > 4);
-        for piece in &split {
-            assert_eq!(piece.header, unsplit[if live && events(piece)[0].kv.mod_revision == 3 { 1 } else { 0 }].header);
-            assert!(piece.events.len() == 1 || prost::Message::encoded_len(*piece) < 1000);
+        for part in &split {
+            assert_eq!(part.header, unsplit[if live && events(part)[0].kv.mod_revision == 3 { 1 } else { 0 }].header);
+            assert!(part.events.len() == 1 || prost::Message::encoded_len(*part) < 1000);
         }
-        let is_last = |piece: &&&WatchResponse| !piece.fragment;
+        let is_last = |part: &&&WatchResponse| !part.fragment;
         assert_eq!(split.iter().filter(is_last).count(), unsplit.len());
         assert!(!split.last().unwrap().fragment);
         let all = |list: &[&WatchResponse]| list.iter().flat_map(|response| events(response)).collect::<Vec<_>>();

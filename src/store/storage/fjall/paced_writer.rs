@@ -13,7 +13,7 @@ const PAUSE: Duration = Duration::from_millis(3);
 const PAUSE_TOTAL_MAX: Duration = Duration::from_secs(20);
 const SYNC_BYTES: usize = 1 << 20;
 
-/// While other threads commit, syncs the file in small pieces, and pauses. Otherwise the operating system would later
+/// While other threads commit, syncs the file in small chunks, and pauses. Otherwise the operating system would later
 /// write the whole file at once, and each sync of the log would wait for that.
 pub(super) struct PacedWriter<'a, 'b> {
     file: &'a mut Replacement<'b>,
@@ -57,16 +57,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_synced_only_while_others_commit() {
+    fn chunks_are_synced_only_while_others_commit() {
         let (disk, commits) = (SimDisk::default(), AtomicU64::new(0));
         disk.create_dir(Path::new("/dir")).unwrap();
         let mut file = Replacement::begin(&disk, Path::new("/dir/a"), Path::new("/dir/b")).unwrap();
         let mut writer = PacedWriter::new(&mut file, &commits);
-        let unsynced_pieces = [0, 0, 1, 1, 0].map(|new_commits| {
+        let unsynced_chunks = [0, 0, 1, 1, 0].map(|new_commits| {
             commits.fetch_add(new_commits, Relaxed);
             writer.write_all(&vec![0; SYNC_BYTES]).unwrap();
             writer.unsynced_bytes / SYNC_BYTES
         });
-        assert_eq!(unsynced_pieces, [1, 2, 1, 1, 2]);
+        assert_eq!(unsynced_chunks, [1, 2, 1, 1, 2]);
     }
 }

@@ -17,7 +17,7 @@ fn list(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
 fn filled_store(dir: &Path) -> (FjallStorage, PathBuf) {
     let store = FjallStorage::create(dir, &Options { value_cache_bytes: 0, ..small_options() }).unwrap();
     put_rows(&store, 0..100, 83);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     (store, dir.join("rows/keyspaces/1/tables"))
 }
 
@@ -42,7 +42,7 @@ fn the_engine_never_rewrites_a_piece_and_leaves_nothing_behind() {
     let first = list(&tables);
     for round in 1..80 {
         put_rows(&store, round * 100..round * 100 + 30, 83);
-        store.sync().unwrap();
+        store.checkpoint().unwrap();
         delete_rows(&store, round * 100..round * 100 + 30, 83);
         free_all(&store, Threshold::Normal);
         assert_eq!(list(&tables), first, "round {round}");
@@ -60,7 +60,7 @@ fn a_damaged_piece_is_reported_and_does_not_stop_other_rewrites() {
     let (_, damaged) = store.files.tables(Space::Pieces).into_iter().min().unwrap();
     File::options().write(true).open(&damaged).unwrap().write_all_at(b"damage", 500).unwrap();
     delete_rows(&store, 0..99, 83);
-    store.sync().unwrap();
+    store.checkpoint().unwrap();
     let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal, || ()).err()).collect();
     assert!(
         errors.len() >= 7 && matches!(&errors[0], Error::Damaged(text) if text.contains(damaged.to_str().unwrap()))
@@ -104,7 +104,7 @@ fn the_applied_index_survives_without_a_checkpoint_and_never_goes_back() {
     }
     drop(store);
     assert_eq!(FjallStorage::open(dir.path(), &small_options()).unwrap().last_applied(), 7);
-    File::options().write(true).open(dir.path().join(APPLIED_FILE)).unwrap().write_all(&[9]).unwrap();
+    File::options().write(true).open(dir.path().join(LAST_APPLIED_FILE)).unwrap().write_all(&[9]).unwrap();
     assert_eq!(FjallStorage::open(dir.path(), &small_options()).unwrap().last_applied(), 0);
 }
 
@@ -121,7 +121,7 @@ fn a_failed_step_is_retried_only_if_the_file_current_is_unchanged() {
         };
         store.files.change_list(Space::Pieces, failing_step).unwrap_err();
         put_rows(&store, 0..10, 83);
-        assert_eq!(store.sync().is_ok(), is_retried, "{new_content:?}");
+        assert_eq!(store.checkpoint().is_ok(), is_retried, "{new_content:?}");
     }
 }
 
